@@ -58,6 +58,7 @@ class TcpProxy:
         self._server: asyncio.Server | None = None
         self._fault = Fault.NONE
         self._bytes_per_s: int | None = None
+        self._delay_s = 0.0
         self._flowing = asyncio.Event()
         self._flowing.set()
         self._connections: set[_Connection] = set()
@@ -116,6 +117,10 @@ class TcpProxy:
         """Limit each direction of each connection to `bytes_per_s`, starting with the next bytes."""
         self._bytes_per_s = bytes_per_s
 
+    def delay(self, round_trip_s: float) -> None:
+        """Hold each chunk for half of `round_trip_s`, in each direction."""
+        self._delay_s = round_trip_s / 2
+
     def stall(self) -> None:
         """Hold all bytes in both directions, without losing any."""
         self._set(Fault.STALLED)
@@ -135,7 +140,7 @@ class TcpProxy:
 
     def heal(self) -> None:
         """Work again, at full speed. Connections that lost bytes are reset, because their streams are broken."""
-        self._bytes_per_s = None
+        self._bytes_per_s, self._delay_s = None, 0.0
         for connection in self._connections:
             if connection.lost_bytes:
                 connection.reset()
@@ -199,6 +204,8 @@ class TcpProxy:
             while chunk := await reader.read(self._piece()):
                 if self._bytes_per_s is not None:
                     await asyncio.sleep(len(chunk) / self._bytes_per_s)
+                if self._delay_s:
+                    await asyncio.sleep(self._delay_s)
                 await self._flowing.wait()
                 if self._fault is loss:
                     connection.lost_bytes = True

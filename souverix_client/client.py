@@ -40,12 +40,13 @@ MAX_EMPTY_STREAMS = 5
 MAX_PAGE_SIZE = 1000
 # A page of 1000 nodes with their inventories is a few MiB.
 MAX_REPLY_BYTES = 32 * 1024 * 1024
+# The longest time for connecting, whatever the time limit of a call is: several round trips over satellites.
+MAX_CONNECT_MS = 60_000
 
 _CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", MAX_REPLY_BYTES),
     ("grpc.enable_http_proxy", 0),
     # Retry a refused connection in the next round, not after gRPC's own longer backoff.
-    ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
     # Detects a dead peer during a watch without changes.
@@ -271,7 +272,13 @@ class AsyncClient:
     ) -> tuple[str, Any]:
         """Starts the call of the method that takes messages like `sample`. Returns the method's name, and the call."""
         if address not in self._channels:
-            options: list[tuple[str, Any]] = list(_CHANNEL_OPTIONS)
+            # Despite its name, this option is gRPC's time limit for connecting. The other half of the call's time is
+            # left, so that a silent address ends as unavailable, and the next one is tried.
+            connect_ms = int(self.context.timeout_s * 1000 / 2)
+            options: list[tuple[str, Any]] = [
+                *_CHANNEL_OPTIONS,
+                ("grpc.min_reconnect_backoff_ms", min(connect_ms, MAX_CONNECT_MS)),
+            ]
             if self._credentials is None:
                 channel = self._grpc.insecure_channel(address, options)
             else:
