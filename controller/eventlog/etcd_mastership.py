@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 from controller.eventlog.etcd.client import Etcd, created_at, get, put
 from controller.eventlog.etcd.connection import Pauses
@@ -55,7 +55,7 @@ async def campaign(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> Etcd
                 if elected is not None:
                     return elected
             else:
-                await _wait_until_vacant(etcd, key, present.header.revision)
+                await _wait_until_vacant(etcd, key, present.header.revision, ttl_s)
             pauses.reset()
         except EtcdRefused:
             raise
@@ -97,15 +97,20 @@ async def _claim(etcd: Etcd, key: bytes, candidate: str, lease: Lease) -> int | 
     raise EtcdUnavailable("the lease ran out before the claim was answered")
 
 
-async def _wait_until_vacant(etcd: Etcd, key: bytes, revision: int) -> None:
-    try:
-        async with aclosing(etcd.watch(key, start_revision=revision + 1)) as watch:
+async def _wait_until_vacant(etcd: Etcd, key: bytes, revision: int, limit_s: float) -> None:
+    """Wait until the key is deleted, the history is compacted, or the time is over. The caller reads the key again.
+
+    The wait has a limit, because a watch of etcd 3.4.23 that starts at the compacted revision misses a delete there,
+    without an error.
+    """
+    with suppress(Compacted, TimeoutError):
+        async with (
+            asyncio.timeout(limit_s),
+            aclosing(etcd.watch(key, start_revision=revision + 1)) as watch,
+        ):
             async for changes in watch:
                 if any(event.type == pb.Event.DELETE for event in changes):
                     return
-    except Compacted:
-        # The history is gone: the caller reads the key again.
-        return
 
 
 async def _give_back(lease: Lease) -> None:

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator, Sized
 from contextlib import aclosing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -16,6 +17,7 @@ from controller.eventlog.etcd import watch as watch_module
 from controller.eventlog.etcd.access import Access
 from controller.eventlog.etcd.client import Etcd, prefix_end
 from controller.eventlog.etcd.errors import Compacted
+from controller.eventlog.etcd_mastership import campaign
 from controller.eventlog.port import CommitAt
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from deploy.tcp_proxy import TcpProxy
@@ -112,6 +114,34 @@ async def test_a_watch_behind_the_compaction_is_told_so(etcd: EtcdProcess) -> No
             with pytest.raises(Compacted) as caught:
                 await anext(watch)
         assert caught.value.revision == last.header.revision
+
+
+async def test_a_standby_takes_over_if_its_watch_misses_the_end_of_the_master(
+    etcd: EtcdProcess,
+) -> None:
+    # etcd 3.4.23: a watch that starts at the compacted revision misses a delete there, without an error.
+    access = Access(endpoints=[etcd.endpoint])
+    async with Etcd(access) as raw, Etcd(access) as far:
+        master = await campaign(raw, b"master", "a", PATIENCE_S)
+        watching, gone = asyncio.Event(), asyncio.Event()
+        watch = far.watch
+
+        async def late_watch(*keys: bytes, start_revision: int) -> AsyncIterator[object]:
+            watching.set()
+            await gone.wait()
+            async with aclosing(watch(*keys, start_revision=start_revision)) as changes:
+                async for each in changes:
+                    yield each
+
+        with patch.object(far, "watch", late_watch):
+            standby = asyncio.create_task(campaign(far, b"master", "b", TTL_S))
+            await watching.wait()
+            await master.release()
+            revision = (await raw.range(b"master")).header.revision
+            await raw.compact(revision)
+            gone.set()
+            async with asyncio.timeout(PATIENCE_S):
+                await (await standby).release()
 
 
 async def test_a_watch_resumes_without_loss_or_repeat_and_cuts_no_transaction(
