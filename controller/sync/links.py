@@ -397,11 +397,12 @@ class Links:
         table = replica.state.authority
         if domain is None:
             return False
-        if not table.is_within(domain, replica.config.controller.domain):
-            parent = replica.config.parent
-            return parent is not None and peer == parent.controller
+        is_below = table.is_within(domain, replica.config.controller.domain)
+        parent = replica.config.parent
+        if parent is not None and peer == parent.controller:
+            return not is_below
         served = table.domain_served_by(peer)
-        return served is not None and table.is_within(domain, served)
+        return is_below and served is not None and table.is_within(domain, served)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)

@@ -32,6 +32,21 @@ async def test_events_flow_both_ways(pair: Tree) -> None:
     await until(lambda: pair["global"].knows("zone", "from-below"), "the child's policy above")
 
 
+async def test_a_sync_with_the_parent_tells_nothing_about_a_child_without_a_link(
+    tree: Tree,
+) -> None:
+    top, region = tree.add("global"), tree.add("region", "global")
+    tree.add("island", "region")
+    await top.start()
+    await region.start()
+    await until(lambda: region.replica.state.authority.path_of("island"), "the child's domain")
+    await until(lambda: region.links.level_since_s("global-control"), "a sync with the parent")
+    await top.stop()
+    await until(lambda: region.links.parent is None, "the end of the session")
+    assert region.links.known_until_s("global-control", 0) is not None
+    assert region.links.known_until_s("island-control", 0) is None
+
+
 @pytest.mark.usefixtures("outside")
 async def test_sessions_resume_by_position_after_cuts(tree: Tree) -> None:
     tree.add("global")
