@@ -19,7 +19,7 @@ from controller.auth.caller import Caller
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
 from controller.fleet.lifecycle.stages import legal_from, stage_of
 from controller.fleet.resource import POLICY
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.twin.change_rules import judge_change
 from controller.fleet.twin.connectivity import reported_until_ms, synced_ms
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -150,7 +150,7 @@ def whole_node(
         if verdict.until_ms is not None:
             set_time(obstacle.end_time, verdict.until_ms)
     for (source, declared), version in sorted(effective.held_back.items()):
-        component = declared.component or node.spec.component_type
+        component = declared.component or main_component(node.spec, node.actual_state)
         node.effective_desired_state.held_back.add(
             version=version,
             declared_by=source,

@@ -23,6 +23,7 @@ from controller.fleet.facts import (
     updated_ms,
     winners_of,
 )
+from controller.fleet.supply.admission_policy import main_component
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.twin.connectivity import unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -148,6 +149,7 @@ def summarise(
         unconfirmed=any_unconfirmed(facts, domain, winners),
         conflicted=at.home.disputed or bool(conflicted(facts, held)),
         valid_until_ms=valid_until_ms,
+        component_type=main_component(bodies.get("node_spec"), bodies.get("actual_state")),
         **fields,
         **compared._asdict(),
     )
@@ -203,7 +205,6 @@ def _declared(bodies: dict[str, Any]) -> dict[str, Any]:
             kind=spec.kind,
             region=spec.region,
             zone=spec.zone,
-            component_type=spec.component_type,
             tags=tuple(sorted(set(spec.tags))),
             labels=tuple(sorted(spec.labels.items())),
             serial_hash=hash_of(spec.hardware.serial),

@@ -21,7 +21,7 @@ from federation.codec import Write
 from federation.identifiers import Key
 from federation.state import State
 from souverix.internal.v1 import event_pb2
-from souverix.v1 import artifact_pb2, supply_chain_pb2
+from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 from trust.documents import sha256_digest
 
 
@@ -100,6 +100,15 @@ def trust_above(state: State, domain: str) -> tuple[list[SummaryKey], dict[str, 
     return keys, policies
 
 
+def main_component(spec: node_pb2.NodeSpec | None, actual: node_pb2.ActualState | None) -> str:
+    """Returns the component to which a node's version belongs: its declared type, otherwise the only component that
+    it reports. Empty: it is not known.
+    """
+    if spec is not None and spec.component_type:
+        return spec.component_type
+    return actual.components[0].name if actual is not None and len(actual.components) == 1 else ""
+
+
 #: Size of the cache of decoded artifacts, keyed by the event's bytes. About 300 bytes each.
 REMEMBERED_ARTIFACTS: Final = 65_536
 
@@ -164,13 +173,22 @@ class AdmissionPolicy:
         return held
 
     def artifact(self, domain: str, version: str, component: str = "") -> StandingArtifact | None:
-        """Returns the artifact that covers a version in a domain, with its verdict, or None if there is none."""
+        """Returns the artifact that covers a version in a domain, with its verdict, or None if there is none.
+
+        Products share version numbers. So if the component is not known, the version must name it.
+        """
         standing = self.standing(domain, version, component)
         for at, subject, spec in self._artifacts(domain, version, component):
-            if standing.artifact == f"domains/{at}/{subject}":
+            if standing.artifact == f"domains/{at}/{subject}" and (
+                component or version != spec.version
+            ):
                 verdict = body_of(self._facts, Key(at, subject, "artifact_verdict"))
                 return standing, spec, verdict or artifact_pb2.ArtifactVerdict()
         return None
+
+    def components_with(self, domain: str, version: str) -> set[str]:
+        """Returns the components that have an artifact of this version in a domain or above."""
+        return {spec.component for _, _, spec in self._artifacts(domain, version, "")}
 
     def firmware(
         self, domain: str, version: str, model: str

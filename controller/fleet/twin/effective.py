@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from controller.fleet.facts import Facts, body_of, exists, state_of
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.twin.configuration_drift import configuration_hash, spell_path
 from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, VERSION_FIELD
 from federation.codec import Write
@@ -168,9 +168,11 @@ def effective_state_of_all(along: Iterable[PolicyAt]) -> EffectiveState:
 
 
 def component_type_of(facts: Facts, domain: str, subject: str) -> str:
-    """Returns the declared type of a node; empty if none is declared."""
-    spec = body_of(facts, Key(domain, subject, "node_spec"))
-    return spec.component_type if spec is not None else ""
+    """Returns the component to which a node's version belongs, as `main_component` does."""
+    return main_component(
+        body_of(facts, Key(domain, subject, "node_spec")),
+        body_of(facts, Key(domain, subject, "actual_state")),
+    )
 
 
 def _join(

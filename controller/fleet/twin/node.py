@@ -33,7 +33,7 @@ from controller.fleet.facts import (
     updated_ms,
     winners_of,
 )
-from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.supply.certificates import chain_of
 from controller.fleet.twin.connectivity import (
     fill_present_link,
@@ -161,7 +161,7 @@ def _fill_software(node: node_pb2.Node, gate: AdmissionPolicy) -> None:
     version = node.actual_state.reported_version
     if not version:
         return
-    component = node.spec.component_type
+    component = main_component(node.spec, node.actual_state)
     held = gate.artifact(node.domain, version, component)
     if held is None:
         return

@@ -66,5 +66,11 @@ async def needed_in(replica: Replica, top: str) -> set[str]:
     values = [columns.values[name].values for name in names]
     wanted |= {tuple(held[code] for held, code in zip(values, each, strict=True)) for each in codes}
     gate = AdmissionPolicy(state, 0)
-    found = [gate.artifact(*each) for each in wanted if each[1]]
+    # A node whose component is not known here may turn out to run any that has this version.
+    found = [
+        gate.artifact(domain, version, each)
+        for domain, version, component in wanted
+        if version
+        for each in ([component] if component else gate.components_with(domain, version))
+    ]
     return {artifact.digest for _, artifact, _ in filter(None, found) if artifact.digest}

@@ -227,7 +227,7 @@ async def test_nodes_that_run_what_is_not_verified_are_listed_and_raised(
     await believe(root, entry)
     await create(root, spec(enveloped(builder, provenance())))
     for node, version in (("good", "1.4.7"), ("bad", "1.4.8"), ("mute", "")):
-        await create_node(root, node)
+        await create_node(root, node, component=spec().component)
         if version:
             await run_version(root, node, version)
 

@@ -39,6 +39,7 @@ async def declare_artifact(
     spec.measurements.registers.add(register="program", value=value)
     existence = facts_pb2.Existence(exists=True)
     await write(controller, f"artifacts/v{version[0]}", existence=existence, artifact=spec)
+    await write(controller, "nodes/n1", node_spec=node_pb2.NodeSpec(component_type="gateway"))
 
 
 def baseline(controller: Served) -> attestation_pb2.AttestationBaseline:

@@ -38,7 +38,9 @@ def sent(controller: MemoryController) -> command_pb2.Action:
     return action_for(controller.state, ROOT, "n1", DESIRED)
 
 
-def judge(controller: MemoryController, spec: artifact_pb2.ArtifactSpec, state: Any) -> None:
+def judge(
+    controller: MemoryController, spec: artifact_pb2.ArtifactSpec, state: Any, name: str = "a"
+) -> None:
     """Declares an artifact with a verdict."""
     verdict = artifact_pb2.ArtifactVerdict(
         state=state,
@@ -47,7 +49,13 @@ def judge(controller: MemoryController, spec: artifact_pb2.ArtifactSpec, state: 
         trust_digest=trust_digest(effective_policy(controller.state, ROOT)),
     )
     existence = facts_pb2.Existence(exists=True)
-    write(controller, "artifacts/a", existence=existence, artifact=spec, artifact_verdict=verdict)
+    write(
+        controller,
+        f"artifacts/{name}",
+        existence=existence,
+        artifact=spec,
+        artifact_verdict=verdict,
+    )
 
 
 def test_a_policys_configuration_is_sent_with_the_policy() -> None:
@@ -88,6 +96,7 @@ def test_where_nothing_governs_and_for_other_actions_the_action_stays() -> None:
 def test_a_version_comes_with_its_content_and_one_that_is_not_admitted_does_not_come() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(target_version="1.4.7"))
+    write(root, "nodes/n1", node_spec=node_pb2.NodeSpec(component_type="rempart"))
     assert sent(root).apply_config == command_pb2.ApplyConfig(target_version="1.4.7")
     spec = artifact_pb2.ArtifactSpec(
         component="rempart",
@@ -99,6 +108,27 @@ def test_a_version_comes_with_its_content_and_one_that_is_not_admitted_does_not_
     assert sent(root).apply_config == expected
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     write(root, f"domains/{ROOT}", supply_policy=enforced)
+    assert sent(root) == DESIRED
+
+
+def test_a_node_without_a_type_gets_the_content_of_its_only_component_or_none() -> None:
+    root = root_controller()
+    write(root, "nodes/n1", desired_state=node_pb2.DesiredState(target_version="2.0"))
+    digests = {"camera": f"sha256:{'0' * 64}", "gateway": f"sha256:{'1' * 64}"}
+    for name, digest in digests.items():
+        spec = artifact_pb2.ArtifactSpec(component=name, version="2.0", digest=digest)
+        judge(root, spec, artifact_pb2.VERIFICATION_STATE_VERIFIED, name)
+
+    def content_for(*components: str) -> str:
+        reported = node_pb2.ActualState(components=[{"name": name} for name in components])
+        write(root, "nodes/n1", actual_state=reported)
+        return sent(root).apply_config.payload_digest
+
+    assert content_for("gateway") == digests["gateway"]
+    assert content_for() == content_for("modem") == content_for("camera", "gateway") == ""
+    enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    write(root, f"domains/{ROOT}", supply_policy=enforced)
+    content_for("modem")
     assert sent(root) == DESIRED
 
 
