@@ -155,7 +155,7 @@ def _standings(replica: Replica, asked: Any) -> tuple[list[Standing | None], npt
     columns = replica.nodes.columns
     gate = AdmissionPolicy(replica.state, wall_clock_ms())
     codes = np.stack(
-        [columns.column(name)[asked] for name in ("domain", "component_type", "release")], axis=1
+        [columns.column(name)[asked] for name in ("domain", "main_component", "release")], axis=1
     )
     of_row = np.zeros(len(asked), np.int64)
     if not len(codes):
@@ -168,7 +168,7 @@ def _standings(replica: Replica, asked: Any) -> tuple[list[Standing | None], npt
         version = values["release"].values[release][0]
         found.append(
             gate.standing(
-                values["domain"].values[domain], version, values["component_type"].values[component]
+                values["domain"].values[domain], version, values["main_component"].values[component]
             )
             if version
             else None

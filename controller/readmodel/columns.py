@@ -120,6 +120,7 @@ INTERNED: dict[str, Any] = {
     "constraints": b"",
     "governing_policy": "",
     "batch_id": "",
+    "main_component": "",
 }
 
 #: Columns that tell what a row was computed from.

@@ -117,6 +117,8 @@ class NodeSummary(NamedTuple):
     #: 100 without a battery.
     battery_pct: int = 100
     usual_update_s: int = DEFAULT_UPDATE_S
+    #: The component to which the node's version belongs; empty if it is not known.
+    main_component: str = ""
 
 
 def hash_of(text: str) -> int:
@@ -149,7 +151,7 @@ def summarise(
         unconfirmed=any_unconfirmed(facts, domain, winners),
         conflicted=at.home.disputed or bool(conflicted(facts, held)),
         valid_until_ms=valid_until_ms,
-        component_type=main_component(bodies.get("node_spec"), bodies.get("actual_state")),
+        main_component=main_component(bodies.get("node_spec"), bodies.get("actual_state")),
         **fields,
         **compared._asdict(),
     )
@@ -205,6 +207,7 @@ def _declared(bodies: dict[str, Any]) -> dict[str, Any]:
             kind=spec.kind,
             region=spec.region,
             zone=spec.zone,
+            component_type=spec.component_type,
             tags=tuple(sorted(set(spec.tags))),
             labels=tuple(sorted(spec.labels.items())),
             serial_hash=hash_of(spec.hardware.serial),
@@ -279,7 +282,7 @@ _ALIKE = (
     "health", "policy", "target_version", "effective_version", "governing_policy", "drift_state",
     "drift_score", "drift_severity", "drift_objects", "drift_waived", "drift_unknown",
     "unconfirmed", "conflicted", "incident", "integrity", "serial_hash", "batch_id",
-    "update_stuck", "battery_pct", "constraints", "usual_update_s", "clock_ahead_s",
+    "update_stuck", "battery_pct", "constraints", "usual_update_s", "clock_ahead_s", "main_component",
 )  # fmt: skip
 
 
@@ -358,5 +361,6 @@ def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
         m.update_stuck,
         m.battery_pct,
         m.usual_update_s,
+        m.main_component,
     )
     return summary, Basis(Grounds(m.policies, m.admissions, m.gated), m.inputs)

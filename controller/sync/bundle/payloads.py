@@ -61,7 +61,7 @@ async def needed_in(replica: Replica, top: str) -> set[str]:
         for domain in domains
     }
     rows = np.flatnonzero(columns.in_domains(set(domains)))
-    names = ("domain", "effective_version", "component_type")
+    names = ("domain", "effective_version", "main_component")
     codes = {*zip(*(columns.column(name, rows).tolist() for name in names), strict=True)}
     values = [columns.values[name].values for name in names]
     wanted |= {tuple(held[code] for held, code in zip(values, each, strict=True)) for each in codes}
