@@ -29,7 +29,6 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
         term=state.authority.term_of(settings.domain),
         clock=clock,
         credit_bytes=CREDIT_BYTES,
-        subscriptions=settings.subscriptions,
         backlog_events=settings.backlog_events,
     )
 

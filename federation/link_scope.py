@@ -1,8 +1,8 @@
 """Decides which streams are sent on the link between a parent and a child, and in which direction.
 
-The child sends everything of its subtree. The parent sends the domains on the child's path, the child's own domain, its
-subtree and its subscriptions. The parent sends audit streams only if they were written in the subtree. A controller's
-own events are also sent back to it and to those above it, because they may have lost them.
+The child sends everything of its subtree. The parent sends the domains on the child's path, the child's own domain
+and its subtree, never a sibling's. The parent sends audit streams only if they were written in the subtree. A
+controller's own events are also sent back to it and to those above it, because they may have lost them.
 
 A domain can keep its observations (`federation.data_policy`). Then its telemetry streams are not sent up at all: a
 stream without some of its events would have no valid chain.
@@ -23,14 +23,13 @@ from federation.state import State
 class LinkScope:
     """The rules as one side applies them.
 
-    `peer`, `peer_domain` and `subscriptions` are complete after the peer's hello.
+    `peer` and `peer_domain` are complete after the peer's hello.
     """
 
     state: State
     own_domain: str
     own_controller: str
     peer_role: PeerRole
-    subscriptions: frozenset[str]
     peer: str = ""
     peer_domain: str = ""
 
@@ -43,7 +42,7 @@ class LinkScope:
         """Tells whether a domain's events are sent on this link, in either direction."""
         child = self.own_domain if self.peer_role is PeerRole.PARENT else self.peer_domain
         path = self.table.path_of(child) or (child,)
-        return domain in path or self.table.is_within(domain, child) or domain in self.subscriptions
+        return domain in path or self.table.is_within(domain, child)
 
     def is_sent(self, stream: StreamId) -> bool:
         """Tells whether a stream is sent to the peer."""

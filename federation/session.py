@@ -79,13 +79,7 @@ class Session:
         self.last_level_ms: int | None = None
         self._state = state
         self._settings = settings
-        self._scope = LinkScope(
-            state,
-            settings.domain,
-            settings.controller,
-            settings.peer_role,
-            frozenset(settings.subscriptions),
-        )
+        self._scope = LinkScope(state, settings.domain, settings.controller, settings.peer_role)
         self._intake = Intake(state, self._scope, settings.budget_of)
         self._comparison = Comparison(state, self._scope.is_shared)
         self._outbox = Outbox(
@@ -340,7 +334,6 @@ class Session:
         self.peer_domain = hello.domain
         self.peer_replica = hello.replica
         self._scope.peer, self._scope.peer_domain = hello.controller, hello.domain
-        self._scope.subscriptions |= frozenset(hello.subscriptions)
         self._outbox.may_lack_events = REMOVED_EVENTS_VERSION in hello.versions
         self._credit.opened(hello.credit_bytes)
         self._intake.opened(hello.controller)

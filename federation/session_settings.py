@@ -47,7 +47,6 @@ class Settings:
     heartbeat_ms: int = HEARTBEAT_MS
     #: Longest time between two frames of the peer. Its strategy may set a shorter time, never a longer one.
     peer_heartbeat_ms: int = HEARTBEAT_MS
-    subscriptions: tuple[str, ...] = ()
     #: Number of events that the other side probably lacks. The dialled side uses it to limit replays.
     backlog_events: int = 0
     #: None on the side that dials.

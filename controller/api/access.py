@@ -100,7 +100,7 @@ class AccessChecks(Part):
                 raise InvalidField("principal", "is not one such as user:bob")
             self._check_may_ask(caller, domain)
             bearing = Bearing(request.principal)
-        denial = self._gate.denial(method, rule.role, bearing, {domain})
+        denial = self._gate.denial(method, rule.role, bearing, {domain}, {domain})
         return access_pb2.CheckAccessResponse(
             allowed=denial is None or not self._gate.enforced,
             role=_in_message(rule.role),

@@ -22,7 +22,6 @@ from controller.api.watching import (
 )
 from controller.api.writes import write
 from controller.auth.caller import Caller
-from controller.auth.methods import method_of
 from controller.fleet.attention.conditions import Cause, Kind, Severity, item_id
 from controller.fleet.attention.marks import check_mark, new_mark
 from controller.fleet.attention.queue import Item
@@ -85,8 +84,7 @@ class AttentionService(Part):
         self, request: attention_pb2.GetAttentionItemRequest, caller: Caller
     ) -> attention_pb2.GetAttentionItemResponse:
         """Returns one item."""
-        item = await self._item(request.name)
-        self._replica.gate.check_domain(method_of(request), caller, item.domain)
+        item = await self._item(request.name, caller)
         return attention_pb2.GetAttentionItemResponse(item=self._message(item))
 
     async def watch_attention_items(
@@ -107,7 +105,7 @@ class AttentionService(Part):
         # A call that another controller forwarded holds the item as that controller sees it: it may know of links that
         # this controller does not see.
         was_seen = caller.via and request.HasField("seen")
-        item = _seen(request) if was_seen else await self._item(request.name)
+        item = _seen(request) if was_seen else await self._item(request.name, caller)
         request.seen.CopyFrom(self._message(item))
 
         def decide(draft: WriteContext) -> None:
@@ -122,14 +120,15 @@ class AttentionService(Part):
         resource = f"domains/{item.domain}/{request.name}"
         return await write(self._replica, request, caller, item.domain, resource, decide, show)
 
-    async def _item(self, name: str) -> Item:
-        """Returns an item. Raises `InvalidWrite` or `NotFound`."""
+    async def _item(self, name: str, caller: Caller) -> Item:
+        """Returns an item that the caller may read. Raises `InvalidWrite` or `NotFound`."""
         id_ = id_in_name(name, "attention")
         await self._feed.settle()
         item = self._feed.queue.get(id_)
-        if item is None:
+        if item is None or not self._replica.gate.sees(caller)(item.domain):
             raise NotFound(
-                f"{name} is not there: its cause has ended, or is not known to this controller",
+                f"{name} is not there: its cause has ended, this controller does not know it, or it is of a domain "
+                "that you may not read",
                 subject=name,
             )
         return item
@@ -206,8 +205,9 @@ class ItemWatch:
         token = self._resume_token
         revision = queue.revision
         if since >= 0:
-            for id_ in queue.ended_after(since):
-                yield Step(token, item_name(id_))
+            for id_, domain in queue.ended_after(since).items():
+                if self._wanted.covers(domain):
+                    yield Step(token, item_name(id_))
         for step in self._changes(token, since):
             yield step
         token = self._token(revision)

@@ -56,7 +56,7 @@ class ItemFilter:
 
     def __init__(self, replica: Replica, request: Any) -> None:
         self._scope = Scope(replica, request)
-        self.domains = self._scope.domains
+        self.domains, self.covers = self._scope.domains, self._scope.holds
         for name, known in (("kinds", Kind), ("states", MarkState)):
             if not set(getattr(request, name)) <= {int(each) for each in known}:
                 raise InvalidField(name, "holds a value that is none of them")

@@ -9,6 +9,7 @@ import contextlib
 from collections.abc import Iterable
 
 from controller.api.node_past import OutOfReach, PastReader, Walk
+from controller.auth.authorizer import sees_all
 from controller.eventlog.errors import LogError
 from controller.fleet.facts import effective_ms, timestamp
 from controller.readmodel.lineage import places_of
@@ -80,7 +81,7 @@ def _claim(
 async def _earlier_masters(replica: Replica, domain: str) -> list[str]:
     """Returns the masters named in earlier records, latest first, as far back as the log reaches."""
     key = authority_key(domain)
-    walk = Walk(PastReader(replica), places_of(key, replica.state.siblings(key)))
+    walk = Walk(PastReader(replica), places_of(key, replica.state.siblings(key)), sees_all)
     found: list[str] = []
     with contextlib.suppress(OutOfReach):
         async for past in walk.events():

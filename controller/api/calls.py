@@ -240,7 +240,8 @@ class RefusalAudit:
             suppressed_count=self._suppressed,
         )
         self._suppressed = 0
-        domain = metadata.get("domain") or self._replica.config.controller.domain
+        hidden = error.hidden_domain if isinstance(error, AccessDenied) else ""
+        domain = hidden or metadata.get("domain") or self._replica.config.controller.domain
         try:
             await self._replica.journal().submit(lambda p: write_audit(p, record, domain=domain))
         except (JournalError, LogError, FederationError):

@@ -12,6 +12,7 @@ from controller.api.scopes import Scope
 from controller.api.services import Part
 from controller.api.watching import Watch, reply_of
 from controller.api.writes import write
+from controller.auth.authorizer import Sees
 from controller.auth.caller import Caller
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.issuing import command_id_of, facts_of
@@ -158,7 +159,8 @@ class CommandService(Part):
             f"{MAX_STAMP - stamp:020d}/{command_id}"
             for stamp, command_id in listed_commands(self._state, request.domain)
         )
-        return listed(request, places, lambda place: self._listed(request, place.partition("/")[2]))
+        sees = self._replica.gate.sees(caller)
+        return listed(request, places, lambda at: self._listed(request, at.partition("/")[2], sees))
 
     async def list_deliveries(
         self, request: command_pb2.ListDeliveriesRequest, caller: Caller
@@ -192,11 +194,13 @@ class CommandService(Part):
                     return
 
     def _listed(
-        self, request: command_pb2.ListCommandsRequest, command_id: str
+        self, request: command_pb2.ListCommandsRequest, command_id: str, sees: Sees
     ) -> command_pb2.Command | None:
         """Returns the command if it matches the list's filters, otherwise None."""
         targets = targets_of(self._state, command_id) if request.node else []
-        at_node = next((each for each in targets if each.node == request.node), None)
+        at_node = next(
+            (each for each in targets if each.node == request.node and sees(each.domain)), None
+        )
         if request.node and at_node is None:
             return None
         command = _view(self._state, command_id)

@@ -131,12 +131,16 @@ class _View:
         """Returns the open recorded conflicts. A resumed watch also checks the others: they may be resolved since."""
         ledger = self._state.conflicts
         if self._resumes:
-            return list(ledger.recorded)
+            return [
+                i for i, (key, _) in ledger.recorded.items() if self._domain in ("", key.domain)
+            ]
         return [i for key, i in ledger.open_keys.items() if i in ledger.recorded]
 
     def touched(self, applied: Applied) -> Iterator[str]:
         """Yields the conflicts that a commit recorded, and shown conflicts that it resolved."""
         for key in applied.keys:
+            if self._domain not in ("", key.domain):
+                continue
             if key.aspect == "conflict":
                 yield key.subject.partition("/")[2]
             elif key in self._open and self._state.conflicts.open_keys.get(key) != self._open[key]:

@@ -71,6 +71,7 @@ class ControllerService(Part):
     ) -> controller_pb2.GetStatusResponse:
         """Returns the status of this controller. Values that the log cannot provide now are left out."""
         replica, config = self._replica, self._replica.config
+        sees = replica.gate.sees(caller)
         status = controller_pb2.GetStatusResponse(
             controller=config.controller.id,
             replica=config.controller.replica,
@@ -83,7 +84,7 @@ class ControllerService(Part):
             clock=timestamp(max(wall_clock_ms(), wall_ms_of(replica.state.clock))),
             version=self._version,
             connected_nodes=self._connected_nodes(),
-            missing_payloads=self._payloads.missing,
+            missing_payloads=self._payloads.missing if sees(self._own_domain) else (),
             kept_history=[
                 _kept_history("", config.history),
                 *(
@@ -91,6 +92,7 @@ class ControllerService(Part):
                         each.domain, history_of(config.history, replica.state, each.domain)
                     )
                     for each in config.history.domains
+                    if sees(each.domain)
                 ),
             ],
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Callable, Hashable, Sequence
+from functools import partial
 from typing import Any
 
 from controller.api.graph_reads import GraphReads
@@ -15,6 +16,7 @@ from controller.api.graph_watches import GraphWatch
 from controller.api.node_past import everything_at, freshness_at, past_time_ms
 from controller.api.resources import Change, ResourceMethods
 from controller.api.scopes import Scope
+from controller.auth.authorizer import Sees, sees_all
 from controller.auth.caller import Caller
 from controller.fleet.facts import Facts, body_of, home_of, resource_name, state_of
 from controller.fleet.graph.health import fill_health
@@ -110,7 +112,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         if new is None:
             return
         if old is None:
-            _check_ends(facts, change.domain, new)
+            _check_ends(facts, change.domain, new, self._replica.gate.sees(change.caller))
         elif ends_of(new) != ends_of(old):
             raise InvalidWrite(
                 "the ends of an edge never change; delete it, and create the other one",
@@ -121,7 +123,8 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     def complete(self, resource: graph_pb2.Relationship, facts: Facts, subject: str) -> None:
         """Adds the health of an edge."""
         edge = declared_edge(facts, resource.domain, subject)
-        condition = self._reads().judge.condition_of(edge) if edge is not None else None
+        # Who may read the edge may know its health, also if one of its ends has moved out of its domain.
+        condition = self._reads(sees_all).judge.condition_of(edge) if edge is not None else None
         if condition is not None:
             fill_health(resource.health, condition)
 
@@ -156,37 +159,39 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.GetGraphRequest, caller: Caller
     ) -> graph_pb2.GetGraphResponse:
         """Returns the part of the graph around a vertex, now or as it was known at a past time."""
+        sees = self._replica.gate.sees(caller)
         if not request.HasField("as_of_time"):
-            return self._reads().surroundings_of(request)
+            return self._reads(sees).surroundings_of(request)
         time_ms, domain = past_time_ms(request), self._domain_of(request.root)
         is_known = domain in self._state.authority.records
         domains = self._replica.nodes.tree.subtree(domain) if is_known else []
         facts = await everything_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
-        return GraphReads(facts, read_all(facts), freshness).surroundings_of(request)
+        return GraphReads(facts, read_all(facts), freshness, sees).surroundings_of(request)
 
     async def watch_graph(
         self, request: graph_pb2.WatchGraphRequest, caller: Caller
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Streams the part of the graph around a vertex, then every change."""
-        async for step in GraphWatch(self._reads, self._sign, request).steps(request.resume_token):
+        reads = partial(self._reads, self._replica.gate.sees(caller))
+        async for step in GraphWatch(reads, self._sign, request).steps(request.resume_token):
             yield step
 
     async def get_impact(
         self, request: graph_pb2.GetImpactRequest, caller: Caller
     ) -> graph_pb2.GetImpactResponse:
         """Returns what depends on a vertex."""
-        return self._reads().impact(request)
+        return self._reads(self._replica.gate.sees(caller)).impact(request)
 
     async def find_paths(
         self, request: graph_pb2.FindPathsRequest, caller: Caller
     ) -> graph_pb2.FindPathsResponse:
         """Returns paths between two vertices."""
-        return self._reads().paths(request)
+        return self._reads(self._replica.gate.sees(caller)).paths(request)
 
-    def _reads(self) -> GraphReads:
+    def _reads(self, sees: Sees) -> GraphReads:
         freshness = freshness_of(self._replica)
-        return GraphReads(self._state, self._index.edges(), freshness, self._catching_up())
+        return GraphReads(self._state, self._index.edges(), freshness, sees, self._catching_up())
 
     def _domain_of(self, vertex: str) -> str:
         """Returns the domain in which a vertex lives, or lived; for a domain, itself. By default, that of this
@@ -246,7 +251,11 @@ def _holder(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:
     return common_ancestor(state_of(facts).authority, one, other)
 
 
-def _check_ends(facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec) -> None:
+def _check_ends(facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, sees: Sees) -> None:
+    for end in ends_of(spec):
+        placed = home_of(facts, end) if end.startswith(f"{NODES}/") else None
+        if not sees(placed.domain if placed is not None else end.removeprefix(f"{DOMAINS}/")):
+            raise NotFound(f"{end} is not known in {domain} or below", subject=end)
     for home in _homes(facts, spec):
         if not state_of(facts).authority.is_within(home, domain):
             raise InvalidField(

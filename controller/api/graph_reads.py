@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from controller.api.paging import Page, Room, bad_token, page_of
+from controller.auth.authorizer import Sees
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import Facts, body_of, timestamp
 from controller.fleet.graph.health import EdgeJudge, fill_health
@@ -68,11 +69,12 @@ class GraphReads:
         facts: Facts,
         declared: DeclaredEdges,
         freshness: Freshness,
+        sees: Sees,
         catching_up: frozenset[str] = frozenset(),
     ) -> None:
         self._facts = facts
         self._freshness = freshness
-        self._surroundings = Surroundings(facts, declared)
+        self._surroundings = Surroundings(facts, declared, sees)
         self.judge = EdgeJudge(facts, self._surroundings, freshness, catching_up)
 
     def surroundings_of(self, request: Any) -> graph_pb2.GetGraphResponse:

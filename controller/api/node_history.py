@@ -49,13 +49,13 @@ class NodeHistory(Part):
                     "aspects",
                     f"names {aspect[:80]!r}; the aspects of a node are {', '.join(LISTED_ASPECTS)}",
                 )
-        reader = PastReader(self._replica)
+        reader, sees = PastReader(self._replica), self._replica.gate.sees(caller)
         starts = (
             _read_places(page.after, subject)
             if page.after
             else _newest(self._state, subject, frozenset(request.aspects or LISTED_ASPECTS))
         )
-        walk, room, goes_on = Walk(reader, starts), Room(), False
+        walk, room, goes_on = Walk(reader, starts, sees), Room(), False
         reply = node_pb2.ListNodeEventsResponse(
             as_of_time=freshness_of(self._replica).as_of(home.domain)
         )

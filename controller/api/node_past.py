@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
+from controller.auth.authorizer import Sees
 from controller.errors.exceptions import ServiceError
 from controller.fleet.resource import POLICY
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
@@ -152,7 +153,8 @@ class PastReader:
 
     def _decoded(self, place: Place, raw: bytes, offset: int, time_ms: int) -> PastEvent | None:
         write = self._state.decoder.decode(place.stream, place.dot.sequence, raw)
-        if write is None:
+        # A place can come from a page token, and the context of an event from a compromised controller.
+        if write is None or (write.subject, write.aspect) != (place.key.subject, place.key.aspect):
             self.missing += 1
             return None
         return PastEvent(place, write, event_pb2.Event.FromString(raw), offset, time_ms)
@@ -176,10 +178,14 @@ class PastReader:
 
 
 class Walk:
-    """Follows events back to the events they replaced, newest commit first."""
+    """Follows events back to the events they replaced, newest commit first.
 
-    def __init__(self, reader: PastReader, starts: Iterable[Place]) -> None:
+    Events of domains that the caller does not see count as missing.
+    """
+
+    def __init__(self, reader: PastReader, starts: Iterable[Place], sees: Sees) -> None:
         self._reader = reader
+        self._sees = sees
         self._known: set[Place] = set()
         self._heap: list[tuple[int, Place]] = []
         self._push(starts)
@@ -200,7 +206,7 @@ class Walk:
 
     def _push(self, places: Iterable[Place]) -> None:
         for place in places:
-            offset = self._reader.offset(place)
+            offset = self._reader.offset(place) if self._sees(place.key.domain) else None
             if offset is None:
                 self._reader.missing += 1
             elif place not in self._known:

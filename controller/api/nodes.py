@@ -15,7 +15,9 @@ from controller.api.paging import Room, page_of
 from controller.api.scopes import Scope
 from controller.api.services import Part
 from controller.api.watching import Watch, reply_of
+from controller.auth.authorizer import Sees
 from controller.auth.caller import Caller
+from controller.auth.methods import method_of
 from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
 from controller.fleet.lifecycle.stages import legal_from, stage_of
 from controller.fleet.resource import POLICY
@@ -73,6 +75,8 @@ class NodeReads(Part):
             time_ms = past_time_ms(request)
             facts = await facts_at(self._replica, [subject], time_ms)
             freshness = freshness_at(self._replica, facts, time_ms)
+            if (then := home_of(facts, subject)) is not None:
+                self._replica.gate.check_domain(method_of(request), caller, then.domain)
         with_drift = _wants_drift(request.read_mask)
         node = whole_node(facts, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
@@ -118,7 +122,7 @@ class NodeReads(Part):
             reply = reply_of(step, node_pb2.WatchNodesResponse)
             if reply.deleted:
                 shown.pop(step.item, None)
-                view.explain_removal(reply)
+                view.explain_removal(reply, replica.gate.sees(caller))
             elif request.read_mask.paths and not reply.bookmark:
                 keep_masked(request.read_mask, reply.changed)
                 # Leave out changes that the mask hides.
@@ -281,11 +285,16 @@ class _NodeView:
         return sorted({*fitting, *pending})
 
     def touched(self, applied: Applied) -> Iterator[str]:
-        """Yields the nodes that a commit changed, including those whose computed values changed."""
+        """Yields the nodes that a commit changed, including those whose computed values changed.
+
+        A move writes in both domains, so a node that leaves is among them.
+        """
         return (
             key.subject
             for key in applied.keys
-            if key.subject.startswith("nodes/") and key.aspect not in HISTORY_ASPECTS
+            if key.subject.startswith("nodes/")
+            and key.aspect not in HISTORY_ASPECTS
+            and self._wanted.holds(key.domain)
         )
 
     def keys(self, item: str) -> Iterator[Key]:
@@ -313,11 +322,12 @@ class _NodeView:
         self._wanted.complete(node, summary, freshness)
         return node
 
-    def explain_removal(self, reply: node_pb2.WatchNodesResponse) -> None:
+    def explain_removal(self, reply: node_pb2.WatchNodesResponse, sees: Sees) -> None:
         """Fills in why a node is no longer visible."""
         home = home_of(self._state, reply.deleted)
         if home is not None and not self._wanted.holds(home.domain):
-            reply.cause, reply.moved_to_domain = reads_pb2.REMOVAL_CAUSE_MOVED, home.domain
+            reply.cause = reads_pb2.REMOVAL_CAUSE_MOVED
+            reply.moved_to_domain = home.domain if sees(home.domain) else ""
         elif find_node(self._state, reply.deleted) is None:
             reply.cause = reads_pb2.REMOVAL_CAUSE_DELETED
         else:

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from controller.api.services import Part
 from controller.api.writes import parent_of, write_as_parent
 from controller.auth.caller import Caller
-from controller.auth.scope import root_of
+from controller.auth.methods import method_of
+from controller.auth.scope import NOT_KNOWN, root_of
 from controller.eventlog.errors import LogError
 from controller.fleet.facts import Facts
 from controller.fleet.twin.fields import check_id, check_text
@@ -69,7 +70,7 @@ class SigningKeyService(Part):
     ) -> signing_key_pb2.RevokeControllerResponse:
         """Revokes the streams of a controller below, and grants it a new key if the request has one."""
         state, controller = self._state, request.controller
-        domain = self._domain_of(request)
+        domain = self._domain_of(request, caller)
         subject = f"controllers/{controller}"
         positions = await self._positions(domain, request)
 
@@ -95,7 +96,7 @@ class SigningKeyService(Part):
         self, request: signing_key_pb2.GrantSigningKeyRequest, caller: Caller
     ) -> signing_key_pb2.GrantSigningKeyResponse:
         """Grants a key to a controller below."""
-        domain = self._domain_of(request)
+        domain = self._domain_of(request, caller)
         subject = f"controllers/{request.controller}"
 
         def decide(draft: WriteContext) -> None:
@@ -169,12 +170,15 @@ class SigningKeyService(Part):
     def _domain_of(
         self,
         request: signing_key_pb2.RevokeControllerRequest | signing_key_pb2.GrantSigningKeyRequest,
+        caller: Caller,
     ) -> str:
         """Returns the domain that the controller in a request serves. Raises core errors."""
         check_id(request.controller, "controller")
         check_text(request.reason, "reason")
-        root = root_of(self._state, self._replica.config.controller.domain)
-        return domain_below(self._state, root, request.controller)
+        state, controller = self._state, request.controller
+        served = state.authority.domain_served_by(controller) or state.keys.domain_of(controller)
+        self._replica.gate.check_domain(method_of(request), caller, served or NOT_KNOWN)
+        return domain_below(state, root_of(state, self._own_domain), controller)
 
     async def _positions(
         self, domain: str, request: signing_key_pb2.RevokeControllerRequest

@@ -115,7 +115,8 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         believer = domain = artifact.domain
         if request.for_domain:
             believer = check_id(request.for_domain, "for_domain")
-            check_domain(state, believer)
+            if self._replica.gate.sees(caller)(believer):
+                check_domain(state, believer)
             if not state.authority.is_within(believer, domain):
                 raise InvalidWrite(
                     f"domain {believer} is not below {domain}: the artifact is not there for its nodes",

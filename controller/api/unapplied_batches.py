@@ -8,6 +8,7 @@ from controller.api.paging import listed
 from controller.api.services import Part
 from controller.api.writes import parent_of, write_as_parent
 from controller.auth.caller import Caller
+from controller.auth.methods import method_of
 from controller.fleet.facts import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_domain_filter, check_text
 from controller.replica.writes import WriteContext
@@ -54,6 +55,7 @@ class UnappliedBatchMethods(Part):
         if not request.reason:
             raise InvalidField("reason", "is required: it is what the audit log will say")
         domain = _domain_in(request.name)
+        self._replica.gate.check_domain(method_of(request), caller, domain)
 
         def decide(draft: WriteContext) -> None:
             batch = _named(self._state, request.name)

@@ -6,14 +6,14 @@ The rules are in `controller.auth.methods`, the grants in `controller.auth.bindi
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from controller.auth.bindings import ROLE_BINDING, Bearing, Grant, Grants, read_bindings
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, OPEN_SERVICES
 from controller.auth.roles import Role
-from controller.auth.scope import Place, domains_of, root_of
+from controller.auth.scope import NOT_KNOWN, Place, domains_of, root_of, stated_domains
 from controller.errors.exceptions import AccessDenied
 from federation.state import Applied, State
 
@@ -26,6 +26,14 @@ GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, "authority", "genesis"})
 
 #: Longest domain id, in characters. A caller may send a longer text in its place; the message is cut to this.
 MAX_ID = 63
+
+#: Tells whether a caller may read the data of a domain.
+Sees = Callable[[str], bool]
+
+
+def sees_all(domain: str) -> bool:
+    """The `Sees` of a reader that needs no role."""
+    return True
 
 
 class Authorizer:
@@ -75,8 +83,25 @@ class Authorizer:
         domains = domains_of(rule.place, request, self._state, self._own_domain)
         if not domains and rule.place is Place.LISTED:
             self._narrow(method, request, bearing, rule.role)
-        elif denial := self.denial(method, rule.role, bearing, domains):
+            return
+        stated = stated_domains(rule.place, request, self._own_domain)
+        if denial := self.denial(method, rule.role, bearing, domains, stated):
             raise denial
+
+    def sees(self, caller: Caller) -> Sees:
+        """Returns the test for data that leaves this controller: it must belong to a domain that the caller may read.
+
+        A long-running call can keep the test: it follows changes of permissions.
+        """
+
+        def sees(domain: str) -> bool:
+            return self.allows(Role.VIEWER, caller, domain)
+
+        return sees
+
+    def allows(self, role: Role, caller: Caller, domain: str) -> bool:
+        """Tells whether a caller has a role in a domain, or needs none."""
+        return not self.enforced or self._covers(self.bearing_of(caller), role, domain)
 
     def check_domain(self, method: str, caller: Caller, domain: str) -> None:
         """Checks the permission again, once the domain of the named resource is known. Raises `AccessDenied`.
@@ -85,56 +110,65 @@ class Authorizer:
         these.
         """
         rule = METHODS.get(method)
-        if rule is not None and rule.place is not Place.NAME_AND_DOMAIN:
-            self.require(rule.role, method, caller, domain)
+        if not self.enforced or rule is None or rule.place is Place.NAME_AND_DOMAIN:
+            return
+        if denial := self.denial(method, rule.role, self.bearing_of(caller), {domain}, ()):
+            raise denial
 
     def require(self, role: Role, action: str, caller: Caller, domain: str) -> None:
-        """Raises `AccessDenied` unless the caller has a role. `action` is a method, or a part of what it can do."""
+        """Raises `AccessDenied` unless the caller has a role. `action` is a method, or a part of what it can do.
+
+        The refusal names the domain.
+        """
         if not self.enforced:
             return
-        denial = self.denial(action, role, self.bearing_of(caller), {domain})
+        denial = self.denial(action, role, self.bearing_of(caller), {domain}, {domain})
         if denial is not None:
             raise denial
 
     def denial(
-        self, action: str, role: Role, bearing: Bearing, domains: Iterable[str]
+        self,
+        action: str,
+        role: Role,
+        bearing: Bearing,
+        domains: Collection[str],
+        stated: Collection[str],
     ) -> AccessDenied | None:
         """Returns why a caller may not do something in these domains, or None if it may.
 
         Without domains, the role in any domain is enough. For a domain that is not known here, the caller needs the
         role in the controller's own domain; the service then reports that the domain is unknown.
+
+        The refusal names a domain only if the caller has `stated` it or may read it. So it is the same for a foreign
+        resource and for one that does not exist.
         """
-        grants = self.grants()
         if role is Role.ANYBODY:
             return None
-        own = self._own_domain
-        missing = [
-            domain
-            for domain in sorted(domains)
-            if not grants.covers(bearing, role, domain if self._is_known(domain) else own)
-        ]
-        anywhere = not domains and not grants.reach(bearing, role)
-        if not missing and not anywhere:
+        missing = [domain for domain in sorted(domains) if not self._covers(bearing, role, domain)]
+        if not missing and (domains or self.grants().reach(bearing, role)):
             return None
-        domain = missing[0][:MAX_ID] if missing else ""
-        asked = action.lstrip("/")
-        if missing and not self._is_known(missing[0]):
-            named = f"domain {domain}" if domain else "what it names"
-            text = (
-                f"{asked}: {named} is not known to this controller; check the name, or ask the controller that knows "
-                f"it. {bearing.principal} has {self._held(bearing)}"
-            )
-            return _denied(action, bearing.principal, text, role)
-        where = f"over domain {domain}" if domain else "somewhere"
+        told = (
+            domain[:MAX_ID]
+            for domain in missing
+            if domain != NOT_KNOWN
+            and (domain in stated or self._covers(bearing, Role.VIEWER, domain))
+        )
+        domain = next(told, "")
+        unnamed = "for what it names, if that exists" if missing else "somewhere"
         text = (
-            f"{asked} needs the role {role.label} {where}, and {bearing.principal} has "
-            f"{self._held(bearing)}; somebody who is domain-admin there can give it: "
+            f"{action.lstrip('/')} needs the role {role.label} {f'over domain {domain}' if domain else unnamed}, and "
+            f"{bearing.principal} has {self._held(bearing)}; {'check the name; ' if missing else ''}somebody who is "
+            "domain-admin there can give the role: "
             f"souverixctl access grant {domain or 'DOMAIN'} {role.label} {shlex.quote(bearing.principal)}"
         )
-        return _denied(action, bearing.principal, text, role, domain)
+        denial = _denied(action, bearing.principal, text, role, domain)
+        if missing and not domain:
+            denial.hidden_domain = missing[0]
+        return denial
 
-    def _is_known(self, domain: str) -> bool:
-        return domain == self._own_domain or domain in self._state.authority.records
+    def _covers(self, bearing: Bearing, role: Role, domain: str) -> bool:
+        is_known = domain in self._state.authority.records
+        return self.grants().covers(bearing, role, domain if is_known else self._own_domain)
 
     def bearing_of(self, caller: Caller) -> Bearing:
         """Returns who calls, and the limits of its grants: the subtrees of its issuer and of who forwarded it."""
@@ -155,7 +189,7 @@ class Authorizer:
 
     def _narrow(self, method: str, request: Any, bearing: Bearing, role: Role) -> None:
         """Limits a list of all domains to the domains that the caller may see."""
-        if denial := self.denial(method, role, bearing, ()):
+        if denial := self.denial(method, role, bearing, (), ()):
             raise denial
         reach = self.grants().reach(bearing, role)
         root = root_of(self._state, self._own_domain)

@@ -57,7 +57,7 @@ _BY_FIELD: Final = {
 }
 
 #: Prefixes of methods that return many things: without `domain`, those of all domains.
-_LISTING: Final = ("List", "Watch", "Find", "Verify")
+_LISTING: Final = ("List", "Watch", "Find", "Verify", "Count", "Report")
 
 
 def place_of(method: MethodDescriptor, scope: int) -> Place:
@@ -98,6 +98,28 @@ def domains_of(place: Place, request: Any, state: State, own_domain: str) -> set
             return _domains_of_items(request.items, state, own_domain)
         case Place.TARGETS:
             return _domains_of_targets(request.targets, state, own_domain)
+
+
+def stated_domains(place: Place, request: Any, own_domain: str) -> set[str]:
+    """Returns those domains of `domains_of` that follow from the request alone. A refusal may always name them."""
+    match place:
+        case Place.OWN:
+            return {own_domain}
+        case Place.DOMAIN | Place.LISTED | Place.NAME_AND_DOMAIN:
+            return {request.domain or own_domain}
+        case Place.NAME | Place.UPDATED:
+            kind, _, rest = (request if place is Place.NAME else updated(request)).name.partition(
+                "/"
+            )
+            return {rest.partition("/")[0]} if kind == "domains" else set()
+        case Place.PARENT if "spec" in request.DESCRIPTOR.fields_by_name:
+            return {request.spec.parent or own_domain}
+        case Place.ITEMS:
+            created = (item for item in request.items if "domain" in item.DESCRIPTOR.fields_by_name)
+            return {item.domain or own_domain for item in created}
+        case Place.TARGETS:
+            return {request.targets.domain}
+    return set()
 
 
 def updated(request: Any) -> Any:

@@ -16,6 +16,8 @@ class AccessDenied(FederationError):
     """The caller has no role that allows this call in this domain. It needs a role, or must ask for less."""
 
     reason = "ACCESS_DENIED"
+    #: The domain in which the role is missing, if the caller must not learn it. The refusal is audited there.
+    hidden_domain = ""
 
 
 class DataKept(AccessDenied):

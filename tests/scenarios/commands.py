@@ -372,6 +372,6 @@ class Commands:
     def _scope(self, at: str, peer: str) -> LinkScope:
         """Returns which streams a controller exchanges with a neighbour."""
         role = PeerRole.PARENT if self._parents.get(at) == peer else PeerRole.CHILD
-        scope = LinkScope(self._controllers[at].state, at, at, role, frozenset())
+        scope = LinkScope(self._controllers[at].state, at, at, role)
         scope.peer = scope.peer_domain = peer
         return scope

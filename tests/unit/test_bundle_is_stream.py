@@ -72,7 +72,7 @@ def replayed(controller: Controller, commits: int | None = None) -> State:
 
 
 def scope_of(parent: Controller, child: Controller, state: State) -> LinkScope:
-    scope = LinkScope(state, parent.domain, parent.name, PeerRole.CHILD, frozenset())
+    scope = LinkScope(state, parent.domain, parent.name, PeerRole.CHILD)
     scope.peer, scope.peer_domain = child.name, child.domain
     return scope
 

@@ -203,7 +203,8 @@ class AttentionQueue:
         self._dirty: set[tuple[Kind, str]] = set()
         self._items: dict[str, Item] = {}
         self._revisions: dict[str, int] = {}
-        self._ended: dict[str, int] = {}
+        #: By id: the revision at which an item ended, and its domain.
+        self._ended: dict[str, tuple[int, str]] = {}
         #: Increases with every change of an item.
         self.revision = 0
         #: Items that ended up to this revision may no longer be remembered.
@@ -290,19 +291,19 @@ class AttentionQueue:
         """Yields all items, in no particular order."""
         return iter(list(self._items.values()))
 
-    def ended_after(self, revision: int) -> list[str]:
-        """Returns the ids of items that ended after a revision."""
-        return [id_ for id_, at in self._ended.items() if at > revision]
+    def ended_after(self, revision: int) -> dict[str, str]:
+        """Returns the domains of the items that ended after a revision, by id."""
+        return {id_: domain for id_, (at, domain) in self._ended.items() if at > revision}
 
     def _end(self, id_: str) -> None:
-        del self._items[id_]
+        domain = self._items.pop(id_).domain
         del self._revisions[id_]
         self.revision += 1
         self._ended.pop(id_, None)
-        self._ended[id_] = self.revision
+        self._ended[id_] = (self.revision, domain)
         if len(self._ended) > MAX_ENDED:
             oldest = next(iter(self._ended))
-            self.forgotten_revision = self._ended.pop(oldest)
+            self.forgotten_revision, _ = self._ended.pop(oldest)
 
     def _bucket(self, cause: Cause) -> _Bucket:
         place = (cause.kind, cause.domain)

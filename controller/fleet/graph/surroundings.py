@@ -6,7 +6,8 @@ key grants. Derived edges are computed for one answer and not stored.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import cache
 from heapq import nsmallest
 
 from controller.fleet.facts import Facts, authority_in, body_of, exists, resource_name, state_of
@@ -106,9 +107,13 @@ MAX_NODES_LOOKED_AT = MAX_VERTICES
 
 
 class Surroundings:
-    """All edges in the facts of the present or of a past time, for one answer."""
+    """All edges in the facts of the present or of a past time, for one answer.
 
-    def __init__(self, facts: Facts, declared: DeclaredEdges) -> None:
+    Nodes and declared edges of domains that the reader does not see count as not known here.
+    """
+
+    def __init__(self, facts: Facts, declared: DeclaredEdges, sees: Callable[[str], bool]) -> None:
+        self._sees = cache(sees)
         self._facts = facts
         self._authority = authority_in(facts)
         self._declared = declared
@@ -130,7 +135,8 @@ class Surroundings:
     def node(self, vertex: str) -> NodeAt | None:
         """Returns the node of this name, or None if it is deleted or not known here."""
         if vertex not in self._looked_at:
-            self._looked_at[vertex] = find_node(self._facts, vertex)
+            at = find_node(self._facts, vertex)
+            self._looked_at[vertex] = at if at is not None and self._sees(at.home.domain) else None
         return self._looked_at[vertex]
 
     def exists(self, vertex: str) -> bool:
@@ -188,7 +194,7 @@ class Surroundings:
 
     def out_of(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that start at a vertex."""
-        yield from _of_types(self._declared.out_of(vertex), types)
+        yield from self._shown(self._declared.out_of(vertex), types)
         collection, _, plain = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection == DOMAINS:
             yield from self._contents(vertex, plain)
@@ -203,7 +209,7 @@ class Surroundings:
 
     def into(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that end at a vertex."""
-        yield from _of_types(self._declared.into(vertex), types)
+        yield from self._shown(self._declared.into(vertex), types)
         collection, _, plain = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection != TRUST_DOMAINS:
             holders = self._served.get(plain, ()) if collection == CONTROLLERS else ()
@@ -216,6 +222,9 @@ class Surroundings:
         if EdgeType.TRUST in types and collection == TRUST_DOMAINS:
             yield from self._trusted_by(vertex, plain)
 
+    def _shown(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
+        return (e for e in edges if e.type in types and self._sees(e.relationship.split("/")[1]))
+
     def _contents(self, vertex: str, domain: str) -> Iterator[Edge]:
         record = self._authority.records.get(domain)
         if record is not None and record.controller:
@@ -227,6 +236,8 @@ class Surroundings:
 
     def nodes_in(self, domain: str) -> Iterator[NodeAt]:
         """Yields the nodes that live in a domain, sorted by id, up to `MAX_NODES_LOOKED_AT`."""
+        if not self._sees(domain):
+            return
         subjects = nsmallest(
             MAX_NODES_LOOKED_AT + 1, state_of(self._facts).subjects_of(domain, NODES)
         )
@@ -348,7 +359,3 @@ class Surroundings:
             if end.startswith(f"{NODES}/") and named(DOMAINS, self.domain_of(end)) in found:
                 found.add(end)
         return found
-
-
-def _of_types(edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
-    return (edge for edge in edges if edge.type in types)

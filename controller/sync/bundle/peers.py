@@ -75,7 +75,7 @@ def peer_of(config: ControllerConfig, state: State, controller: str) -> BundlePe
                 controller=controller[:63],
             )
         role, domain = PeerRole.CHILD, found[0]
-    scope = LinkScope(state, own, config.controller.id, role, frozenset())
+    scope = LinkScope(state, own, config.controller.id, role)
     scope.peer, scope.peer_domain = controller, domain
     return BundlePeer(controller, domain, scope, role is PeerRole.PARENT)
 

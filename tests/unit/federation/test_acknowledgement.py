@@ -35,7 +35,7 @@ def own(region: MemoryController) -> StreamId:
 
 def towards_the_root(region: MemoryController, *, keeps_values: bool = False) -> Acknowledgements:
     state = region.state
-    scope = LinkScope(state, "region-a", "region-a-control", PeerRole.PARENT, frozenset())
+    scope = LinkScope(state, "region-a", "region-a-control", PeerRole.PARENT)
     scope.peer_domain = ROOT
     outbox = Outbox(state, scope.is_sent, 0, 1 << 20)
     inbox = Inbox(scope.may_bring)

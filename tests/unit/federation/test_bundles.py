@@ -27,9 +27,7 @@ def region(root: MemoryController) -> MemoryController:
 
 
 def scope_of(controller: MemoryController, role: PeerRole, peer_domain: str) -> LinkScope:
-    scope = LinkScope(
-        controller.state, controller.identity.domain, controller.name, role, frozenset()
-    )
+    scope = LinkScope(controller.state, controller.identity.domain, controller.name, role)
     scope.peer_domain = peer_domain
     return scope
 

@@ -102,7 +102,7 @@ def test_a_bundle_leaves_out_what_a_link_does(
     keep(region, OBSERVATIONS)
     observe(region, "1.0")
     write_node(region, "region-a")
-    scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, frozenset())
+    scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT)
     scope.peer, scope.peer_domain = root.name, ROOT
     selection = Selection(region.state, scope.is_sent, {})
     lanes = set()

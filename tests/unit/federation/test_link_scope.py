@@ -23,11 +23,11 @@ def state_of(own: str) -> State:
     return State(f"{own}-control", Ed25519Verifier(), bytes(32))
 
 
-def scope_of(own: str, peer_role: PeerRole, peer: str, *subscriptions: str) -> LinkScope:
+def scope_of(own: str, peer_role: PeerRole, peer: str) -> LinkScope:
     state = state_of(own)
     for domain, parent in PARENTS.items():
         state.authority.put(authority_pb2.AuthorityRecord(domain=domain, parent=parent, term=1))
-    scope = LinkScope(state, own, f"{own}-control", peer_role, frozenset(subscriptions))
+    scope = LinkScope(state, own, f"{own}-control", peer_role)
     scope.peer, scope.peer_domain = f"{peer}-control", peer
     return scope
 
@@ -55,11 +55,6 @@ def test_audit_never_goes_down() -> None:
     assert sent(scope_of("region-a", PeerRole.CHILD, "edge-a1"), Lane.AUDIT) == set()
 
 
-def test_down_goes_what_was_subscribed_to() -> None:
-    scope = scope_of("region-a", PeerRole.CHILD, "edge-a1", "edge-a2")
-    assert "edge-a2" in sent(scope)
-
-
 @pytest.mark.parametrize("domain", [*PARENTS, "unknown"])
 def test_both_sides_agree_on_what_they_share(domain: str) -> None:
     below = scope_of("edge-a1", PeerRole.PARENT, "region-a")
@@ -79,9 +74,7 @@ def test_parent_may_bring_anything() -> None:
 
 
 def test_child_that_knows_no_tree_yet_sends_its_own_domain() -> None:
-    scope = LinkScope(
-        state_of("edge-a1"), "edge-a1", "edge-a1-control", PeerRole.PARENT, frozenset()
-    )
+    scope = LinkScope(state_of("edge-a1"), "edge-a1", "edge-a1-control", PeerRole.PARENT)
     assert scope.is_sent(stream("edge-a1"))
     assert scope.is_shared("edge-a1")
     assert not scope.is_sent(stream("cell-1"))

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
+
+from federation.handshake import hello_of
 from federation.identifiers import Lane, StreamId
 from federation.receipt import Receipt
 from federation.session_phases import ALLOWED, TRANSITIONS, Phase, Step
@@ -191,13 +196,22 @@ def test_up_goes_the_subtree_and_down_the_path_without_audit(root: MemoryControl
     assert audits == {(ROOT, root.name), ("region-a", root.name), ("region-a", region.name)}
 
 
-def test_child_is_sent_other_domains_it_subscribes_to(root: MemoryController) -> None:
+def test_a_child_cannot_ask_for_the_events_of_a_sibling(
+    root: MemoryController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def asking(*arguments: Any) -> sync_pb2.Hello:
+        """A hello with field 10, in which a child once named further domains."""
+        hello = hello_of(*arguments)
+        hello.MergeFromString(b"\x52\x08region-b")
+        return hello
+
+    monkeypatch.setattr("federation.session.hello_of", asking)
     region = controller_below(root, "region-a-control", "region-a")
     other = controller_below(root, "region-b-control", "region-b")
     other.write_policy("region-b", "wanted")
     root.receive_from(other)
-    connected(region, root, subscriptions=("region-b",))
-    assert versions(region, "region-b") == {"wanted"}
+    connected(region, root)
+    assert versions(region, "region-b") == set()
 
 
 def test_domain_declared_in_mid_session_flows_from_its_first_event(root: MemoryController) -> None:

@@ -67,6 +67,7 @@ class Place:
     log: LeasedLog = field(init=False)
     replica: Replica = field(init=False)
     links: Links = field(init=False)
+    application: Application = field(init=False)
     stub: Stub = field(init=False)
     channel: grpc.aio.Channel = field(init=False)
     _stack: contextlib.AsyncExitStack = field(default_factory=contextlib.AsyncExitStack)
@@ -86,7 +87,7 @@ class Place:
         self._stack.push_async_callback(self.log.close)
         self.links = Links()
         self.replica = Replica(self.config, self.log, self.signer, self.links)
-        application = Application(self.config, self.replica, self.links)
+        application = self.application = Application(self.config, self.replica, self.links)
         life = asyncio.create_task(self.replica.run())
         serving = asyncio.create_task(application.serve_when_replayed())
 

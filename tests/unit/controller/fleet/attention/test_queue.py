@@ -55,7 +55,7 @@ def test_a_condition_is_an_item_until_it_ends() -> None:
     queue.put("nodes/n001", [])
     queue.refresh()
     assert shown(queue) == []
-    assert queue.ended_after(0) == [item.id]
+    assert queue.ended_after(0) == {item.id: DOMAIN}
     assert not queue.stands(condition(1).cause)
 
 

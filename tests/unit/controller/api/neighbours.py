@@ -1,0 +1,69 @@
+"""The root's controller with roles enforced, two domains side by side, and somebody who administers one of them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+from controller.config.sections import AccessSection
+from controller.scheduling.tasks import end
+from federation.identifiers import Key
+from souverix.v1 import access_pb2, domain_pb2, node_pb2, options_pb2
+from tests.unit.controller.sync.tree import DEADLINE_S, Place, Tree, tree_in
+
+OURS, THEIRS = "ours", "theirs"
+
+ADMIN: Any = {"metadata": (("souverix-principal", "user:admin"),), "timeout": DEADLINE_S}
+#: Domain-admin of `OURS`.
+ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),), "timeout": DEADLINE_S}
+
+
+async def start_enforcing(tree: Tree) -> None:
+    """Starts all controllers with roles enforced."""
+    for place in tree.places.values():
+        place.config = dataclasses.replace(
+            place.config, access=AccessSection("enforce", ("user:admin",))
+        )
+    await tree.start()
+
+
+async def bind_alice(place: Place) -> None:
+    """Makes Alice domain-admin of `OURS`."""
+    spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:alice"])
+    binding = access_pb2.CreateRoleBindingRequest(domain=OURS, binding_id="alice", spec=spec)
+    await place.stub.CreateRoleBinding(binding, **ADMIN)
+
+
+async def create_node(place: Place, domain: str, node: str) -> None:
+    await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node), **ADMIN)
+
+
+async def record(place: Place, key: Key, body: Any) -> None:
+    """Commits a fact that no method writes, such as a report."""
+    await place.replica.journal().submit(lambda p: p.write(*key, body, principal="node:x"))
+
+
+@contextlib.asynccontextmanager
+async def neighbours(directory: Path) -> AsyncIterator[Place]:
+    """Runs the root's controller. `OURS` has the node "own", and `THEIRS` the node "foreign" and a controller."""
+    async with tree_in(directory) as tree:
+        top = tree.add("global")
+        tree.add(THEIRS, "global", master=top.controller)
+        del tree.places[THEIRS]  # It is declared, but never runs.
+        await start_enforcing(tree)
+        creation = domain_pb2.CreateDomainRequest(domain_id=OURS)
+        creation.spec.parent = "global"
+        await top.stub.CreateDomain(creation, **ADMIN)
+        await bind_alice(top)
+        await create_node(top, OURS, "own")
+        await create_node(top, THEIRS, "foreign")
+        following = (top.application.attention.run(), top.application.sboms.run())
+        tasks = [asyncio.create_task(each) for each in following]
+        try:
+            yield top
+        finally:
+            await end(*tasks)
