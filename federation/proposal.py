@@ -170,6 +170,13 @@ class Proposal:
         """Returns the local writes drafted after a mark, in order."""
         return [(drafted.stream, drafted.write) for drafted in self._drafts[mark.drafts :]]
 
+    def replaced_since(self, mark: Mark) -> dict[Key, Siblings]:
+        """Returns the keys that were written after a mark, in order, each with its values at the mark."""
+        held: dict[Key, Siblings] = {}
+        for each in self._drafts[mark.drafts :]:
+            held.setdefault(each.key, each.before or self.state.siblings(each.key))
+        return held
+
     # Local writes.
 
     def write(

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from controller.api.resources import Change, ResourceMethods
+from controller.api.resources import ResourceMethods
 from controller.api.services import Part
 from controller.auth.bindings import ROLE_BINDING, Bearing
 from controller.auth.caller import Caller
 from controller.auth.client_identity import TokenIdentity, current_proof
 from controller.auth.methods import METHODS
 from controller.auth.roles import BINDABLE, Role
-from controller.auth.scope import root_of
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.twin.fields import check_id, check_text
 from controller.replica.replica import Replica
-from federation.errors import InvalidField, InvalidWrite
+from federation.errors import InvalidField
 from souverix.v1 import access_pb2, options_pb2
 from trust.principals import SIGNS, is_member
 
@@ -45,26 +44,6 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
                     f"take letters, digits and {SIGNS}",
                 )
         check_text(spec.reason, "spec.reason", MAX_REASON_BYTES)
-
-    def decide(self, change: Change) -> None:
-        """Refuses to give or take a role that the caller does not have. Raises `AccessDenied`, `InvalidWrite`."""
-        domain, specs = change.domain, [s for s in (change.old, change.new) if s is not None]
-        root = root_of(self._state, self._replica.config.controller.domain)
-        if domain != root and specs[-1].role == Role.FLEET_ADMIN:
-            raise InvalidWrite(
-                f"fleet-admin is bound in the root domain only; over {domain} and below it is domain-admin",
-                field="spec.role",
-            )
-        gate, role = self._replica.gate, Role(max(spec.role for spec in specs))
-        bearing = gate.bearing_of(change.caller)
-        if gate.enforced and not gate.grants().covers(bearing, role, domain):
-            raise AccessDenied(
-                f"{change.caller.principal} has not the role {role.label} over domain {domain}, and may not give or "
-                "take it; ask somebody who has",
-                principal=change.caller.principal,
-                role=role.label,
-                domain=domain,
-            )
 
     def matches(self, request: Any, resource: access_pb2.RoleBinding) -> bool:
         """Tells whether a list shows a binding."""

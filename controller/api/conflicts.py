@@ -6,22 +6,24 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 
 from google.protobuf import json_format
 
+from controller.api.fact_rules import RULES, ruled_aspects
 from controller.api.node_past import conflicts_at, past_time_ms
 from controller.api.paging import listed
 from controller.api.services import Part
 from controller.api.watching import Watch, reply_of
 from controller.api.writes import write
 from controller.auth.caller import Caller
-from controller.fleet.facts import Facts, conflicts_in, state_of, timestamp
+from controller.errors.exceptions import AccessDenied
+from controller.fleet.facts import Facts, conflicts_in, home_of, state_of, timestamp
+from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.fields import check_domain_filter, id_in_name
 from controller.replica.node_rules import (
+    OPERATE,
     Permissions,
     check_etag,
-    permissions_for_policy,
     permissions_to_declare,
 )
 from controller.replica.writes import WriteContext
-from federation.authority import Permission
 from federation.clock import wall_ms_of
 from federation.codec import Write
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
@@ -87,6 +89,11 @@ class ConflictService(Part):
                 "conflict",
                 domain=key.domain,
             )
+        if not ruled_aspects(key):
+            raise WrongState(
+                f"the {key.aspect} of {key.subject} cannot be restored; write it anew instead",
+                domain=key.domain,
+            )
         chosen = _chosen(state.conflicts.recorded[conflict_id][1].body(), request)
 
         def decide(draft: WriteContext) -> None:
@@ -94,7 +101,9 @@ class ConflictService(Part):
             held = draft.proposal.siblings(key)
             etag = etag_of(held, winner_of(key, held, state.rank))
             check_etag(request.etag, etag, f"{key.subject} {key.aspect}")
-            body = next(each for each in values if _is_write_of(each, chosen)).body()
+            restored = next(each for each in values if _is_write_of(each, chosen))
+            self._check_moved_node(draft.proposal, key, caller, is_winner=restored is values[0])
+            body = restored.body()
             if key.aspect == "placement":  # Nodes refuse frames of an earlier epoch.
                 body.epoch = max(each.body().epoch for each in values) + 1
             draft.write(*key, body)
@@ -107,8 +116,33 @@ class ConflictService(Part):
             f"domains/{key.domain}/{key.subject}",
             decide,
             lambda _, reply: reply.conflict.CopyFrom(_show(state, conflict_id)),
-            permissions=_permissions(key, _event_of(state, key, chosen)),
+            permissions=_first_permission(key, _event_of(state, key, chosen)),
         )
+
+    def _check_moved_node(self, facts: Facts, key: Key, caller: Caller, *, is_winner: bool) -> None:
+        """A write in a domain that a node has left is carried to its present one, past the rules there. So it may only
+        settle the conflict, and needs the role there too. Raises `AccessDenied`, `WrongState`.
+        """
+        home = home_of(facts, key.subject)
+        if home is None or home.domain == key.domain or key.aspect == "placement":
+            return
+        role = RULES[ruled_aspects(key)[0]].role
+        if not (
+            is_known(facts, home.domain) and self._replica.gate.allows(role, caller, home.domain)
+        ):
+            raise AccessDenied(
+                f"{key.subject} has left domain {key.domain}; this conflict is settled by a {role.label} of both "
+                "domains, at a controller that knows both",
+                principal=caller.principal,
+                role=role.label,
+            )
+        if not is_winner:
+            raise WrongState(
+                f"{key.subject} lives in domain {home.domain} now: change it there, and restore the winner to settle "
+                "this conflict",
+                subject=key.subject,
+                domain=home.domain,
+            )
 
     def _recorded(self, name: str) -> tuple[str, Key]:
         conflict_id = id_in_name(name, "conflicts")
@@ -245,12 +279,8 @@ def _chosen(
     )
 
 
-def _permissions(key: Key, event: event_pb2.Event) -> Permissions:
-    """Returns the permissions that autonomy needs for any write of this value in the master-of-record's place."""
-    if key.aspect == "policy":
-        return permissions_for_policy(event.policy)
+def _first_permission(key: Key, event: event_pb2.Event) -> Permissions:
+    """Returns what decides whether a value is restored in the master-of-record's place. Its rule checks the rest."""
     if key.aspect == "desired_state":
-        return permissions_to_declare(event.desired_state)
-    if key.aspect == "drift_waiver":
-        return (Permission.POLICIES,)
-    return (Permission.OPERATE,)
+        return permissions_to_declare(event.desired_state)[:1]
+    return RULES[ruled_aspects(key)[0]].permissions[:1] or OPERATE

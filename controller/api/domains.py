@@ -42,7 +42,6 @@ from controller.fleet.twin.domain import (
     compose_domain,
     domain_etag,
     is_known,
-    nodes_in,
 )
 from controller.fleet.twin.effective import policies_along
 from controller.fleet.twin.field_masks import apply_update_mask, masks_below
@@ -333,7 +332,6 @@ class DomainMethods(Part):
         def decide(draft: WriteContext) -> None:
             check_domain(draft.proposal, domain)
             check_etag(request.etag, domain_etag(draft.proposal, domain), f"domains/{domain}")
-            _require_empty(draft.proposal, domain)
             now = timestamp(draft.proposal.wall_ms)
             gone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
             draft.write(domain, f"domains/{domain}", "existence", gone)
@@ -453,19 +451,4 @@ def _require_depth(state: State, parent: str) -> None:
         raise InvalidWrite(
             f"domain {parent} is {len(path)} levels deep; at most {MAX_DEPTH} are allowed",
             field="spec.parent",
-        )
-
-
-def _require_empty(facts: Facts, domain: str) -> None:
-    below = state_of(facts).authority.children_of(domain)
-    children = [child for child in below if is_known(facts, child)]
-    if children:
-        raise WrongState(
-            f"domain {domain} still holds domain {children[0]}; delete what is below it first",
-            domain=domain,
-            child=children[0],
-        )
-    if any(nodes_in(facts, domain)):
-        raise WrongState(
-            f"nodes still live in domain {domain}; move or delete them first", domain=domain
         )

@@ -11,14 +11,15 @@ from collections.abc import AsyncIterator, Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
+from controller.api.fact_checks import homes_of_ends
 from controller.api.graph_reads import GraphReads
 from controller.api.graph_watches import GraphWatch
 from controller.api.node_past import everything_at, freshness_at, past_time_ms
-from controller.api.resources import Change, ResourceMethods
+from controller.api.resources import ResourceMethods
 from controller.api.scopes import Scope
 from controller.auth.authorizer import Sees, sees_all
 from controller.auth.caller import Caller
-from controller.fleet.facts import Facts, body_of, home_of, resource_name, state_of
+from controller.fleet.facts import Facts, home_of, resource_name, state_of
 from controller.fleet.graph.health import fill_health
 from controller.fleet.graph.surroundings import (
     RELATIONSHIPS,
@@ -28,18 +29,16 @@ from controller.fleet.graph.surroundings import (
 )
 from controller.fleet.graph.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
 from controller.fleet.resource import ResourceKind
-from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_relationship
-from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.sync.links import PeerView
-from federation.authority import Permission
-from federation.errors import InvalidField, InvalidWrite, NotFound
-from federation.identifiers import Key, is_valid_id
+from federation.errors import InvalidField, NotFound
+from federation.identifiers import is_valid_id
 from federation.placement import common_ancestor
 from federation.session_phases import Phase
 from federation.state import Applied
-from souverix.v1 import domain_pb2, graph_pb2
+from souverix.v1 import graph_pb2
 
 #: Maximum number of values in one filter field.
 MAX_FILTER_VALUES = 64
@@ -89,7 +88,6 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     """The service of one replica. `peers` returns the state of its own links."""
 
     kind = ResourceKind(graph_pb2.Relationship, "relationships", "relationship")
-    permissions = (Permission.OPERATE,)
     check = staticmethod(check_relationship)
 
     def __init__(self, replica: Replica, peers: Callable[[], Sequence[PeerView]]) -> None:
@@ -105,20 +103,6 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         full.domain = request.domain or _holder(self._state, request.spec)
         full.relationship_id = request.relationship_id or made_id(request.spec)
         return await super().create(full, caller)
-
-    def decide(self, change: Change) -> None:
-        """Checks the ends of an edge. Raises `InvalidWrite`, `NotFound`."""
-        facts, new, old = change.draft.proposal, change.new, change.old
-        if new is None:
-            return
-        if old is None:
-            _check_ends(facts, change.domain, new, self._replica.gate.sees(change.caller))
-        elif ends_of(new) != ends_of(old):
-            raise InvalidWrite(
-                "the ends of an edge never change; delete it, and create the other one",
-                field="spec",
-            )
-        _check_membership(facts, new)
 
     def complete(self, resource: graph_pb2.Relationship, facts: Facts, subject: str) -> None:
         """Adds the health of an edge."""
@@ -227,50 +211,13 @@ def made_id(spec: graph_pb2.RelationshipSpec) -> str:
     return f"r-{hashlib.sha256(told).hexdigest()[:MADE_ID_DIGITS]}"
 
 
-def _homes(facts: Facts, spec: graph_pb2.RelationshipSpec) -> tuple[str, str]:
-    """Returns the domains of both ends. Raises `NotFound` if an end is deleted or not known here."""
-    homes = []
-    for node, domain in ((spec.from_node, spec.from_domain), (spec.to_node, spec.to_domain)):
-        if node:
-            homes.append(required_node(facts, f"nodes/{node}").home.domain)
-        else:
-            check_domain(facts, domain)
-            homes.append(domain)
-    return homes[0], homes[1]
-
-
 def _holder(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:
     """Returns the domain that stores an edge. Raises `NotFound` with advice if an end is not known here."""
     try:
-        one, other = _homes(facts, spec)
+        one, other = homes_of_ends(facts, spec)
     except NotFound as error:
         raise NotFound(
             f"{error}; name the domain that holds both ends, or ask the controller of one above them",
             **error.metadata,
         ) from error
     return common_ancestor(state_of(facts).authority, one, other)
-
-
-def _check_ends(facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, sees: Sees) -> None:
-    for end in ends_of(spec):
-        placed = home_of(facts, end) if end.startswith(f"{NODES}/") else None
-        if not sees(placed.domain if placed is not None else end.removeprefix(f"{DOMAINS}/")):
-            raise NotFound(f"{end} is not known in {domain} or below", subject=end)
-    for home in _homes(facts, spec):
-        if not state_of(facts).authority.is_within(home, domain):
-            raise InvalidField(
-                "domain",
-                f"{domain} does not hold both ends: one is in {home}; leave the domain out for the nearest one "
-                "that does",
-            )
-
-
-def _check_membership(facts: Facts, spec: graph_pb2.RelationshipSpec) -> None:
-    if spec.type != graph_pb2.EDGE_TYPE_MEMBER:
-        return
-    declared = body_of(facts, Key(spec.to_domain, f"domains/{spec.to_domain}", "domain_spec"))
-    if declared is None or declared.kind != domain_pb2.DOMAIN_KIND_CLUSTER:
-        raise InvalidWrite(
-            f"domain {spec.to_domain} is no cluster; a membership leads to a domain of kind CLUSTER",
-            field="spec.to_domain",
-        )

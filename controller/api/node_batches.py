@@ -135,13 +135,13 @@ class NodeBatches(Part):
                 mark = draft.proposal.mark()
                 try:
                     if not batch.request_id:
-                        change.decide(draft)
+                        _decide_item(change, draft)
                         continue
                     id_ = item_request_id(batch.request_id, change.subject.partition("/")[2])
                     digest = request_digest(method, change.request)
                     earlier = draft.proposal.earlier_request(draft.principal, id_)
                     if earlier is None:
-                        change.decide(draft._replace(request_id=id_, request_digest=digest))
+                        _decide_item(change, draft._replace(request_id=id_, request_digest=digest))
                     else:
                         check_repeat(earlier, batch.request_id, digest)
                         repeated[change.subject] = id_
@@ -194,6 +194,12 @@ class NodeBatches(Part):
             receipt.commit_offset = outcome.offset
             receipt.durable_at.append(self._replica.config.controller.domain)
         return receipt
+
+
+def _decide_item(change: NodeWrite, draft: WriteContext) -> None:
+    change.decide(draft)
+    if draft.check_rules is not None:
+        draft.check_rules(draft)
 
 
 def _check_item(item: Any) -> None:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from controller.api.kept_data import leave_out_kept
 from controller.api.services import Part
-from controller.api.writes import OPERATE, made_id, write
+from controller.api.writes import made_id, write
 from controller.auth.caller import Caller
 from controller.fleet.facts import Facts, body_of, timestamp
 from controller.fleet.rollout.attempts import IN_PROGRESS, State, attempt_key
@@ -25,6 +25,7 @@ from controller.fleet.twin.fields import (
 )
 from controller.fleet.twin.node import NodeAt, fill_node, find_node, node_etag
 from controller.replica.node_rules import (
+    OPERATE,
     POLICIES,
     Permissions,
     check_etag,

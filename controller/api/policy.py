@@ -5,16 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from controller.api.nodes import snapshot_of
-from controller.api.resources import Change, ResourceMethods
+from controller.api.resources import ResourceMethods
 from controller.auth.caller import Caller
 from controller.fleet.resource import POLICY
-from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, VERSION_FIELD
-from controller.fleet.twin.effective import policies_of, versions_in
+from controller.fleet.twin.effective import policies_of
 from controller.fleet.twin.fields import check_policy_spec
 from controller.fleet.twin.policy_advice import advise
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
-from controller.replica.node_rules import VERSIONS, check_autonomy, check_gate, freshness_of
+from controller.replica.node_rules import freshness_of
 from souverix.v1 import policy_pb2
 
 
@@ -23,18 +22,6 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
 
     kind = POLICY
     check = staticmethod(check_policy_spec)
-
-    def decide(self, change: Change) -> None:
-        """Checks that the versions may be declared. Raises `AuthorityError`, `NotVerified`."""
-        if change.new is None:
-            return
-        versions = versions_in(change.new)
-        if versions != versions_in(change.old or policy_pb2.PolicySpec()):
-            check_autonomy(change.draft, VERSIONS)
-        for declared, version in versions.items():
-            field = COMPONENTS_FIELD if declared.component else VERSION_FIELD
-            if change.old is None or field in change.named:
-                check_gate(change.draft, change.domain, version, declared.component)
 
     async def list(self, request: Any, caller: Caller) -> Any:
         """Returns a page of policies, and the domains above from which others are inherited."""

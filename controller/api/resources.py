@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
+from controller.api.fact_rules import RULES
 from controller.api.paging import listed
 from controller.api.scopes import Scope
 from controller.api.services import Handler, Part
@@ -24,7 +25,6 @@ from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.field_masks import (
     apply_update_mask,
-    changes_field,
     masks_below,
 )
 from controller.fleet.twin.fields import check_id, check_labels, check_text
@@ -51,16 +51,18 @@ class Change(NamedTuple):
     old: Any
     #: The spec from now on. None: the resource is deleted.
     new: Any
-    #: The fields of the spec that an update names or sets.
-    named: frozenset[str] = frozenset()
 
 
 class ResourceMethods(Part, Generic[M]):
     """The standard methods of one kind of resource."""
 
     kind: ClassVar[ResourceKind[Any]]
-    #: What an autonomous controller needs to write in place of the master-of-record.
-    permissions: ClassVar[Permissions] = POLICIES
+
+    @property
+    def permissions(self) -> Permissions:
+        """What an autonomous controller needs to write in place of the master-of-record."""
+        rule = RULES.get(self.kind.aspect)
+        return rule.permissions if rule is not None else POLICIES
 
     def handler(self, method: str) -> Handler | None:
         """Returns the handler of a standard method, such as "CreatePolicy", or of one that the subclass adds."""
@@ -125,9 +127,7 @@ class ResourceMethods(Part, Generic[M]):
         def apply(draft: WriteContext, old: Any) -> Any:
             new = apply_update_mask(mask, old, changed.spec)
             self._accept(new)
-            fields = (field.name for field in new.DESCRIPTOR.fields)
-            named = frozenset(name for name in fields if changes_field(mask, changed.spec, name))
-            self.decide(Change(draft, caller, domain, subject, old, new, named))
+            self.decide(Change(draft, caller, domain, subject, old, new))
             return new
 
         return await self.replace(request, caller, changed, apply)

@@ -15,7 +15,6 @@ from controller.fleet.rollout.accounts import budget_of, places_taken
 from controller.fleet.rollout.run import Run, declared, strictest_order, target_of
 from controller.fleet.twin.fields import accept_desired_state, check_size, check_text
 from controller.readmodel.rollout_nodes import check_filters
-from controller.replica.node_rules import POLICIES_AND_VERSIONS, check_gate
 from controller.replica.writes import WriteContext, audit_override
 from federation.errors import InvalidField
 from federation.identifiers import Key
@@ -30,7 +29,6 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
     """The rollouts of one replica."""
 
     kind = ResourceKind(rollout_pb2.Rollout, "rollouts", "rollout", "rollout_run")
-    permissions = POLICIES_AND_VERSIONS
 
     def check(self, spec: rollout_pb2.RolloutSpec) -> None:
         """Checks a rollout, and sets the hash of its configuration. Raises `InvalidWrite`, which names the field."""
@@ -59,9 +57,7 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
         check_filters(spec)
 
     def decide(self, change: Change) -> None:
-        """Checks that the version may be declared, and notes when, and why constraints are overridden. Raises
-        `NotVerified`.
-        """
+        """Notes when the target was declared, and why constraints are overridden. Raises `InvalidField`."""
         if change.new is None:
             return
         if change.old is None or target_of(change.old) != target_of(change.new):
@@ -72,8 +68,6 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
                 target_principal=change.caller.principal,
             )
             change.draft.write(*key, order)
-        if change.new.target.target_version:
-            check_gate(change.draft, change.domain, change.new.target.target_version)
         if change.new.undoes:
             undone = body_of(
                 change.draft.proposal, Key(*self.kind.named(change.new.undoes), "rollout")

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import grpc
 
-from controller.api.resources import Change, ResourceMethods
+from controller.api.resources import ResourceMethods
 from controller.api.services import Part
 from controller.api.supply_fields import (
     check_artifact_spec,
@@ -17,7 +17,6 @@ from controller.api.supply_fields import (
     check_supply_policy,
 )
 from controller.auth.caller import Caller
-from controller.auth.roles import Role
 from controller.errors.exceptions import ServiceError
 from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
@@ -29,7 +28,6 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.reconcilers.artifact_verifier import ArtifactVerifier
 from controller.replica.blobs import MAX_CHUNK_BYTES, StoreFull, ValueStore
-from controller.replica.node_rules import VERSIONS
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -54,19 +52,11 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     kind = ResourceKind(
         artifact_pb2.Artifact, "artifacts", "artifact", verdict_aspect="artifact_verdict"
     )
-    permissions = VERSIONS
     check = staticmethod(check_artifact_spec)
 
     def __init__(self, replica: Replica, judge: ArtifactVerifier) -> None:
         super().__init__(replica)
         self._judge = judge
-
-    def decide(self, change: Change) -> None:
-        """Refuses artifacts that state measurements to callers who may not do this. Raises `AccessDenied`."""
-        if change.new is not None and change.new.HasField("measurements"):
-            # They are accepted in advance, which needs the same role as accepting those of a node.
-            action = "writing an artifact with measurements"
-            self._replica.gate.require(Role.DOMAIN_ADMIN, action, change.caller, change.domain)
 
     def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
         """Adds the verdict."""

@@ -7,18 +7,16 @@ import secrets
 from collections.abc import Callable
 from typing import Any
 
+from controller.api.fact_rules import RuleCheck
 from controller.api.request_fields import check_enums
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of, response_to
 from controller.fleet.facts import Facts
-from controller.replica.node_rules import Permissions, check_autonomy
+from controller.replica.node_rules import OPERATE, Permissions, check_autonomy
 from controller.replica.replica import Replica
 from controller.replica.writes import Forwarded, WriteCall, WriteContext
-from federation.authority import Permission
 from federation.errors import AuthorityError, WrongState
 from federation.state import State
-
-OPERATE: Permissions = (Permission.OPERATE,)
 
 
 async def write(
@@ -34,7 +32,10 @@ async def write(
 ) -> Any:
     """Makes a write, here or at the master-of-record of `domain`, and returns the response to the request.
 
-    `decide` drafts the events, and raises a core error to refuse the write. `show` fills the response from the facts
+    `decide` drafts the events, and raises a core error to refuse the write. Then they must pass the rules of
+    their kinds (`fact_rules.py`).
+
+    `show` fills the response from the facts
     after the write. With `validate_only`, nothing is written: `show` gets the facts as they would be, and the response
     has no receipt. `permissions` are what an autonomous controller needs to write in place of the master-of-record;
     without permissions, no authority is needed. `resource` is named in the audit log.
@@ -47,7 +48,9 @@ async def write(
     def decide_and_preview(draft: WriteContext) -> None:
         nonlocal previewed
         check_autonomy(draft, permissions)
-        decide(draft)
+        check_rules = RuleCheck(replica.gate, caller, request, draft.proposal)
+        decide(draft._replace(check_rules=check_rules))
+        check_rules(draft)
         if request.validate_only:
             reply.Clear()  # The journal may decide again.
             show(draft.proposal, reply)

@@ -11,10 +11,6 @@ from collections.abc import Sequence
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.fleet.facts import Facts, body_of, home_of, timestamp
-from controller.fleet.supply.admission_policy import AdmissionPolicy
-from controller.fleet.supply.trust import effective_policy
-from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, VERSION_FIELD
-from controller.fleet.twin.effective import component_type_of, versions_in
 from controller.fleet.twin.field_masks import apply_update_mask, changes_field
 from controller.fleet.twin.fields import check_size
 from controller.fleet.twin.freshness import Freshness
@@ -27,19 +23,18 @@ from federation.errors import (
     AuthorityError,
     EtagMismatch,
     NotFound,
-    NotVerified,
     WrongState,
 )
 from federation.identifiers import Key
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import lifecycle_pb2, node_pb2, policy_pb2
-from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
+from souverix.v1 import lifecycle_pb2, node_pb2
 
 #: Epoch of a node's first placement.
 FIRST_EPOCH = 1
 
 Permissions = tuple[Permission, ...]
 
+OPERATE: Permissions = (Permission.OPERATE,)
 POLICIES: Permissions = (Permission.POLICIES,)
 VERSIONS: Permissions = (Permission.VERSIONS,)
 POLICIES_AND_VERSIONS: Permissions = (Permission.POLICIES, Permission.VERSIONS)
@@ -114,15 +109,10 @@ def permissions_to_declare(desired: node_pb2.DesiredState) -> Permissions:
 
 
 def permissions_to_change(change: node_pb2.DesiredState, mask: FieldMask) -> Permissions:
-    """Like `permissions_to_declare`, for an update. The decision itself checks whether the version changes."""
+    """Like `permissions_to_declare`, for an update. The rule of the fact checks whether the version changes."""
     if not mask.paths:
         return permissions_to_declare(change)
     return VERSIONS if list(mask.paths) == ["target_version"] else POLICIES
-
-
-def permissions_for_policy(spec: policy_pb2.PolicySpec) -> Permissions:
-    """Returns the permissions that an autonomous controller needs to write a policy."""
-    return POLICIES_AND_VERSIONS if spec.target_version or spec.components else POLICIES
 
 
 def check_autonomy(draft: WriteContext, permissions: Sequence[Permission]) -> None:
@@ -141,37 +131,16 @@ def check_autonomy(draft: WriteContext, permissions: Sequence[Permission]) -> No
             )
 
 
-def check_gate(draft: WriteContext, domain: str, version: str, component: str = "") -> None:
-    """Raises `NotVerified` if the admission policy of the domain does not admit the desired version."""
-    gate = AdmissionPolicy(draft.proposal, draft.proposal.wall_ms)
-    if not gate.admits(domain, version, component):
-        standing = gate.standing(domain, version, component)
-        raise NotVerified(
-            f"the gate of domain {domain} is closed to what is not verified: {standing.words}",
-            domain=domain,
-            version=version,
-            artifact=standing.artifact,
-        )
-
-
 def declare_desired(
     draft: WriteContext, domain: str, subject: str, change: node_pb2.DesiredState, mask: FieldMask
 ) -> None:
-    """Drafts a change of a node's desired state. Raises `AuthorityError`, `InvalidWrite`, `NotVerified`."""
+    """Drafts a change of a node's desired state. Raises `InvalidWrite`."""
     held = body_of(draft.proposal, Key(domain, subject, "desired_state")) or node_pb2.DesiredState()
     desired = apply_update_mask(mask, held, change)
     # The hash always belongs to its configuration, whatever the mask says.
     hashed = change if changes_field(mask, change, "configuration") else held
     desired.config_hash = hashed.config_hash
     check_size(desired, "desired_state")
-    if draft.unconfirmed and versions_in(desired) != versions_in(held):
-        check_autonomy(draft, VERSIONS)
-    if effective_policy(draft.proposal, domain).enforcement == ENFORCEMENT_MODE_ENFORCE:
-        own_type = component_type_of(draft.proposal, domain, subject)
-        for declared, version in versions_in(desired).items():
-            field = COMPONENTS_FIELD if declared.component else VERSION_FIELD
-            if changes_field(mask, change, field):
-                check_gate(draft, domain, version, declared.component or own_type)
     draft.write(domain, subject, "desired_state", desired)
 
 
@@ -194,8 +163,6 @@ def draft_node(
         raise AlreadyExists(
             f"{subject} is taken, or was once; ids are never used again", subject=subject
         )
-    for declared, version in versions_in(desired or node_pb2.DesiredState()).items():
-        check_gate(draft, domain, version, declared.component or spec.component_type)
     now = timestamp(proposal.wall_ms)
     draft.write(domain, subject, "existence", facts_pb2.Existence(exists=True, time=now))
     draft.write(

@@ -77,6 +77,9 @@ class WriteContext(NamedTuple):
     request_id: str = ""
     #: Digest of the request's method and content; empty without a request_id.
     request_digest: bytes = b""
+    #: Checks the drafts so far by the rules of their kinds, as it is done after the decision. A batch calls it after
+    #: each item, so that items are refused singly. None: the write is no client's.
+    check_rules: Callable[[WriteContext], None] | None = None
 
     def write(self, domain: str, subject: str, aspect: str, body: Any) -> Write:
         """Drafts one event of this request."""

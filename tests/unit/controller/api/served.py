@@ -22,6 +22,7 @@ from controller.api.attention import AttentionService
 from controller.api.attestation import AttestationService
 from controller.api.availability import AvailabilityReports
 from controller.api.calls import CallInterceptor, RefusalAudit
+from controller.api.commands import CommandService
 from controller.api.domain_lag import DomainLags
 from controller.api.domains import DomainMethods
 from controller.api.graph import GraphService
@@ -69,6 +70,7 @@ from souverix.v1 import (
     attestation_pb2,
     authority_pb2,
     availability_pb2,
+    command_pb2,
     domain_pb2,
     graph_pb2,
     node_pb2,
@@ -173,6 +175,7 @@ async def served(
         payload_pb2: [
             PayloadMethods(replica, Payloads(PayloadStore(directory / "payloads", 2**30), None))
         ],
+        command_pb2: [CommandService(replica)],
         policy_pb2: [PolicyMethods(replica)],
         rollout_pb2: [RolloutMethods(replica), RolloutReports(replica)],
         graph_pb2: [GraphService(replica, lambda: peers)],

@@ -1,0 +1,80 @@
+"""A zone that enforces roles and has no link to the root above it, with one person for each role."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+from controller.auth.roles import Role
+from federation.identifiers import Key
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.live_controllers import LiveController, as_caller, federation_in, until
+
+ZONE = "zone-a"
+EXISTS, GONE = facts_pb2.Existence(exists=True), facts_pb2.Existence(exists=False)
+
+OPERATOR, ADMIN = as_caller("user:operator"), as_caller("user:admin")
+#: An operator of the zone who may also read the root's domain, and an operator of the root's domain.
+READER, ROOT_OPERATOR = as_caller("user:reader"), as_caller("user:root-operator")
+FLEET_ADMIN = as_caller("user:root")
+
+
+def binding(role: Role, *members: str) -> access_pb2.RoleBindingSpec:
+    return access_pb2.RoleBindingSpec(role=role.value, members=members)  # type: ignore[arg-type]
+
+
+class CutOffZone:
+    """The zone's controller `here`, and the root's controller `top`."""
+
+    def __init__(self, top: LiveController, here: LiveController) -> None:
+        self.top, self.here = top, here
+
+    async def declare(self, key: Key, body: Any) -> None:
+        """Creates a resource at the root, and lets the zone know."""
+        await self.top.write(key._replace(aspect="existence"), EXISTS)
+        await self.top.write(key, body)
+        await self.here.receive_from(self.top)
+
+    async def lose(self, key: Key, loser: Any, winner: Any) -> Any:
+        """Makes a conflict. Returns the request that restores its loser."""
+        await self.top.receive_from(self.here)
+        await self.top.write(key, loser, unconfirmed=True)
+        await self.here.write(key, winner)
+        await self.here.receive_from(self.top)
+        conflicts = self.here.state.conflicts
+        conflict_id = conflicts.open_keys[key]
+        await until(lambda: conflict_id in conflicts.recorded, "the record")
+        assert self.value(key) == winner
+        return conflict_pb2.RestoreConflictValueRequest(
+            name=f"conflicts/{conflict_id}", controller=self.top.name
+        )
+
+    def value(self, key: Key) -> Any:
+        winner = self.here.state.winner(key)
+        return winner.body() if winner is not None else None
+
+
+@contextlib.asynccontextmanager
+async def cut_off_zone(
+    directory: Path, autonomy: authority_pb2.Autonomy | None = None
+) -> AsyncIterator[CutOffZone]:
+    async with federation_in(directory) as federation:
+        top = await federation.start_root()
+        here = await federation.start_below(top, "zone-a-control", ZONE, autonomy=autonomy)
+        await top.receive_from(here)
+        zone = CutOffZone(top, here)
+        for domain, role, members in (
+            (ZONE, Role.OPERATOR, (OPERATOR, READER)),
+            (ZONE, Role.DOMAIN_ADMIN, (ADMIN,)),
+            (ROOT, Role.VIEWER, (READER,)),
+            (ROOT, Role.OPERATOR, (ROOT_OPERATOR,)),
+            (ROOT, Role.FLEET_ADMIN, (FLEET_ADMIN,)),
+        ):
+            key = Key(domain, f"bindings/{role.label}", "role_binding")
+            await zone.declare(key, binding(role, *(each.principal for each in members)))
+        top.replica.gate.enforced = here.replica.gate.enforced = True
+        yield zone
