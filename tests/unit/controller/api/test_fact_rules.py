@@ -36,6 +36,7 @@ from tests.unit.controller.api.cut_off_zone import (
     FLEET_ADMIN,
     GONE,
     OPERATOR,
+    READER,
     ZONE,
     CutOffZone,
     binding,
@@ -186,7 +187,7 @@ async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
         key, outside, graph_pb2.RelationshipSpec(from_node="n1", to_domain=ZONE)
     )
     with pytest.raises(InvalidWrite, match="does not hold both ends"):
-        await restore(zone, request, OPERATOR)
+        await restore(zone, request, READER)
 
 
 @pytest.mark.parametrize(
