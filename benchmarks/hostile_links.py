@@ -14,12 +14,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from google.protobuf.message import DecodeError, Message
 
 from controller.nodelink.handshake import ConnectionRejected, check_hello
-from controller.nodelink.relay_deposits import MAX_DEPOSITED_REPORTS
 from controller.nodelink.staging import Staging, Violation
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.v1 import node_pb2, observation_pb2
 from trust.agent_proofs import (
+    MAX_CUSTODY_REPORTS,
     chain_next,
     chain_start,
     custody_message,
@@ -339,7 +339,7 @@ def _judge_deposit(request: relay_pb2.RelayLinkServiceConnectRequest) -> str:
     deposit, batch = request.deposit, request.deposit.batch
     if not request.HasField("deposit"):
         return "OUT_OF_PLACE"
-    if deposit.reports or not 0 < len(batch.reports) <= MAX_DEPOSITED_REPORTS:
+    if not 0 < len(batch.reports) <= MAX_CUSTODY_REPORTS:
         return "NOT_TAKEN"
     if not batch.signature:
         return "SIGNATURE_INVALID"

@@ -8,9 +8,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from pathlib import Path
 
-from nodeagent.certificates import Vouch, vouch_by
 from nodeagent.errors import SettingsInvalid
-from souverix.agent.v1 import nodelink_pb2
 from trust.authority import Authority
 from trust.errors import CertificateRefused, TrustError
 from trust.files import Credentials, read_authority
@@ -28,15 +26,8 @@ class SimulatedCertificates:
             raise SettingsInvalid(f"authority: {error}") from error
         self._issued: dict[str, Credentials] = {}
 
-    def of(self, node: str) -> Vouch:
-        """A function that signs with the key of a node's certificate, which is renewed after half of its lifetime."""
-
-        def vouch(message: bytes) -> nodelink_pb2.KeyBinding:
-            return vouch_by(self._current(node), message)
-
-        return vouch
-
-    def _current(self, node: str) -> Credentials:
+    def of(self, node: str) -> Credentials:
+        """The certificate of a node, which is renewed after half of its lifetime."""
         now = datetime.now(UTC)
         held = self._issued.get(node)
         if held is not None:

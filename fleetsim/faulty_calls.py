@@ -16,6 +16,7 @@ import grpc.aio
 from fleetsim.calls import ClosedCall
 from fleetsim.faults import FaultProfile, Misbehaviour
 from nodeagent.connection import Call, Dialler
+from nodeagent.relay_session import unsealed
 from souverix.agent.v1 import nodelink_pb2
 
 LATE_S = 4.0
@@ -70,7 +71,7 @@ class FaultyCall:
         return frame
 
     def _note(self, frame: nodelink_pb2.ConnectResponse) -> None:
-        match frame.WhichOneof("kind"):
+        match unsealed(frame).WhichOneof("kind"):
             case "welcome":
                 self._linked = True
                 self._tally.linked += 1
@@ -83,10 +84,11 @@ class FaultyCall:
 
     async def write(self, request: nodelink_pb2.ConnectRequest) -> None:
         """Sends a frame, with the node's misbehaviour."""
-        kind = _kind_of(request)
+        said = _unsigned(request)
+        kind = said.WhichOneof("kind")
         self._tally.heartbeats += kind == "heartbeat"
         self._tally.reports += kind == "report"
-        self._tally.reports += len(request.replay_chunk.reports)
+        self._tally.reports += len(said.replay_chunk.reports)
         self._sent += 1
         is_turn = self._linked and self._sent % MISDEED_EVERY == 0
         misbehaviour = self._faults.misbehaviour
@@ -154,12 +156,11 @@ def with_faults(
     return dial
 
 
-def _kind_of(request: nodelink_pb2.ConnectRequest) -> str | None:
-    """The kind of a frame, even if it is signed."""
+def _unsigned(request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
+    """A frame without its signature."""
     if request.HasField("signed"):
-        request = nodelink_pb2.ConnectRequest.FromString(request.signed.frame)
-    kind: str | None = request.WhichOneof("kind")
-    return kind
+        return nodelink_pb2.ConnectRequest.FromString(request.signed.frame)
+    return request
 
 
 def _garbage(number: int) -> nodelink_pb2.ConnectRequest:

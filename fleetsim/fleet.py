@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from secrets import SystemRandom
 
@@ -19,7 +20,7 @@ from fleetsim.faulty_calls import Tally, with_faults
 from fleetsim.host import SyntheticHost
 from fleetsim.operator import follow_versions, register
 from nodeagent.agent import Agent
-from nodeagent.certificates import AgentCertificate, Vouch
+from nodeagent.certificates import AgentCertificate
 from nodeagent.clock import Clock, first_set
 from nodeagent.connection import Dialler
 from nodeagent.errors import SettingsInvalid, StateUnavailable
@@ -29,7 +30,7 @@ from nodeagent.settings import Settings
 from nodeagent.statedir import Database, StateDir, in_memory
 from souverix.v1 import node_pb2
 from trust.channels import ClientTls
-from trust.files import TrustFiles
+from trust.files import Credentials, TrustFiles
 
 START_SPREAD_S = 1.0
 """Agents start at random times within this period, as in a real fleet, so that the controller is not overloaded."""
@@ -74,7 +75,7 @@ class SimulatedNode:
         database: Database,
         config_directory: Path,
         dialler: Dialler,
-        vouch: Vouch | None,
+        credentials: Callable[[], Credentials] | None,
     ) -> None:
         host = SyntheticHost(settings.node, seed)
         self.version = settings.software_version or host.software_version
@@ -94,7 +95,7 @@ class SimulatedNode:
             SystemRandom().random,
             self._describe,
             dialler,
-            vouch=vouch,
+            credentials=credentials,
         )
 
     def _describe(self, state: node_pb2.ActualState) -> None:
@@ -163,7 +164,7 @@ class Fleet:
                     self._database,
                     self._directory / "nodes" / node / "config",
                     with_faults(dialler_of(number), faults, self._tally, self._age_s),
-                    self._certificates.of(node) if self._certificates is not None else None,
+                    partial(self._certificates.of, node) if self._certificates else None,
                 )
                 if number % STARTS_PER_S == 0:
                     await asyncio.sleep(0)

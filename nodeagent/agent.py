@@ -17,8 +17,9 @@ from nodeagent import link, payloads
 from nodeagent.actions import Workers
 from nodeagent.applier import Applier, Fetch
 from nodeagent.attestation import KEY_FILE, Attestations
+from nodeagent.authentication import Authenticator
 from nodeagent.backlog import Backlog
-from nodeagent.certificates import Vouch
+from nodeagent.certificates import vouch_by
 from nodeagent.clock import Clock, duration, timestamp
 from nodeagent.collected_logs import CollectedLogs
 from nodeagent.commands import Commands
@@ -48,15 +49,13 @@ from payloads.download import download
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import node_pb2, reconnect_pb2
 from telemetry.port import OFF, Telemetry
-from trust.agent_proofs import proof_message, said_message, voucher_message
+from trust.agent_proofs import SIGNED_KINDS, proof_message, said_message, voucher_message
+from trust.files import Credentials
 
 T = TypeVar("T")
 
 RUN_BYTES = 8
 """Random bytes in the id of one run of the agent, so that no two runs of a node have the same id."""
-
-_SIGNED = ("report", "result", "attestation")
-"""Frames that change state at the controller. They are signed, so that a relay cannot forge them."""
 
 
 class Agent:
@@ -73,29 +72,35 @@ class Agent:
         describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
         dialler: Dialler = DIAL_IN_CLEAR,
         telemetry: Telemetry = OFF,
-        vouch: Vouch | None = None,
+        credentials: Callable[[], Credentials] | None = None,
         fetch_payload: Fetch | None = None,
         encryption_key: Callable[[], reconnect_pb2.EncryptionKey | None] = lambda: None,
         refused: Callable[[], None] = lambda: None,
         restart: Callable[[], None] | None = None,
+        linked: Callable[[str], None] = lambda address: None,
     ) -> None:
-        """`vouch` signs a message with the key of the node's certificate; None if the node has no certificate.
+        """`credentials` returns the node's certificate and roots. Without them, the agent believes whoever answers.
 
         `fetch_payload` is needed with TLS; by default, payloads are fetched without. `encryption_key` returns the
         node's public key for secret values; None if it has none. `refused` is called if a controller does not accept
-        the node's identity. `restart` stops this agent, and starts it again; None if that is not possible.
+        the node's identity. `restart` stops this agent, and starts it again; None if that is not possible. `linked` is
+        called with the address at which the controller has welcomed the node.
         """
         node = settings.node
-        self._vouch = vouch
+        self._credentials = credentials
         self._encryption_key = encryption_key
         self._begin_again = restart
+        self._linked = linked
         self._settings = settings
         self._clock = clock
         self._log = EventLog(node)
         self._spec = node_pb2.NodeSpec(hardware=host.hardware())
         self._spec.MergeFrom(settings.spec)
         self._run = secrets.token_hex(RUN_BYTES)
+        # These three belong to one stream.
+        self._authenticator: Authenticator | None = None
         self._welcome = nodelink_pb2.Welcome()
+        self._frames_signed = 0
         self._replay: Replay | None = None
         self._identity = Identity(database, node)
         self._backlog = Backlog(database, self._identity)
@@ -103,7 +108,14 @@ class Agent:
         plan = DialPlan(settings.controllers, chance)
         self._link = link.Link(plan, self._identity.fence, settings.heartbeat_s)
         self._connection = Connection(
-            self._link, self._apply, self._fetch, self._sealed, clock, dialler, refused
+            self._link,
+            self._apply,
+            self._fetch,
+            self._signed,
+            self._opened,
+            clock,
+            dialler,
+            refused,
         )
         configuration = ConfigurationStore(config_directory, database, node)
         state_dir = config_directory.parent
@@ -205,7 +217,7 @@ class Agent:
                 self._log.info("fence_met", fence=link.fence_text(effect.fence))
             case link.LinkLeft():
                 self._replay = None
-                is_refused = effect.trigger is Trigger.STALE_FENCE
+                is_refused = effect.trigger in (Trigger.STALE_FENCE, Trigger.NOT_AUTHENTIC)
                 if is_refused:
                     self._unless_refused(self._identity.count_refused_frame)
                 if effect.stood:
@@ -218,6 +230,9 @@ class Agent:
                     detail=effect.detail,
                 )
             case link.Dial():
+                self._welcome, self._frames_signed = nodelink_pb2.Welcome(), 0
+                if self._credentials is not None:
+                    self._authenticator = Authenticator(self._credentials())
                 self._log.info("dialling", controller=effect.address)
 
     def _take(self, frame: nodelink_pb2.ConnectResponse) -> None:
@@ -225,6 +240,9 @@ class Agent:
         match frame.WhichOneof("kind"):
             case "welcome":
                 self._welcomed(frame.welcome)
+            case "custody_offer":
+                self._replay = Replay.for_custody(self._backlog, self._identity)
+                self._log.info("custody_offered", waiting=self._backlog.waiting)
             case "replay_turn":
                 token = self._welcome.session_token
                 self._replay = Replay(self._backlog, self._identity, token, frame.replay_turn)
@@ -266,6 +284,7 @@ class Agent:
                     ping_ms=send.ping_ms,
                     rtt=None if send.rtt_s is None else duration(send.rtt_s),
                     backlog_reports=self._backlog.waiting,
+                    nonce=send.nonce,
                 )
                 return _frame(heartbeat=heartbeat)
             case link.SendResult():
@@ -284,13 +303,17 @@ class Agent:
             case link.SendGoodbye():
                 return _frame(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
 
-    def _sealed(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
+    def _opened(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
+        return frame if self._authenticator is None else self._authenticator.opened(frame)
+
+    def _signed(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
         """The frame as it is sent: signed if it changes state and the link passes through a relay."""
-        if not self._welcome.signed or frame.WhichOneof("kind") not in _SIGNED:
+        if not self._welcome.signed or frame.WhichOneof("kind") not in SIGNED_KINDS:
             return frame
         raw = frame.SerializeToString(deterministic=True)
-        signature = self._identity.sign(said_message(self._welcome.session_token, raw))
-        signed = nodelink_pb2.SignedFrame(frame=raw, signature=signature)
+        number = self._frames_signed = self._frames_signed + 1
+        signature = self._identity.sign(said_message(self._welcome.session_token, number, raw))
+        signed = nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
         return nodelink_pb2.ConnectRequest(signed=signed)
 
     def _unless_refused(self, work: Callable[[], T]) -> T | None:
@@ -307,12 +330,12 @@ class Agent:
         voucher = voucher_message(*words, identity.public_key, send.nonce)
         return nodelink_pb2.AgentProof(
             signature=identity.sign(proof_message(*words, send.nonce)),
-            voucher=self._vouch(voucher) if self._vouch is not None else None,
+            voucher=vouch_by(self._credentials(), voucher) if self._credentials else None,
             encryption_key=self._encryption_key(),
         )
 
     def _hello(self) -> nodelink_pb2.AgentHello:
-        return nodelink_pb2.AgentHello(
+        hello = nodelink_pb2.AgentHello(
             node=self._settings.node,
             agent_version=AGENT_VERSION,
             source=self._identity.source,
@@ -323,9 +346,11 @@ class Agent:
             public_key=self._identity.public_key,
             run=self._run,
             has_desired_state=self._applier.has_desired_state,
-            takes_short_acks=True,
             highest_fence=self._identity.fence,
         )
+        if self._authenticator is not None:
+            self._authenticator.complete(hello)
+        return hello
 
     def _welcomed(self, welcome: nodelink_pb2.Welcome) -> None:
         self._welcome = welcome
@@ -344,6 +369,7 @@ class Agent:
             raise NumberingBegunAnew("an event had a number, but this controller takes no events")
         self._identity.keep_domain(welcome.domain)
         self._identity.keep_linked_program(PROGRAM)
+        self._linked(self._link.address)
         results, backlog = self._announce_results(), self._backlog.waiting
         self._log.info("linked", domain=welcome.domain, backlog=backlog, results=results)
         if not welcome.locked:

@@ -7,7 +7,7 @@ accepted a renewed certificate, so that the new connection is known to work befo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -33,9 +33,6 @@ LOOK_S = 5.0
 
 PROOF_TIMEOUT_S = 10.0
 """Time limit for the other side to accept a renewed certificate."""
-
-Vouch = Callable[[bytes], nodelink_pb2.KeyBinding]
-"""Signs a message with the key of a certificate."""
 
 _LEAF, _ABOVE = "x509_pem_cert", "x509_pem_cert_chain"
 """gRPC's names for the certificates that a client presented, in PEM: its leaf, and the chain above it."""
@@ -98,10 +95,6 @@ class AgentCertificate:
             if await _is_taken(fresh, address, options):
                 return
             self._log.warning("certificate_not_taken", controller=address)
-
-    def vouch(self, message: bytes) -> nodelink_pb2.KeyBinding:
-        """Signs a message with the current certificate's key."""
-        return vouch_by(self.current(), message)
 
     def confirmed(self, public_key: bytes) -> reconnect_pb2.EncryptionKey:
         """A key for secret values, confirmed by the current certificate for everybody who trusts its root."""

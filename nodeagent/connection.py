@@ -17,7 +17,7 @@ import grpc.aio
 
 from nodeagent.certificates import AgentCertificate
 from nodeagent.clock import Clock, first_set
-from nodeagent.errors import NumberingBegunAnew, ReplayRefused, StateUnavailable
+from nodeagent.errors import NotAuthentic, NumberingBegunAnew, ReplayRefused, StateUnavailable
 from nodeagent.link import CLOSING_TIMEOUT_S, Dial, Effect, Link, Send, SendGoodbye
 from nodeagent.link_states import LinkState, Trigger
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
@@ -106,14 +106,16 @@ class Connection:
     """One node's connection to its controller, kept open until it is told to stop.
 
     `apply` carries out an effect of the link; it raises StateUnavailable, NumberingBegunAnew, ReplayRefused. `fetch`
-    returns the frame for a permission, or None if there is nothing to send; it raises StateUnavailable. `seal` signs a
-    frame if the link requires it. `refused` is called if the controller does not accept the node's identity.
+    returns the frame for a permission, or None if there is nothing to send; it raises StateUnavailable. `signed` signs
+    a frame if the link requires it. `opened` returns what an incoming frame may tell the node; it raises NotAuthentic.
+    `refused` is called if the controller does not accept the node's identity.
     """
 
     link: Link
     apply: Callable[[Effect], None]
     fetch: Callable[[Send], nodelink_pb2.ConnectRequest | None]
-    seal: Callable[[nodelink_pb2.ConnectRequest], nodelink_pb2.ConnectRequest]
+    signed: Callable[[nodelink_pb2.ConnectRequest], nodelink_pb2.ConnectRequest]
+    opened: Callable[[nodelink_pb2.ConnectResponse], nodelink_pb2.ConnectResponse]
     clock: Clock
     dial: Dialler
     refused: Callable[[], None] = lambda: None
@@ -171,11 +173,13 @@ class Connection:
             while (frame := await call.read()) is not grpc.aio.EOF:
                 if frame.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY:
                     self.refused()
-                self._carry_out(self.link.receive(frame, self._now_s()))
+                self._carry_out(self.link.receive(self.opened(frame), self._now_s()))
                 self._to_send.set()
                 self._moved.set()
                 if self.link.state is LinkState.DISCONNECTED:
                     return
+        except NotAuthentic as error:
+            self._leave(Trigger.NOT_AUTHENTIC, str(error))
         except grpc.aio.AioRpcError as error:
             detail = f"{error.code().name} {error.details()}"
             if error.code() is grpc.StatusCode.UNAUTHENTICATED:
@@ -191,7 +195,7 @@ class Connection:
                 if frame is None:
                     await self._until(self._to_send, self.link.heartbeat_due_s())
                     continue
-                await call.write(self.seal(frame))
+                await call.write(self.signed(frame))
                 if frame.HasField("goodbye"):
                     self.link.sent(SendGoodbye(), self._now_s())
                     await call.done_writing()

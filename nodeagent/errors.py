@@ -65,6 +65,10 @@ class EventNotTold(AgentError):
     """The agent did not accept an event, or did not answer."""
 
 
+class NotAuthentic(AgentError):
+    """A frame does not come from the node's controller, or not at this place. The agent dials the next address."""
+
+
 class ReplayRefused(AgentError):
     """The controller asks for a replay of reports that this node does not have. The agent dials again."""
 

@@ -61,7 +61,7 @@ class Identity:
             self._database.change_node(self.node, linked_program=program)
 
     def count_refused_frame(self) -> None:
-        """Count a frame that came with a lower fence."""
+        """Count a frame that came with a lower fence, or not from the controller."""
         refused = self._database.node(self.node)["frames_refused"]
         self._database.change_node(self.node, frames_refused=refused + 1)
 

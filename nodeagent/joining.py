@@ -88,6 +88,8 @@ class Believed:
 
     tls: ClientTls
     roots: tuple[x509.Certificate, ...]
+    #: The domains from the root's down to the controller's.
+    path: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +132,20 @@ async def believe(
             f"{address} is {who.principal} of domain {who.domain}, not the controller of {domain}; nothing was sent"
         )
     name = dns_name_of(chain.path, who.trust_domain)
-    return Believed(ClientTls(to_pem(roots), name), roots)
+    return Believed(ClientTls(to_pem(roots), name), roots, chain.path)
+
+
+async def _own_controller(address: str, held: files.Credentials) -> Believed:
+    """Like `believe`, for a machine that has a certificate. Any authority can name a domain below it like the
+    machine's, so the whole path must be the same.
+    """
+    believed = await believe(address, held.identity.domain, Pinned(roots=held.roots))
+    if believed.path != held.path:
+        raise JoiningRefused(
+            f"{address} is the controller of {' > '.join(believed.path)}, not of {' > '.join(held.path)}; nothing "
+            "was sent"
+        )
+    return believed
 
 
 async def enroll(
@@ -144,13 +159,13 @@ async def enroll(
         answer = await _asked(address, stub.Enroll, request)
     if answer.HasField("pending"):
         return Waiting(max(1.0, answer.pending.retry_after.ToTimedelta().total_seconds()))
-    return checked(answer.issued, believed.roots, key, (Kind.NODE, Kind.RELAY), domain, node)
+    return checked(answer.issued, believed.roots, key, (Kind.NODE, Kind.RELAY), believed.path, node)
 
 
 async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
     """Has an expired certificate issued again, for a new key. Raises JoiningRefused, JoiningUnavailable."""
     who = old.identity
-    believed = await believe(address, who.domain, Pinned(roots=old.roots))
+    believed = await _own_controller(address, old)
     async with _stub(address, believed.tls) as stub:
         begun = await _asked(address, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
         request = new_request(key)
@@ -161,14 +176,14 @@ async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
             signature=sign(old.key, begun.nonce, request),
         )
         answer = await _asked(address, stub.RecoverCertificate, asked)
-    return checked(answer.issued, believed.roots, key, (who.kind,), who.domain, who.name)
+    return checked(answer.issued, believed.roots, key, (who.kind,), believed.path, who.name)
 
 
 async def wipe_order(address: str, old: files.Credentials) -> str:
     """Returns the id of the order by which this node must wipe itself. Raises JoiningRefused, also if there is none,
     and JoiningUnavailable.
     """
-    believed = await believe(address, old.identity.domain, Pinned(roots=old.roots))
+    believed = await _own_controller(address, old)
     async with _stub(address, believed.tls) as stub:
         request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
         answer = await _asked(address, stub.GetWipeOrder, request)
@@ -196,10 +211,10 @@ def checked(
     roots: tuple[x509.Certificate, ...],
     key: TlsKey,
     kinds: Sequence[Kind],
-    domain: str,
+    path: tuple[str, ...],
     name: str,
 ) -> Issued:
-    """Returns the issued certificate if it matches the request. Raises JoiningRefused."""
+    """Returns the issued certificate if it matches the request, and the path of its domain. Raises JoiningRefused."""
     try:
         certificates = tuple(parse_der(c) for c in issued.certificates)
         chain = verify_chain(certificates, roots, datetime.now(UTC))
@@ -208,7 +223,7 @@ def checked(
     who = chain.identity
     if (
         who.kind not in kinds
-        or (who.domain, who.name) != (domain, name)
+        or (chain.path, who.name) != (path, name)
         or chain.leaf.public_key() != key.public_key()
     ):
         raise JoiningRefused(f"what was issued is a certificate of {who}, not the one asked for")

@@ -12,6 +12,7 @@ storage. So nothing piles up in memory, however slow the stream is.
 
 from __future__ import annotations
 
+import secrets
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ from dataclasses import dataclass
 from nodeagent.clock import span_s
 from nodeagent.congestion_window import CongestionWindow
 from nodeagent.dialling import DialPlan
-from nodeagent.link_states import IN_PLACE, STANDING, TRANSITIONS, LinkState, Trigger
+from nodeagent.link_states import IN_PLACE, STANDING, TRANSITIONS, UNFENCED, LinkState, Trigger
 from souverix.agent.v1 import nodelink_pb2
 
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -46,6 +47,16 @@ HEARTBEATS_PER_LEASE = 2
 STEADY_LINK_S = 5.0
 """How long a link must stand before the back-off is reset. Otherwise links that end at once would cause a busy loop."""
 
+CONFIRMATION_INTERVAL_S = 240.0
+"""Time after which the controller itself must answer a heartbeat. Other answers may be a relay's.
+
+It bounds how long a relay can hold a node without a controller, or delay a frame. It is long, because a relay cannot
+combine these heartbeats: 100,000 nodes cause 400 a second.
+"""
+
+CONFIRMATION_TIMEOUT_S = 60.0
+"""Time limit for that answer, unless the lease TTL is longer. On a slow link, it waits behind other frames."""
+
 REPORT_WINDOW = 64
 """Most reports sent but not acknowledged: enough to fill a slow link, and few for the controller to hold."""
 
@@ -53,7 +64,7 @@ MAX_WANTED_CHUNKS = 1024
 """Most chunks that the controller may request at a time: 256 MiB, more than any inventory."""
 
 NONCE_BYTES = 32
-"""Length of the nonce in an attestation challenge."""
+"""Length of the nonce in an attestation challenge, and in a heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,10 +123,14 @@ class SendReplayChunk:
 
 @dataclass(frozen=True, slots=True)
 class SendHeartbeat:
-    """Permission: send a heartbeat. `rtt_s` is the last measured round trip; None before the first."""
+    """Permission: send a heartbeat. `rtt_s` is the last measured round trip; None before the first.
+
+    With a `nonce`, it asks the controller itself to answer.
+    """
 
     ping_ms: int
     rtt_s: float | None
+    nonce: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,12 +191,16 @@ class Link:
         self._pace = CongestionWindow()
         self._fence = fence
         self._default_heartbeat_s = heartbeat_s
-        self._address = ""
+        #: The address that was dialled last.
+        self.address = ""
         self._linked_at_s = 0.0
         self._silent_at_s = 0.0
         self._lease_ttl_s = DEFAULT_LEASE_TTL_S
         self._heartbeat_s = heartbeat_s
         self._heartbeat_at_s = 0.0
+        #: When the controller must be asked to confirm the link, and the nonce that it must return.
+        self._confirm_at_s = 0.0
+        self._nonce = b""
         self._hello_sent = False
         self._challenge: SendProof | None = None
         self._has_turn = False
@@ -210,7 +229,7 @@ class Link:
             if now_s < dialling.not_before_s:
                 return []
             self._move(Trigger.DIAL_DUE)
-            self._address = dialling.address
+            self.address = dialling.address
             self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
             self._hello_sent = False
             self._challenge = None
@@ -220,13 +239,13 @@ class Link:
         return []
 
     def receive(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> list[Effect]:
-        """Process a frame. Returns its effects, in the order in which they must be carried out.
+        """Process a frame that `nodeagent.authentication` has opened. Returns its effects, in their order.
 
         A frame that comes after a lease TTL of silence is ignored: it may have been written before a successor was
         elected. A goodbye is accepted under any fence, and its fence is not kept: it can only end the stream, and
         replicas that are not the master send it, too.
         """
-        if self.state is not LinkState.HANDSHAKE and self.state not in STANDING:
+        if self.state not in IN_PLACE:
             return []
         if now_s > self._silent_at_s:
             return self.tick(now_s)
@@ -234,17 +253,21 @@ class Link:
         if kind == "goodbye":
             detail, retry_after_s = goodbye_said(frame.goodbye)
             return self.leave(Trigger.SENT_AWAY, detail, now_s, retry_after_s)
-        if kind == "heartbeat_ack" and self._fence is not None and not frame.HasField("fence"):
-            frame.fence.CopyFrom(self._fence)
-        if not frame.HasField("fence"):
-            return self.leave(Trigger.PROTOCOL_BROKEN, "a frame without a fence", now_s)
         if kind not in IN_PLACE[self.state]:
             detail = f"a frame of kind {kind or 'unknown'} while {self.state.value}"
             return self.leave(Trigger.PROTOCOL_BROKEN, detail, now_s)
-        if self._fence is not None and is_lower(frame.fence, self._fence):
-            detail = f"fence {fence_text(frame.fence)}, highest {fence_text(self._fence)}"
-            return self.leave(Trigger.STALE_FENCE, detail, now_s)
-        effects: list[Effect] = [KeepFence(frame.fence)] if frame.fence != self._fence else []
+        if self.state in STANDING and self._is_unconfirmed(now_s):
+            detail = "heartbeats are answered, but not by the controller"
+            return self.leave(Trigger.NOT_AUTHENTIC, detail, now_s)
+        effects: list[Effect] = []
+        if kind not in UNFENCED:
+            if not frame.HasField("fence"):
+                return self.leave(Trigger.PROTOCOL_BROKEN, "a frame without a fence", now_s)
+            if self._fence is not None and is_lower(frame.fence, self._fence):
+                detail = f"fence {fence_text(frame.fence)}, highest {fence_text(self._fence)}"
+                return self.leave(Trigger.STALE_FENCE, detail, now_s)
+            if frame.fence != self._fence:
+                effects.append(KeepFence(frame.fence))
         if self.state in STANDING:
             self._silent_at_s = now_s + self._lease_ttl_s
         problem = self._take(frame, now_s)
@@ -259,6 +282,9 @@ class Link:
                 self._challenge = SendProof(frame.fence.controller, frame.challenge.nonce)
             case "welcome":
                 self._welcomed(frame.welcome, now_s)
+            case "custody_offer":
+                self._move(Trigger.CUSTODY_OFFERED)
+                self._silent_at_s, self._has_turn = now_s + self._lease_ttl_s, True
             case "replay_turn":
                 self._has_turn = True
             case "lock_released":
@@ -269,6 +295,8 @@ class Link:
                 ping_ms = frame.heartbeat_ack.ping_ms
                 self.rtt_s = max(0.0, now_s - ping_ms / 1000)
                 self._pace.answered(ping_ms, now_s, self._lease_ttl_s)
+                if frame.heartbeat_ack.nonce == self._nonce:
+                    self._confirmed(now_s)
             case "report_ack":
                 sequence = frame.report_ack.sequence
                 if sequence > self._reports_sent:
@@ -298,12 +326,20 @@ class Link:
         heartbeat_s = min(heartbeat_s, self._lease_ttl_s / HEARTBEATS_PER_LEASE)
         self._heartbeat_s = max(heartbeat_s, SHORTEST_HEARTBEAT_S)
         self._heartbeat_at_s = self._linked_at_s = now_s
+        self._confirmed(now_s)
         self._silent_at_s = now_s + self._lease_ttl_s
         self._reports_acknowledged = self._reports_sent = welcome.reports_acknowledged
         self._has_turn = False
         self._attestation, self._has_attested = b"", False
         self._results.clear()
         self._wanted.clear()
+
+    def _confirmed(self, now_s: float) -> None:
+        self._confirm_at_s = now_s + CONFIRMATION_INTERVAL_S
+        self._nonce = secrets.token_bytes(NONCE_BYTES)
+
+    def _is_unconfirmed(self, now_s: float) -> bool:
+        return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._lease_ttl_s)
 
     def fence_kept(self, fence: nodelink_pb2.Fence) -> None:
         """Tells the link that the fence is durable. Until then, each frame with it causes another KeepFence."""
@@ -319,8 +355,8 @@ class Link:
         self.rtt_s = None
         self._pace.cut()
         steady = stood and now_s - self._linked_at_s >= STEADY_LINK_S
-        self._plan.ended(self._address, now_s, steady=steady, retry_after_s=retry_after_s)
-        return [LinkLeft(self._address, trigger, detail, stood)]
+        self._plan.ended(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
+        return [LinkLeft(self.address, trigger, detail, stood)]
 
     def stop(self, now_s: float) -> None:
         """Stop the link. A link that stands says goodbye first."""
@@ -350,10 +386,13 @@ class Link:
                 yield self._challenge
         if self.state is LinkState.CLOSING:
             yield SendGoodbye()
+        if self.state is LinkState.CUSTODY and self._has_turn:
+            yield SendReplayChunk(self._pace.piece_bytes)
         if self.state not in STANDING:
             return
         if now_s >= self._heartbeat_at_s or self._pace.asks:
-            yield SendHeartbeat(round(now_s * 1000), self.rtt_s)
+            nonce = self._nonce if now_s >= self._confirm_at_s else b""
+            yield SendHeartbeat(round(now_s * 1000), self.rtt_s, nonce)
         if self._has_turn and self.state is LinkState.RETURNING and self._pace.has_room:
             yield SendReplayChunk(self._pace.piece_bytes)
         if self._has_attested:

@@ -11,6 +11,7 @@ class LinkState(Enum):
 
     DISCONNECTED = "DISCONNECTED"
     HANDSHAKE = "HANDSHAKE"
+    CUSTODY = "CUSTODY"
     RETURNING = "RETURNING"
     LINKED = "LINKED"
     ISOLATED = "ISOLATED"
@@ -22,6 +23,7 @@ class Trigger(Enum):
     """The causes of transitions."""
 
     DIAL_DUE = "dial due"
+    CUSTODY_OFFERED = "custody offered"
     WELCOMED = "welcomed"
     WELCOMED_LOCKED = "welcomed, and locked"
     LOCK_RELEASED = "lock released"
@@ -29,6 +31,7 @@ class Trigger(Enum):
     STREAM_ENDED = "stream ended"
     SILENCE = "silence"
     STALE_FENCE = "stale fence"
+    NOT_AUTHENTIC = "not authentic"
     SENT_AWAY = "sent away"
     PROTOCOL_BROKEN = "protocol broken"
     OWN_FAILURE = "own failure"
@@ -45,7 +48,7 @@ class Edge:
 
 
 _D, _G, _L = LinkState.DISCONNECTED, LinkState.HANDSHAKE, LinkState.LINKED
-_R, _I = LinkState.RETURNING, LinkState.ISOLATED
+_R, _I, _K = LinkState.RETURNING, LinkState.ISOLATED, LinkState.CUSTODY
 _C, _S = LinkState.CLOSING, LinkState.STOPPED
 
 STANDING = frozenset({_R, _L, _I})
@@ -58,6 +61,7 @@ TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
     (_G, Trigger.STREAM_ENDED): Edge(_D, "refused, unreachable, or lost before the welcome"),
     (_G, Trigger.SILENCE): Edge(_D, "no welcome within the handshake timeout"),
     (_G, Trigger.STALE_FENCE): Edge(_D, "the speaker is not the master we know of"),
+    (_G, Trigger.NOT_AUTHENTIC): Edge(_D, "the speaker has not proved to be our controller"),
     (_G, Trigger.SENT_AWAY): Edge(_D, "the controller said goodbye instead of welcome"),
     (_G, Trigger.PROTOCOL_BROKEN): Edge(_D, "what came first was no welcome"),
     (_G, Trigger.OWN_FAILURE): Edge(_D, "we could not keep what we must keep: try again later"),
@@ -65,6 +69,19 @@ TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
     (_G, Trigger.WELCOMED_LOCKED): Edge(
         _R, "what waits here must be reconciled before anything else"
     ),
+    (_G, Trigger.CUSTODY_OFFERED): Edge(_K, "a relay stores a copy of our oldest reports"),
+    (_K, Trigger.STOP_ASKED): Edge(_S, "no controller is there to take leave of"),
+    **{
+        (_K, trigger): Edge(_D, because)
+        for trigger, because in (
+            (Trigger.STREAM_ENDED, "the stream broke or the relay closed it"),
+            (Trigger.SILENCE, "a lease TTL has passed: another address may lead to the controller"),
+            (Trigger.NOT_AUTHENTIC, "a relay must not speak for the controller"),
+            (Trigger.SENT_AWAY, "the relay's controller is back, or it stores no more"),
+            (Trigger.PROTOCOL_BROKEN, "only a goodbye may follow the offer"),
+            (Trigger.OWN_FAILURE, "we could not read our reports: try again later"),
+        )
+    },
     (_R, Trigger.LOCK_RELEASED): Edge(_L, "the backlog is in effect at the controller"),
     (_R, Trigger.ISOLATED): Edge(
         _I, "the backlog was refused: it waits here until people have looked"
@@ -76,6 +93,7 @@ TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
             (Trigger.STREAM_ENDED, "the stream broke or the controller closed it"),
             (Trigger.SILENCE, "silent for a lease TTL: another may be master by now"),
             (Trigger.STALE_FENCE, "the speaker has been superseded"),
+            (Trigger.NOT_AUTHENTIC, "somebody in between makes, changes or withholds frames"),
             (Trigger.SENT_AWAY, "the controller said goodbye"),
             (Trigger.PROTOCOL_BROKEN, "the controller contradicts the contract or our numbering"),
             (Trigger.OWN_FAILURE, "we could not keep what we must keep: try again later"),
@@ -92,9 +110,16 @@ TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
 _ANSWERS = frozenset({"heartbeat_ack", "report_ack", "result_ack", "want_values"})
 
 IN_PLACE: dict[LinkState, frozenset[str | None]] = {
-    _G: frozenset({"challenge", "welcome"}),
+    _G: frozenset({"challenge", "welcome", "custody_offer"}),
+    _K: frozenset(),
     _R: _ANSWERS | {"replay_turn", "lock_released", "isolated"},
     _L: _ANSWERS | {"command", "cancel", "attestation_challenge", "desired_state", None},
     _I: _ANSWERS | {"command", "cancel", "attestation_challenge", None},
 }
-"""Frames allowed in each state; None: a kind that this version does not know. RETURNING accepts no command."""
+"""Frames allowed in each state, besides a goodbye; None: a kind that this version does not know.
+
+RETURNING accepts no command. A state that is missing here ignores all frames.
+"""
+
+UNFENCED = frozenset({"heartbeat_ack", "custody_offer"})
+"""Frames that a relay may make. They need no fence, and change none."""

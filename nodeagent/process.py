@@ -147,11 +147,12 @@ def host_agent(
         describe_all,
         new_dialler(certificate),
         telemetry,
-        certificate.vouch if certificate else None,
+        certificate.current if certificate else None,
         partial(fetch, source=uplink.fetch),
         partial(_encryption_key, NodeSecrets(state.path), certificate),
         refused,
         restart,
+        uplink.prefer,
     )
 
 

@@ -1,4 +1,4 @@
-"""The relay's server for its agents. To them it looks like a controller.
+"""The relay's server for its agents. They dial it like a controller, but obey only what the controller has sealed.
 
 While the controller can be reached, streams are forwarded to it. Otherwise the relay stores the reports of nodes that
 it knows, until the controller is back (store and forward). Then it offers a node's stored reports first, and forwards
@@ -21,10 +21,9 @@ from nodeagent.dialling import DialPlan
 from nodeagent.errors import StateUnavailable
 from nodeagent.joining import CALL_TIMEOUT_S, DETAILS
 from nodeagent.logs import EventLog
-from nodeagent.relay_session import AgentPassage, RelaySession, RelaySessionFull
+from nodeagent.relay_session import AgentPassage, RelaySession, RelaySessionFull, unsealed
 from nodeagent.relay_store import Kept, RelayStore, Remembered
 from nodeagent.relay_upstream import Upstream
-from nodeagent.replay import CHUNK_BYTES
 from souverix.agent.v1 import (
     nodelink_pb2,
     nodelink_pb2_grpc,
@@ -32,6 +31,7 @@ from souverix.agent.v1 import (
     renewal_pb2,
     renewal_pb2_grpc,
 )
+from trust.agent_proofs import MAX_CUSTODY_REPORTS
 
 HANDSHAKE_TIMEOUT_S = 10.0
 """Time limit for an agent's hello."""
@@ -50,9 +50,6 @@ MAX_TO_KEEP = 1024
 
 MAX_SEQUENCE = 2**62
 """Highest report number that is stored. No agent gets near it, and the database column holds signed numbers."""
-
-BATCH_REPORTS = 64
-"""Most reports in a stored batch, by the protocol: as many as an agent sends without an acknowledgement."""
 
 DEPOSITS_AT_ONCE = 4
 """Most stored batches offered to the controller at the same time, by the protocol."""
@@ -136,10 +133,12 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             yield _sent_away(str(full))
             return
         reader = asyncio.create_task(self._forward(session, index, requests))
+        is_welcomed = False
         try:
             async for frame in passage.frames():
-                if frame is passage.welcome:
-                    self._welcomes[hello.hello.node] = Remembered(hello.hello.source, frame)
+                if not is_welcomed and (content := unsealed(frame)).HasField("welcome"):
+                    is_welcomed = True
+                    self._welcomes[hello.hello.node] = Remembered(hello.hello.source, content)
                 yield frame
         finally:
             reader.cancel()
@@ -159,52 +158,31 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request]
     ) -> AsyncGenerator[Response, None]:
         """Stores the reports of an agent. It gets no answer, and leaves the stream after a lease TTL."""
-        back, welcome = self._back, self._custodial_welcome(hello)
-        if welcome is None:
+        back = self._back
+        if not self._stores_for(hello):
             yield _sent_away("the relay has lost its controller, and nothing to keep for this node")
             return
         self._log.info("custody_begins", of=hello.node, backlog=hello.backlog_reports)
-        yield welcome
-        # Asks for the next reports, in one signed chunk. No report is staged yet.
-        turn = nodelink_pb2.ReplayTurn(
-            first_sequence=hello.oldest_report,
-            staged_sequence=hello.oldest_report - 1,
-            next_chunk=1,
-            max_reports=BATCH_REPORTS,
-            max_bytes=CHUNK_BYTES,
-            custody=True,
-        )
-        yield Response(fence=welcome.fence, replay_turn=turn)
+        yield Response(custody_offer={})
         await first_done(self._keep(hello, requests), back.wait())
         away = "the relay keeps no more of this node now"
         yield _sent_away("the controller is back" if back.is_set() else away, retry_after_s=0)
 
-    def _custodial_welcome(self, hello: nodelink_pb2.AgentHello) -> Response | None:
-        """Repeats the controller's last welcome to this agent. None if it is no longer valid.
-
-        Its fence must be the highest that the agent has met, because the relay knows of no newer master. The number of
-        the agent's oldest report tells which reports are durable at the controller.
-        """
+    def _stores_for(self, hello: nodelink_pb2.AgentHello) -> bool:
+        """Whether the agent has reports, and has met no other master since the last welcome that came through here."""
         try:
             known = self._welcomes.get(hello.node) or self._store.welcome_of(hello.node)
         except StateUnavailable:
-            return None
+            return False
         if known is None or self._store.is_full or not 0 < hello.oldest_report < MAX_SEQUENCE:
-            return None
-        if known.source != hello.source or known.frame.fence != hello.highest_fence:
-            return None
-        frame = Response()
-        frame.CopyFrom(known.frame)
-        frame.welcome.reports_acknowledged = hello.oldest_report - 1
-        # With `locked`, an agent sends its backlog like a replay: in order, chained and signed.
-        frame.welcome.locked = True
-        return frame
+            return False
+        return known.source == hello.source and known.frame.fence == hello.highest_fence
 
     async def _keep(self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request]) -> None:
         async for request in requests:
             batch = request.replay_chunk
             is_asked_for = batch.first_sequence == hello.oldest_report and batch.signature
-            if not is_asked_for or len(batch.reports) > BATCH_REPORTS:
+            if not is_asked_for or len(batch.reports) > MAX_CUSTODY_REPORTS:
                 continue
             if self._store.is_full:
                 return

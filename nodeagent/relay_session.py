@@ -1,7 +1,7 @@
 """One session of a relay with its controller: node indices, waiting frames, and the routing of incoming frames.
 
-The module is sans-IO: messages and times come in, messages come out. It must never inspect what nodes and controller
-send each other. The only exception are heartbeats, which are sent and acknowledged in batches.
+The module is sans-IO: messages and times come in, messages come out. It must never change what nodes and controller
+send each other. The only exception are heartbeats without a nonce, which are sent and acknowledged in batches.
 """
 
 from __future__ import annotations
@@ -53,12 +53,17 @@ class RelaySessionFull(Exception):
     """No further node can be carried."""
 
 
+def unsealed(frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
+    """The content of a controller's frame, for those who carry it. Only the node can check the seal."""
+    if frame.HasField("sealed"):
+        return nodelink_pb2.ConnectResponse.FromString(frame.sealed.frame)
+    return frame
+
+
 class AgentPassage:
-    """One agent's stream: the frames that wait for it. `welcome` is the controller's welcome, once it has arrived."""
+    """One agent's stream: the frames that wait for it."""
 
     def __init__(self) -> None:
-        self.welcome: nodelink_pb2.ConnectResponse | None = None
-        self._fence = nodelink_pb2.Fence()
         self._waiting: deque[nodelink_pb2.ConnectResponse] = deque()
         #: Whether the controller sends nothing more.
         self.is_over = False
@@ -69,17 +74,13 @@ class AgentPassage:
         """Queue a frame from the controller to the node."""
         if self.is_over:
             return
-        if response.HasField("fence"):
-            self._fence = response.fence
-        if response.HasField("welcome"):
-            self.welcome = response
         self._sent_away |= response.HasField("goodbye")
         self._put(response)
 
     def hear_ping(self, ping_ms: int) -> None:
         """Queue the acknowledgement of the heartbeat that carried this ping."""
         answer = nodelink_pb2.HeartbeatAck(ping_ms=ping_ms)
-        self._put(nodelink_pb2.ConnectResponse(fence=self._fence, heartbeat_ack=answer))
+        self._put(nodelink_pb2.ConnectResponse(heartbeat_ack=answer))
 
     def ended(self) -> None:
         """End the stream. If the controller said no goodbye, the agent is told that the relay lost its controller."""
@@ -162,7 +163,7 @@ class RelaySession:
         """Queues a frame of a node. Of a node's heartbeats, only the newest is kept."""
         if self._passages.get(index) is None:
             return
-        if request.HasField("heartbeat"):
+        if request.HasField("heartbeat") and not request.heartbeat.nonce:
             self._heartbeats[index] = request.heartbeat
         else:
             self._frames.append(relay_pb2.RelayedRequest(node=index, request=request))

@@ -117,7 +117,7 @@ class Renewer:
             except grpc.aio.AioRpcError as error:
                 raise JoiningUnavailable(refusal_text(error)) from error
         who = old.identity
-        return checked(answer.issued, old.roots, key, (who.kind,), who.domain, who.name)
+        return checked(answer.issued, old.roots, key, (who.kind,), old.path, who.name)
 
 
 def _is_unusable(leaf: x509.Certificate) -> bool:

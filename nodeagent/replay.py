@@ -10,7 +10,13 @@ from nodeagent.backlog import Backlog
 from nodeagent.errors import ReplayRefused
 from nodeagent.identity import Identity
 from souverix.agent.v1 import nodelink_pb2
-from trust.agent_proofs import chain_next, chain_start, custody_message, end_message
+from trust.agent_proofs import (
+    MAX_CUSTODY_REPORTS,
+    chain_next,
+    chain_start,
+    custody_message,
+    end_message,
+)
 
 CHUNK_BYTES = 128 * 1024
 """Most bytes of reports in a chunk, even on a fast link. The controller accepts four times as many."""
@@ -23,9 +29,16 @@ class Replay:
     """One replay: the reports that wait at the node now, up to the controller's limits."""
 
     def __init__(
-        self, backlog: Backlog, identity: Identity, token: bytes, turn: nodelink_pb2.ReplayTurn
+        self,
+        backlog: Backlog,
+        identity: Identity,
+        token: bytes | None,
+        turn: nodelink_pb2.ReplayTurn,
     ) -> None:
-        """Raises ReplayRefused if the controller wants reports that are deleted or never existed; StateUnavailable."""
+        """`token` is that of the session; None if there is none, because a relay stores the reports.
+
+        Raises ReplayRefused if the controller wants reports that are deleted or never existed; StateUnavailable.
+        """
         self._backlog = backlog
         self._identity = identity
         self._token = token
@@ -43,13 +56,23 @@ class Replay:
         self._head = chain_start(identity.node, identity.source, turn.first_sequence)
         self._skip_staged()
 
+    @classmethod
+    def for_custody(cls, backlog: Backlog, identity: Identity) -> Replay:
+        """The batch for a relay that offers to store reports. The relay has no say in it. Raises StateUnavailable."""
+        turn = nodelink_pb2.ReplayTurn(
+            first_sequence=backlog.acknowledged + 1,
+            max_reports=MAX_CUSTODY_REPORTS,
+            max_bytes=CHUNK_BYTES,
+        )
+        return cls(backlog, identity, None, turn)
+
     def next_chunk(self, max_bytes: int) -> nodelink_pb2.ReplayChunk:
         """The next chunk. It ends with the report that reaches `max_bytes`; the last chunk is signed.
 
         A batch that a relay stores and forwards is a single chunk by the protocol, so there `max_bytes` is ignored.
         Raises StateUnavailable.
         """
-        if self._turn.custody or max_bytes > CHUNK_BYTES:
+        if self._token is None or max_bytes > CHUNK_BYTES:
             max_bytes = CHUNK_BYTES
         chunk = nodelink_pb2.ReplayChunk(number=self._number, first_sequence=self._last + 1)
         size = 0
@@ -63,9 +86,10 @@ class Replay:
         chunk.chain_hash = self._head
         if self._is_full() or not chunk.reports:
             chunk.remaining_reports = self._left
-            end = end_message(self._token, self._last, self._left, self._head)
-            if self._turn.custody:
+            if self._token is None:
                 end = custody_message(self._last, self._head)
+            else:
+                end = end_message(self._token, self._last, self._left, self._head)
             chunk.signature = self._identity.sign(end)
         return chunk
 

@@ -125,10 +125,13 @@ _VERSIONS = (
     "ALTER TABLE node ADD COLUMN linked_program TEXT;",
     # Agents reported every state in version 5.
     "ALTER TABLE node ADD COLUMN reported_state TEXT;",
+    # Agents took fences from relays in version 6. A forged one would keep the controller out for good.
+    "UPDATE node SET fence = NULL;",
 )
 """The script for a new file, then those that turn each earlier version into the next.
 
-They may only add tables, and columns that can be empty: after a failed update, an earlier agent goes on with the file.
+They may only add tables, and add or clear columns that can be empty: after a failed update, an earlier agent goes on
+with the file.
 """
 
 

@@ -79,6 +79,13 @@ class Uplink:
         #: Fetches payloads (`payloads.download.Source`).
         self.fetch = limited(self._fetch, settings.uplink, state_dir)
 
+    def prefer(self, address: str) -> None:
+        """Fetches payloads from this address first, because the controller has answered there.
+
+        Whoever answers at another address could otherwise send wrong bytes again and again.
+        """
+        self._controllers = tuple(dict.fromkeys((address, *self._controllers)))
+
     def describe(self, state: node_pb2.ActualState) -> None:
         """Adds the quality of the link to a report."""
         self._loss.take(connections_to(self._controllers))

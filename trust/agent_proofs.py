@@ -17,10 +17,16 @@ VOUCHER_TAG = b"souverix.voucher.v1\0"
 CHAIN_TAG = b"souverix.replay.v1\0"
 END_TAG = b"souverix.replay-end.v1\0"
 CUSTODY_TAG = b"souverix.custody.v1\0"
-SAID_TAG = b"souverix.said.v1\0"
+SAID_TAG = b"souverix.said.v2\0"
 WIPED_TAG = b"souverix.wiped.v1\0"
 STATEMENT_TAG = b"souverix.attestation.v1\0"
 ENCRYPTION_KEY_TAG = b"souverix.encryption-key.v1\0"
+
+#: Kinds of frames that take effect in the log. Behind a relay, the agent signs them.
+SIGNED_KINDS = frozenset({"report", "replay_chunk", "result", "attestation"})
+
+#: Most reports in a batch that a relay stores: as many as an agent sends without an acknowledgement.
+MAX_CUSTODY_REPORTS = 64
 
 #: Length of raw Ed25519 public keys (RFC 8032).
 PUBLIC_KEY_BYTES = 32
@@ -87,9 +93,11 @@ def custody_message(last: int, head: bytes) -> bytes:
     return CUSTODY_TAG + _parts(str(last)) + head
 
 
-def said_message(token: bytes, frame: bytes) -> bytes:
-    """Returns the message that an agent signs for a frame sent through a relay: session token and serialised frame."""
-    return SAID_TAG + _parts(token) + frame
+def said_message(token: bytes, number: int, frame: bytes) -> bytes:
+    """Returns the message that an agent signs for a frame sent through a relay: session token, number of the signed
+    frame in this session, and the serialised frame.
+    """
+    return SAID_TAG + _parts(token, str(number)) + frame
 
 
 def wiped_message(order: str, *, data_wiped: bool) -> bytes:

@@ -40,12 +40,14 @@ from controller.nodelink.reports import (
     ProtocolBroken,
     highest_report,
 )
+from controller.nodelink.sealing import Sealer
 from controller.nodelink.session_states import Session, SessionState, Step
 from controller.nodelink.signed_frames import SignedFrames
 from controller.replica.blobs import ValueStoreError
 from controller.replica.patient_commits import commit
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import nodelink_pb2
+from trust.identity import Kind
 
 _log = logging.getLogger(__name__)
 
@@ -78,7 +80,9 @@ class AgentSession:
         self._peer = peer
         self._session = Session(secrets.token_bytes(TOKEN_BYTES))
         self._return: Reconnect | None = None
-        #: Verifies signed frames. Set only if the agent comes through a relay and TLS is on.
+        #: Seals the frames for the agent. None without TLS.
+        self._sealer: Sealer | None = None
+        #: Verifies signed frames. Set only if the stream was opened with a relay's certificate.
         self._speaker: SignedFrames | None = None
         self._reader: asyncio.Task[None] | None = None
 
@@ -91,7 +95,7 @@ class AgentSession:
             who = Identification(self._desk, journal, hello, self._peer, self._relay)
             home = await who.examine()
             nonce = secrets.token_bytes(NONCE_BYTES)
-            yield self._challenge(home, nonce)
+            yield self._challenge(hello, home, nonce)
             proof = await next_frame(self._requests, "proof")
             await who.prove(home, nonce, proof)
             back = await self._open(who, home)
@@ -106,7 +110,7 @@ class AgentSession:
         self._reader = asyncio.create_task(self._serve(back))
         try:
             async for frame in back.link.frames():
-                yield frame
+                yield frame if self._sealer is None else self._sealer.seal(frame)
         finally:
             self.close()
 
@@ -130,12 +134,15 @@ class AgentSession:
 
     # Handshake.
 
-    def _challenge(self, home: Home, nonce: bytes) -> Response:
+    def _challenge(self, hello: nodelink_pb2.AgentHello, home: Home, nonce: bytes) -> Response:
         if not self._desk.replica.lease_valid():
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
-        self._session.move(Step.PLACE_FREE)
         frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
         frame.fence.CopyFrom(self._desk.fence(home.epoch))
+        if self._desk.bearers is not None and hello.exchange_key:
+            self._sealer = Sealer(self._desk.bearers.held.current, hello, frame)
+            frame = self._sealer.challenge
+        self._session.move(Step.PLACE_FREE)
         return frame
 
     async def _open(self, who: Identification, home: Home) -> Reconnect:
@@ -198,10 +205,10 @@ class AgentSession:
             link.watched = None if is_own else vouched
         link.backlog_reports = left
         link.desired_state = None if hello.has_desired_state else b""
-        link.takes_short_acks = hello.takes_short_acks
         desk.links.add(link)
         back = self._return = Reconnect(desk, link, highest, journal, hello.public_key)
-        if self._relay and vouched is not None:
+        # A relay's certificate can also open a stream of its own for a node.
+        if bearer is not None and bearer.identity.kind is Kind.RELAY:
             self._speaker = SignedFrames(desk.verifier, hello.public_key, self._session.token)
         self._welcome(link, highest)
         _log.info("link opened", extra={"node": link.node, "agent": hello.agent_version})
@@ -266,14 +273,15 @@ class AgentSession:
 
     async def _read(self, back: Reconnect) -> None:
         desk, link = self._desk, back.link
-        async for request in self._requests:
+        async for arrived in self._requests:
             if not link.is_open:
                 return
             link.heard_s = time.monotonic()
             if link.contest is not None:
                 await desk.heard_while_contested(link, back.journal)
-            if self._speaker is not None:
-                request = self._speaker.opened(request)
+            request = arrived if self._speaker is None else self._speaker.opened(arrived)
+            if request is None:
+                continue
             kind = request.WhichOneof("kind") or ""
             if kind and not self._session.takes(kind):
                 raise ProtocolBroken(f"a {kind} is out of place while {self._session.state.name}")
@@ -302,5 +310,5 @@ def _take_heartbeat(link: Link, heartbeat: nodelink_pb2.AgentHeartbeat) -> None:
     link.backlog_reports = heartbeat.backlog_reports
     if heartbeat.HasField("rtt"):
         link.rtt_s = heartbeat.rtt.seconds + heartbeat.rtt.nanos / 1e9
-    ack = nodelink_pb2.HeartbeatAck(ping_ms=heartbeat.ping_ms)
+    ack = nodelink_pb2.HeartbeatAck(ping_ms=heartbeat.ping_ms, nonce=heartbeat.nonce[:NONCE_BYTES])
     link.send(Response(heartbeat_ack=ack))

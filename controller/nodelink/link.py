@@ -78,8 +78,6 @@ class Link:
         self.backlog_reports = 0
         #: Digest of the desired state that the agent holds: b"" for none, and None if it is not known which.
         self.desired_state: bytes | None = b""
-        #: Whether the agent takes answers to heartbeats without a fence. Those of the first releases do not.
-        self.takes_short_acks = False
         #: Another agent with the node's key, until it is known which of the two is alive.
         self.contest: Newcomer | None = None
         #: Set once, by the first of these: the agent leaves, the stream breaks, or the controller ends it.
@@ -108,8 +106,7 @@ class Link:
             self.end(nodelink_pb2.LINK_END_UNSPECIFIED, "too_slow", message)
             return False
         # The fence never changes on a stream, and would be most of an answer to a heartbeat.
-        is_short = self.takes_short_acks and frame.HasField("heartbeat_ack")
-        self._outbox.append(frame if is_short else self._fenced(frame))
+        self._outbox.append(frame if frame.HasField("heartbeat_ack") else self._fenced(frame))
         self._to_send.set()
         return True
 

@@ -26,9 +26,7 @@ from federation.errors import InvalidWrite
 from federation.identifiers import Key
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.v1 import reconnect_pb2
-
-#: Reports of one deposit: as many as an agent sends without an acknowledgement.
-MAX_DEPOSITED_REPORTS = 64
+from trust.agent_proofs import MAX_CUSTODY_REPORTS
 
 
 class Deposits:
@@ -42,9 +40,9 @@ class Deposits:
     ) -> relay_pb2.DepositAck:
         """Returns the result of a deposit once it is durable. `peer` is the relay. Raises `ProtocolBroken`."""
         batch = deposit.batch
-        if not deposit.reports and not 0 < len(batch.reports) <= MAX_DEPOSITED_REPORTS:
+        if not 0 < len(batch.reports) <= MAX_CUSTODY_REPORTS:
             raise ProtocolBroken(
-                f"a deposit holds {len(batch.reports)} reports; 1 to {MAX_DEPOSITED_REPORTS} are allowed"
+                f"a deposit holds {len(batch.reports)} reports; 1 to {MAX_CUSTODY_REPORTS} are allowed"
             )
         ack = relay_pb2.DepositAck(node=deposit.node, source=deposit.source)
         try:
@@ -93,8 +91,6 @@ class Deposits:
         recorded = body_of(facts, Key(home.domain, f"nodes/{deposit.node}", "link_state"))
         if deposit.node != relay and (recorded is None or recorded.relay != relay):
             raise _NotTaken(f"{deposit.node} did not come through relay {relay} last")
-        if deposit.reports:
-            raise _NotTaken("its reports are not signed: the relay is of an earlier version")
         return home
 
     def _key(self, home: Home, deposit: relay_pb2.Deposit) -> bytes:

@@ -2,7 +2,8 @@
 
 An attestation statement is signed with a key that it names itself, and this key is trusted on first use. Without the
 agent's signature, a relay could forge one. Heartbeats are not signed: the relay collects them, and it could always
-claim that a node is silent. Chunks of values are named by their digests. A backlog has its own signature.
+claim that a node is silent. Chunks of values are named by their digests. A backlog is signed at its end, but its parts
+are signed here too: otherwise a relay could damage one or leave one out, and the node would be quarantined for it.
 """
 
 from __future__ import annotations
@@ -12,10 +13,7 @@ from google.protobuf.message import DecodeError
 from controller.nodelink.reports import ProtocolBroken
 from federation.chain import Verifier
 from souverix.agent.v1 import nodelink_pb2
-from trust.agent_proofs import said_message
-
-#: Frames that take effect in the log.
-SIGNED = frozenset({"report", "result", "attestation"})
+from trust.agent_proofs import SIGNED_KINDS, said_message
 
 
 class SignedFrames:
@@ -25,22 +23,32 @@ class SignedFrames:
         self._verifier = verifier
         self._public_key = public_key
         self._token = token
+        self._count = 0
 
-    def opened(self, request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
-        """Returns the frame without its signature. Raises `ProtocolBroken` if that is missing or wrong."""
+    def opened(self, request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest | None:
+        """Returns the frame without its signature, or None for a repeat.
+
+        Raises `ProtocolBroken` if the signature is missing or wrong, or if a frame before this one is missing.
+        """
         kind = request.WhichOneof("kind")
-        if kind in SIGNED:
+        if kind in SIGNED_KINDS:
             raise ProtocolBroken(f"a {kind} came through a relay unsigned")
         if kind != "signed":
             return request
         signed = request.signed
-        message = said_message(self._token, signed.frame)
+        message = said_message(self._token, signed.number, signed.frame)
         if not self._verifier.verify(self._public_key, message, signed.signature):
             raise ProtocolBroken("a frame came through a relay that the agent did not sign so")
+        if signed.number <= self._count:
+            return None
+        self._count += 1
+        if signed.number != self._count:
+            raise ProtocolBroken(f"signed frame {signed.number} came in place of {self._count}")
         try:
             said = nodelink_pb2.ConnectRequest.FromString(signed.frame)
         except DecodeError as error:
             raise ProtocolBroken("a signed frame is none") from error
-        if said.WhichOneof("kind") not in SIGNED:
-            raise ProtocolBroken(f"a frame was signed that is none of {', '.join(sorted(SIGNED))}")
+        if said.WhichOneof("kind") not in SIGNED_KINDS:
+            kinds = ", ".join(sorted(SIGNED_KINDS))
+            raise ProtocolBroken(f"a frame was signed that is none of {kinds}")
         return said

@@ -59,10 +59,11 @@ async def running_agent(
     host: SyntheticHost | None = None,
     measured_files: tuple[str, ...] = (),
     event_socket: str = "",
+    **more: Any,
 ) -> AsyncIterator[Database]:
     """Runs an agent of NODE with the state directory `path`, and returns its database.
 
-    By default its host has just started.
+    By default its host has just started. `more` are further arguments of `Agent`.
     """
     state = StateDir.open(path)
     stop = asyncio.Event()
@@ -80,6 +81,7 @@ async def running_agent(
         host or SyntheticHost(NODE, 1),
         Clock(),
         lambda: 0.0,
+        **more,
     )
     running = asyncio.create_task(agent.run(stop))
     try:

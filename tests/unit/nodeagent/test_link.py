@@ -8,6 +8,9 @@ from nodeagent.clock import duration
 from nodeagent.dialling import DialPlan
 from nodeagent.link import (
     CLOSING_TIMEOUT_S,
+    CONFIRMATION_INTERVAL_S,
+    CONFIRMATION_TIMEOUT_S,
+    DEFAULT_LEASE_TTL_S,
     HANDSHAKE_TIMEOUT_S,
     MAX_WANTED_CHUNKS,
     REPORT_WINDOW,
@@ -23,6 +26,7 @@ from nodeagent.link import (
     SendGoodbye,
     SendHeartbeat,
     SendHello,
+    SendReplayChunk,
     SendReport,
     SendResult,
 )
@@ -115,9 +119,9 @@ def test_any_fence_is_higher_than_none() -> None:
 def test_a_fence_that_could_not_be_kept_is_asked_for_again() -> None:
     link = dialled()
     assert link.receive(welcome(token=6), 0.0)[0] == KeepFence(fence(6))
-    assert link.receive(frame(6, heartbeat_ack={}), 0.0)[0] == KeepFence(fence(6))
+    assert link.receive(frame(6, result_ack={}), 0.0)[0] == KeepFence(fence(6))
     link.fence_kept(fence(6))
-    accepted = frame(6, heartbeat_ack={})
+    accepted = frame(6, result_ack={})
     assert link.receive(accepted, 0.0) == [FrameAccepted(accepted)]
 
 
@@ -142,6 +146,46 @@ def test_the_answer_to_a_heartbeat_needs_no_fence() -> None:
     answer = nodelink_pb2.ConnectResponse(heartbeat_ack=nodelink_pb2.HeartbeatAck(ping_ms=1000))
     assert link.receive(answer, 1.5) == [FrameAccepted(answer)]
     assert (link.state, link.rtt_s) == (LinkState.LINKED, 0.5)
+
+
+def test_the_answer_to_a_heartbeat_changes_no_fence() -> None:
+    answer = frame(6, heartbeat_ack={})
+    assert linked().receive(answer, 0.0) == [FrameAccepted(answer)]
+
+
+@pytest.mark.parametrize("returns_nonces", [True, False])
+def test_a_link_stands_only_while_the_controller_itself_answers(returns_nonces: bool) -> None:
+    link, now_s, nonces = linked(), 0.0, []
+    while link.state is LinkState.LINKED and now_s < 3.5 * CONFIRMATION_INTERVAL_S:
+        now_s += 2
+        beat = willing(link, now_s)
+        assert isinstance(beat, SendHeartbeat)
+        link.sent(beat, now_s)
+        nonces += [beat.nonce] if beat.nonce else []
+        # An earlier nonce is the best that a relay can get an answer to.
+        nonce = beat.nonce if returns_nonces or len(nonces) < 2 else nonces[0]
+        link.receive(frame(heartbeat_ack={"nonce": nonce}), now_s)
+    if returns_nonces:
+        assert (link.state, len(set(nonces)), len(nonces)) == (LinkState.LINKED, 3, 3)
+    else:
+        assert now_s == 2 * CONFIRMATION_INTERVAL_S + CONFIRMATION_TIMEOUT_S + 2
+
+
+def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -> None:
+    def offered() -> Link:
+        link, offer = dialled(), frame(6, custody_offer={})
+        assert link.receive(offer, 0.0) == [FrameAccepted(offer)]
+        [batch] = link.willing(0.0)
+        assert isinstance(batch, SendReplayChunk)
+        link.sent(batch, 0.0, is_end=True)
+        assert willing(link) is None
+        return link
+
+    link = offered()
+    assert left(link, link.tick(DEFAULT_LEASE_TTL_S + 0.1)) is Trigger.SILENCE
+    for again in (frame(custody_offer={}), frame(heartbeat_ack={})):
+        link = offered()
+        assert left(link, link.receive(again, 1.0)) is Trigger.PROTOCOL_BROKEN
 
 
 def test_a_frame_without_a_fence_ends_the_stream() -> None:

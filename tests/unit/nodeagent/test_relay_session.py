@@ -192,19 +192,28 @@ def test_the_end_of_a_session_ends_its_passages() -> None:
 # Towards the agent.
 
 
+def test_a_heartbeat_with_a_nonce_is_passed_on_for_the_controller_to_answer() -> None:
+    session = new_session()
+    index = session.open(AgentPassage(), hello("n1"))
+    asking = nodelink_pb2.ConnectRequest(heartbeat={"ping_ms": 7, "nonce": b"n"})
+    session.say(index, asking)
+    [message] = session.messages(0.0)
+    assert message.requests.requests[-1].request == asking
+
+
 async def frames_of(passage: AgentPassage) -> list[nodelink_pb2.ConnectResponse]:
     return [frame async for frame in passage.frames()]
 
 
-async def test_a_ping_is_answered_under_the_fence_of_the_last_frame() -> None:
+async def test_a_ping_is_answered_without_a_fence() -> None:
     passage = AgentPassage()
     fence = nodelink_pb2.Fence(placement_epoch=3, controller="c", fencing_token=9)
     passage.hear(nodelink_pb2.ConnectResponse(fence=fence, welcome=nodelink_pb2.Welcome()))
     passage.hear_ping(77)
     passage.ended()
     welcome, answer, goodbye = await frames_of(passage)
-    assert welcome is passage.welcome
-    assert (answer.heartbeat_ack.ping_ms, answer.fence) == (77, fence)
+    assert welcome.fence == fence
+    assert answer == nodelink_pb2.ConnectResponse(heartbeat_ack={"ping_ms": 77})
     assert "lost its controller" in goodbye.goodbye.message
 
 

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 
-from nodeagent.uplink import Loss, Segments, connections_to
+from nodeagent import uplink
+from nodeagent.uplink import Loss, Segments, Uplink, connections_to
+from payloads.download import Piece, Pieces
+from tests.unit.nodeagent.made_up import settings
 
 
 def test_the_loss_is_that_of_the_last_hundred_segments_or_more() -> None:
@@ -48,3 +53,15 @@ def test_connections_to_a_controller_are_found_and_no_others(
         assert os.listdir("/proc/self/fd") == files
         assert names == (link.getsockname(), link.getpeername())
         assert counted == Segments(5, 0)
+
+
+async def test_payloads_are_fetched_first_where_the_controller_has_answered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def first_address(addresses: Sequence[str], *_: object) -> Pieces:
+        yield Piece(0, addresses[0].encode(), len(addresses[0]))
+
+    monkeypatch.setattr(uplink, "download", first_address)
+    link = Uplink(settings("127.0.0.1:1", "127.0.0.1:2"), tmp_path, lambda: None)
+    link.prefer("127.0.0.1:2")
+    assert [piece.data async for piece in link.fetch("sha256:0", 0)] == [b"127.0.0.1:2"]

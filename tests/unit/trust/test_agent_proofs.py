@@ -43,7 +43,7 @@ def test_the_messages_are_as_documented() -> None:
         b"souverix.replay-end.v1\0" + parts(b"t", b"7", b"2") + HEAD
     )
     assert custody_message(7, HEAD) == b"souverix.custody.v1\0" + parts(b"7") + HEAD
-    assert said_message(b"t", b"frame") == b"souverix.said.v1\0" + parts(b"t") + b"frame"
+    assert said_message(b"t", 3, b"frame") == b"souverix.said.v2\0" + parts(b"t", b"3") + b"frame"
     assert statement_message(statement(), SPEAKER) == (
         b"souverix.attestation.v1\0"
         + speaker

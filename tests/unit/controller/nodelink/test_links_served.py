@@ -57,17 +57,16 @@ async def test_a_welcome_names_a_spread_that_grows_with_the_nodes_known(served: 
     assert welcome.welcome.return_spread.ToMilliseconds() == int(4 * 1000 / let_in_per_s)
 
 
-@pytest.mark.parametrize("is_short", [True, False])
-async def test_heartbeats_are_answered_and_are_no_events(served: Served, is_short: bool) -> None:
+async def test_heartbeats_are_answered_and_are_no_events(served: Served) -> None:
     agent = ScriptedAgent(served)
-    await agent.greet(takes_short_acks=is_short)
+    await agent.greet()
     await until(lambda: mode_of(served) == LIVE)
     offset = served.replica.state.next_offset
     for ping_ms in (7, 8):
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms, backlog_reports=3))
         frame = await agent.hear("heartbeat_ack")
         assert frame.heartbeat_ack.ping_ms == ping_ms
-        assert frame.HasField("fence") is not is_short, "agents of earlier releases need it"
+        assert not frame.HasField("fence")
     assert served.replica.state.next_offset == offset
     heard = served.service.links.get("n1")
     assert heard is not None

@@ -87,19 +87,6 @@ async def test_a_deposit_that_cannot_be_taken_is_told_why(
     assert served.body(ROOT, "nodes/n1", "return_incident") is None
 
 
-@pytest.mark.usefixtures("behind")
-async def test_reports_that_nobody_signed_are_not_taken(
-    served: Served, relay: ScriptedRelay
-) -> None:
-    unsigned = relay_pb2.Deposit(node="n1", source="s-n1", reports=[report(1, "v1")])
-    ack = await answered(relay, unsigned)
-    assert (ack.sequence, ack.problem) == (
-        0,
-        "its reports are not signed: the relay is of an earlier version",
-    )
-    assert served.body(ROOT, "nodes/n1", "actual_state") is None
-
-
 def flip(said: relay_pb2.Deposit) -> None:
     said.batch.reports[0] = said.batch.reports[0].replace(b"v1", b"v9")
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from controller.nodelink.relay_deposits import MAX_DEPOSITED_REPORTS
 from controller.nodelink.relay_stream import (
     MAX_ANSWERS,
     MAX_BATCH_FRAMES,
@@ -23,6 +22,7 @@ from tests.unit.controller.nodelink.served_links import (
     recorded_of,
     until,
 )
+from trust.agent_proofs import MAX_CUSTODY_REPORTS
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
@@ -284,7 +284,7 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
         ({}, "says nothing this version knows"),
         (
             {"deposit": relay_pb2.Deposit(node="n1", source="s")},
-            f"1 to {MAX_DEPOSITED_REPORTS} are allowed",
+            f"1 to {MAX_CUSTODY_REPORTS} are allowed",
         ),
     ],
 )

@@ -1,0 +1,231 @@
+"""The project's own agent and controller with TLS, and between them somebody who has the key of a relay."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+
+from nodeagent import link
+from nodeagent.certificates import certificate_of
+from nodeagent.connection import new_dialler
+from nodeagent.identity import Identity
+from nodeagent.statedir import Database, StateDir
+from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from tests.certificates import CertificateTree
+from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served, until
+from tests.unit.controller.nodelink.test_commands_served import SUCCEEDED, issue, reached
+from tests.unit.controller.nodelink.test_real_agent import fact
+from tests.unit.nodeagent.made_up import NODE, command, running_agent
+from tests.unit.nodeagent.scripted_controller import fence
+from trust.channels import ListenerTls
+from trust.files import ReloadedCredentials
+from trust.identity import Kind
+
+Request = nodelink_pb2.ConnectRequest
+Response = nodelink_pb2.ConnectResponse
+Serve = Callable[[AsyncIterator[Request], Any], AsyncIterator[Response]]
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+FORGED = fence(epoch=1_000_000, controller=CONTROLLER)
+
+
+@pytest.fixture
+async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Served]:
+    directory = Directory(
+        tmp_path / "controller", certificate_tree, enrollment="open", heartbeat_interval_s=0.1
+    )
+    async with directory.served() as controller:
+        yield controller
+
+
+@asynccontextmanager
+async def thief(served: Served, serve: Serve) -> AsyncIterator[str]:
+    """Serves agents with a relay's certificate. Yields the address."""
+    assert served.certificates is not None
+    held = ReloadedCredentials(served.certificates.leaf(ROOT, Kind.RELAY, "relay-1"))
+    servicer: Any = type("Thief", (), {"Connect": staticmethod(serve)})
+    server = grpc.aio.server()
+    nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(servicer, server)
+    port = server.add_secure_port("127.0.0.1:0", ListenerTls(held).credentials())
+    await server.start()
+    try:
+        yield f"127.0.0.1:{port}"
+    finally:
+        await server.stop(None)
+
+
+@asynccontextmanager
+async def node(served: Served, path: Path, *addresses: str, **more: Any) -> AsyncIterator[Database]:
+    """Runs the agent with a certificate. It dials `addresses` first, and then the controller."""
+    assert served.certificates is not None
+    files = served.certificates.leaf(ROOT, Kind.NODE, NODE)
+    certificate = certificate_of(files, NODE, [Kind.NODE])
+    async with running_agent(
+        path / "agent",
+        *addresses,
+        served.address,
+        dialler=new_dialler(certificate),
+        credentials=certificate.current,
+        **more,
+    ) as database:
+        yield database
+
+
+def carrying(served: Served, change: Callable[[Request], list[Request]]) -> Serve:
+    """Carries a stream to the controller, with `change` applied to the agent's frames."""
+    channel = served.channel_as(served.leaf(Kind.RELAY, "relay-1"))
+
+    async def serve(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
+        changed = (each async for request in requests for each in change(request))
+        async for frame in nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect(changed):
+            yield frame
+
+    return serve
+
+
+async def answers_its_controller(served: Served) -> None:
+    await until(lambda: fact(served, "actual_state") is not None)
+    await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
+
+
+async def test_a_node_works_through_a_relay_that_only_carries(
+    served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
+    nonces, linked = set[bytes](), list[str]()
+
+    def note(request: Request) -> list[Request]:
+        nonces.add(request.heartbeat.nonce)
+        return [request]
+
+    async with (
+        thief(served, carrying(served, note)) as relay,
+        node(served, tmp_path, relay, linked=linked.append),
+    ):
+        await answers_its_controller(served)
+        await until(lambda: len(nonces) > 3)  # Each answer makes the agent take a new one.
+    assert linked == [relay]
+
+
+async def test_a_relay_that_plays_the_controller_changes_nothing(
+    served: Served, tmp_path: Path
+) -> None:
+    async def play(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
+        await anext(requests)
+        yield Response(fence=FORGED, welcome={"domain": "elsewhere"})
+        yield Response(fence=FORGED, command=command("forged"))
+
+    linked = list[str]()
+    async with (
+        thief(served, play) as relay,
+        node(served, tmp_path, relay, linked=linked.append) as database,
+    ):
+        await until(lambda: linked)
+        assert linked == [served.address]
+        await answers_its_controller(served)
+        assert not database.rows("SELECT * FROM command WHERE command_id = 'forged'")
+        assert database.node(NODE)["frames_refused"] == 1
+
+
+async def test_reports_that_a_relay_took_in_custody_stay_with_the_node(
+    served: Served, tmp_path: Path
+) -> None:
+    batches: list[nodelink_pb2.ReplayChunk] = []
+
+    async def keep(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
+        if not (await anext(requests)).hello.backlog_reports:
+            return
+        yield Response(fence=FORGED, custody_offer={})
+        batches.append((await anext(requests)).replay_chunk)
+        yield Response(fence=FORGED, report_ack={"sequence": len(batches[0].reports)})
+
+    desk = served.service.desk
+    journal, desk.journal = desk.journal, None  # The controller is away.
+    async with thief(served, keep) as relay, node(served, tmp_path, relay) as database:
+        await until(lambda: database.node(NODE)["frames_refused"])
+        assert (batches[0].first_sequence, bool(batches[0].signature)) == (1, True)
+        row = database.node(NODE)
+        assert (row["acknowledged"], row["fence"], row["linked_program"]) == (0, None, None)
+        desk.journal = journal
+        await answers_its_controller(served)
+
+
+async def test_a_relay_cannot_hold_a_node_by_answering_its_heartbeats(
+    served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As a relay would that is revoked while it carries the node."""
+    monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
+    monkeypatch.setattr(link, "CONFIRMATION_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(link, "LONGEST_LEASE_TTL_S", 2.0)
+    channel = served.channel_as(served.leaf(Kind.RELAY, "relay-1"))
+
+    async def hold(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
+        call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
+        for _ in ("challenge", "welcome"):
+            await call.write(await anext(requests))
+            yield await call.read()
+        call.cancel()
+        async for request in requests:
+            beat = request.heartbeat
+            yield Response(heartbeat_ack={"ping_ms": beat.ping_ms, "nonce": beat.nonce})
+
+    linked = list[str]()
+    async with thief(served, hold) as relay, node(served, tmp_path, relay, linked=linked.append):
+        await until(lambda: served.address in linked)
+    assert linked[0] == relay
+
+
+def damaged(request: Request) -> list[Request]:
+    signed = Request.FromString(request.signed.frame)
+    for frame in (request, signed):
+        if frame.HasField("replay_chunk"):
+            frame.replay_chunk.chain_hash = bytes(32)
+    if request.HasField("signed"):
+        request.signed.frame = signed.SerializeToString()
+    return [request]
+
+
+async def test_a_relay_cannot_get_a_node_quarantined_by_damaging_its_backlog(
+    served: Served, tmp_path: Path
+) -> None:
+    async with running_agent(tmp_path / "agent", "127.0.0.1:1") as database:
+        await until(lambda: database.rows("SELECT * FROM report"))
+    linked = list[str]()
+    async with (
+        thief(served, carrying(served, damaged)) as relay,
+        node(served, tmp_path, relay, linked=linked.append),
+    ):
+        await until(lambda: served.address in linked or fact(served, "return_incident"))
+        assert fact(served, "return_incident") is None
+        await answers_its_controller(served)
+    assert linked[0] == relay
+
+
+async def test_a_relay_cannot_change_the_description_with_which_a_node_enrolls(
+    served: Served, tmp_path: Path
+) -> None:
+    def tagged(request: Request) -> list[Request]:
+        if request.HasField("hello"):
+            request.hello.spec.tags.append("from-the-relay")
+        return [request]
+
+    async with thief(served, carrying(served, tagged)) as relay, node(served, tmp_path, relay):
+        assert (await until(lambda: fact(served, "node_spec"))).tags == ["lab"]
+
+
+async def test_a_fence_that_an_earlier_agent_took_from_a_relay_keeps_no_controller_out(
+    served: Served, tmp_path: Path
+) -> None:
+    directory = StateDir.open(tmp_path / "agent")
+    Identity(directory.database, NODE).keep_fence(FORGED)
+    directory.database.write("PRAGMA user_version = 6")
+    directory.close()
+    async with node(served, tmp_path):
+        await answers_its_controller(served)

@@ -1,0 +1,181 @@
+"""What a node says through a relay takes effect only as its agent signed it, and in its order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.v1 import node_pb2
+from tests.certificates import CertificateTree
+from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
+from tests.unit.controller.nodelink.served_links import (
+    Directory,
+    Served,
+    key_of,
+)
+from trust.agent_proofs import said_message
+from trust.files import Credentials
+from trust.identity import Kind
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+
+@pytest.fixture
+def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
+    return Directory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
+
+
+@pytest.fixture
+async def relay(served: Served) -> ScriptedRelay:
+    """A relay that was welcomed, by its own certificate."""
+    relay = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1"))
+    assert (await relay.greet()).HasField("welcome")
+    return relay
+
+
+def report_of(version: str, sequence: int = 1) -> nodelink_pb2.ConnectRequest:
+    state = node_pb2.ActualState(reported_version=version)
+    return nodelink_pb2.ConnectRequest(
+        report=nodelink_pb2.Report(sequence=sequence, actual_state=state)
+    )
+
+
+def signed(
+    frame: nodelink_pb2.ConnectRequest, token: bytes, node: str = "n1", number: int = 1
+) -> nodelink_pb2.SignedFrame:
+    raw = frame.SerializeToString()
+    signature = key_of(node).sign(said_message(token, number, raw))
+    return nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
+
+
+async def test_what_is_said_through_a_relay_takes_effect_when_the_agent_signed_it(
+    served: Served, relay: ScriptedRelay, own: Credentials
+) -> None:
+    welcome = (await relay.bring(0, "n1", vouching=own)).welcome
+    assert welcome.signed
+    await relay.request(0, signed=signed(report_of("v1"), welcome.session_token))
+    assert (await relay.hear_node(0)).response.report_ack.sequence == 1
+    assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "v1"
+
+
+async def test_a_statement_that_comes_through_a_relay_is_opened_as_what_it_is(
+    served: Served, relay: ScriptedRelay, own: Credentials
+) -> None:
+    token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
+    # It answers no challenge, which is no breach of the protocol: the link goes on.
+    await relay.request(0, signed=signed(unsigned_statement(token), token))
+    await relay.request(0, signed=signed(report_of("v1"), token, number=2))
+    assert (await relay.hear_node(0)).response.report_ack.sequence == 1
+
+
+async def test_a_signed_frame_that_comes_again_is_passed_over(
+    served: Served, relay: ScriptedRelay, own: Credentials
+) -> None:
+    token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
+    for frame in (unsigned_statement(token), report_of("v9")):
+        await relay.request(0, signed=signed(frame, token))
+    await relay.request(0, signed=signed(report_of("v1"), token, number=2))
+    assert (await relay.hear_node(0)).response.report_ack.sequence == 1
+    assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "v1"
+
+
+async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(
+    served: Served, own: Credentials
+) -> None:
+    agent = ScriptedAgent(served, shown=served.leaf(Kind.RELAY, "relay-1"), vouching=own)
+    assert (await agent.greet()).welcome.signed
+    await agent.report_version(1, "v9")
+    assert "unsigned" in (await agent.hear("goodbye")).goodbye.message
+
+
+async def test_nobody_who_dials_himself_is_asked_to_sign_what_he_says(
+    served: Served, own: Credentials
+) -> None:
+    agent = ScriptedAgent(served, shown=own)
+    assert not (await agent.greet()).welcome.signed
+    await agent.report_version(1, "v1")
+    assert (await agent.hear("report_ack")).report_ack.sequence == 1
+
+
+def altered(token: bytes) -> nodelink_pb2.ConnectRequest:
+    said = signed(report_of("v1"), token)
+    said.frame = report_of("v9").SerializeToString()
+    return nodelink_pb2.ConnectRequest(signed=said)
+
+
+def forged(token: bytes) -> nodelink_pb2.ConnectRequest:
+    return nodelink_pb2.ConnectRequest(signed=signed(report_of("v9"), token, "relay-1"))
+
+
+def from_another_session(token: bytes) -> nodelink_pb2.ConnectRequest:
+    return nodelink_pb2.ConnectRequest(signed=signed(report_of("v9"), b"another"))
+
+
+def after_a_gap(token: bytes) -> nodelink_pb2.ConnectRequest:
+    return nodelink_pb2.ConnectRequest(signed=signed(report_of("v9"), token, number=2))
+
+
+def renumbered(token: bytes) -> nodelink_pb2.ConnectRequest:
+    said = after_a_gap(token)
+    said.signed.number = 1
+    return said
+
+
+def unsigned(token: bytes) -> nodelink_pb2.ConnectRequest:
+    return report_of("v9")
+
+
+def unsigned_result(token: bytes) -> nodelink_pb2.ConnectRequest:
+    return nodelink_pb2.ConnectRequest(result=nodelink_pb2.CommandResult(command_id="c"))
+
+
+def unsigned_statement(token: bytes) -> nodelink_pb2.ConnectRequest:
+    return nodelink_pb2.ConnectRequest(
+        attestation=nodelink_pb2.AttestationStatement(nonce=bytes(32))
+    )
+
+
+def no_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
+    raw = b"\xff\xff"
+    signature = key_of("n1").sign(said_message(token, 1, raw))
+    return nodelink_pb2.ConnectRequest(
+        signed=nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=1)
+    )
+
+
+def signed_twice(token: bytes) -> nodelink_pb2.ConnectRequest:
+    inner = nodelink_pb2.ConnectRequest(signed=signed(report_of("v9"), token))
+    return nodelink_pb2.ConnectRequest(signed=signed(inner, token))
+
+
+@pytest.mark.parametrize(
+    "say",
+    [
+        altered,
+        forged,
+        from_another_session,
+        after_a_gap,
+        renumbered,
+        unsigned,
+        unsigned_result,
+        unsigned_statement,
+        no_frame,
+        signed_twice,
+    ],
+)
+async def test_a_relay_cannot_change_or_make_up_what_a_node_says(
+    served: Served,
+    relay: ScriptedRelay,
+    own: Credentials,
+    say: Callable[[bytes], nodelink_pb2.ConnectRequest],
+) -> None:
+    welcome = (await relay.bring(0, "n1", vouching=own)).welcome
+    await relay.requests((0, say(welcome.session_token)))
+    end = (await relay.hear_node(0)).response.goodbye
+    assert end.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
+    assert served.body(ROOT, "nodes/n1", "actual_state") is None
+    assert len(served.relays.streams) == 1
