@@ -119,7 +119,7 @@ def spread(ratios: Sequence[float]) -> dict[str, float]:
 
 def run(name: str, build: Path) -> Run:
     """Runs a benchmark of a build once. Raises `CalledProcessError` if it fails."""
-    command = [str(build / ".venv" / "bin" / "python"), "-m", "benchmarks", name]
+    command = [str(build / ".venv" / "bin" / "python"), "-P", "-m", "benchmarks", name]
     cpu_s: dict[int, float] = {}
     with (
         tempfile.TemporaryFile("w+") as output,

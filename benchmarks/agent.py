@@ -53,7 +53,7 @@ def run() -> dict[str, Any]:
     that updates a component.
     """
     # Compiles the modules if necessary: a process that did this keeps some of the memory.
-    subprocess.run([sys.executable, "-m", "nodeagent.main", "--version"], stdout=sys.stderr)
+    subprocess.run([sys.executable, "-P", "-m", "nodeagent.main", "--version"], stdout=sys.stderr)
     with (
         tempfile.TemporaryDirectory(prefix="souverix-agent-") as path,
         LocalFederation(
@@ -77,7 +77,7 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
         links = [
             await stack.enter_async_context(TcpProxy(host, int(port))) for host, port in targets
         ]
-        module = [sys.executable, "-m", "benchmarks.idle_stream"]
+        module = [sys.executable, "-P", "-m", "benchmarks.idle_stream"]
         client = federation.start_program(
             "bare", [*module, links[0].endpoint, ANSWER, str(HEARTBEAT_S)]
         )
@@ -111,7 +111,7 @@ def _start_updates(federation: LocalFederation) -> RunningProcess:
     settings = federation.directory / "components.toml"
     settings.write_text(COMPONENT)
     state = federation.directory / "components"
-    command = [sys.executable, "-m", "nodeagent.updates", str(settings), str(state)]
+    command = [sys.executable, "-P", "-m", "nodeagent.updates", str(settings), str(state)]
     return federation.start_program("updates", command)
 
 

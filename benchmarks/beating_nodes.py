@@ -48,7 +48,7 @@ def beating(controller: str, interval_s: float, nodes: Sequence[str], told: Path
     """Runs live nodes while the block runs. They write their round-trip times to the file `told`. Raises
     `RuntimeError` if they lost their streams.
     """
-    program = [sys.executable, "-m", "benchmarks.beating_nodes", controller]
+    program = [sys.executable, "-P", "-m", "benchmarks.beating_nodes", controller]
     # The output goes to a file, because a full pipe would stop the nodes.
     with (
         bare_server() as bare,

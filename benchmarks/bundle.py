@@ -132,7 +132,7 @@ def _verify(federation: LocalFederation, file: Path) -> tuple[float, int]:
         "print(told[1], file=sys.stderr); sys.exit(ended)"
     )
     ran = subprocess.run(
-        [sys.executable, "-c", code, "bundle", "verify", str(file), "--exporter-key", key[1]],
+        [sys.executable, "-P", "-c", code, "bundle", "verify", str(file), "--exporter-key", key[1]],
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,

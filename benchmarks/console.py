@@ -80,7 +80,7 @@ def run(nodes: int = NODES) -> dict[str, Any]:
 def _measure(federation: LocalFederation, nodes: int, consul_ms: list[float]) -> dict[str, Any]:
     """Measures the console at a controller that knows all nodes."""
     server = federation.address(DOMAIN)
-    command = [sys.executable, "-m", "souverixctl.main", "--server", server, "console"]
+    command = [sys.executable, "-P", "-m", "souverixctl.main", "--server", server, "console"]
     console = federation.start_program("console", command)
     home = _address(console)
     content = {name: Measure(f"first content, {name}", "ms", 300) for name in PAGES}

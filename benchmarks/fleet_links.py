@@ -87,7 +87,7 @@ def cost(pid: int) -> Cost:
 def bare_server() -> Iterator[str]:
     """Runs a bare server and returns its address."""
     process = subprocess.Popen(
-        [sys.executable, "-m", "benchmarks.bare_streams"], stdout=subprocess.PIPE, text=True
+        [sys.executable, "-P", "-m", "benchmarks.bare_streams"], stdout=subprocess.PIPE, text=True
     )
     try:
         if process.stdout is None:

@@ -177,7 +177,7 @@ def _start(federation: LocalFederation, zones: Sequence[str]) -> None:
     for domain in chain:
         federation.wait_for_master(domain)
         federation.wait_for_authority(domain)
-    program = [sys.executable, "-m", "benchmarks.played_zones", str(PLAYED_NODES)]
+    program = [sys.executable, "-P", "-m", "benchmarks.played_zones", str(PLAYED_NODES)]
     configs = [str(federation.config_path(zone)) for zone in zones[1:]]
     played = federation.start_program("zones", [*program, *configs])
     elsewhere = [played, *(federation.processes[f"{domain}/r1"] for domain in (TOP, REGION))]

@@ -103,7 +103,7 @@ def _job(federation: LocalFederation, client: Client) -> Job:
 
 
 def _shorten(job: Job) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-m", "controller.replica.shortening"]
+    command = [sys.executable, "-P", "-m", "controller.replica.shortening"]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
     assert process.stdin
     process.stdin.write(job.to_json())

@@ -39,7 +39,7 @@ def run() -> dict[str, Any]:
         LocalFederation(Path(path), [plan]) as federation,
     ):
         federation.start_all()
-        ctl = ["-m", "souverixctl.main"]
+        ctl = ["-P", "-m", "souverixctl.main"]
         programs = {
             "python": ["-c", "pass"],
             "souverixctl --help": [*ctl, "--help"],

@@ -91,6 +91,7 @@ def run(path: Path, etcd_binary: str | None, log_level: str) -> None:
     logs.set_up(log_level)
     gc_tuning.begin()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    os.umask(0o077)  # Everything that a controller writes is private, wherever its settings put it.
     try:
         config = load_config(path)
         if etcd_binary is not None:

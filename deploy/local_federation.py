@@ -93,6 +93,7 @@ class LocalFederation(LocalLayout):
         """Starts one replica."""
         command = [
             sys.executable,
+            "-P",
             "-m",
             "controller.main",
             "run",
@@ -119,6 +120,7 @@ class LocalFederation(LocalLayout):
         name = name or node
         command = [
             sys.executable,
+            "-P",
             "-m",
             module,
             "run",
@@ -139,6 +141,7 @@ class LocalFederation(LocalLayout):
         """Starts a relay for a domain. `server` is dialled instead of the domain's replicas."""
         command = [
             sys.executable,
+            "-P",
             "-m",
             "nodeagent.main",
             "relay",
@@ -165,6 +168,7 @@ class LocalFederation(LocalLayout):
         """Starts simulated nodes `<domain>-n1` … in one process."""
         command = [
             sys.executable,
+            "-P",
             "-m",
             "fleetsim.main",
             "--count",

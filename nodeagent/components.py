@@ -332,10 +332,11 @@ class SteadyValues:
 
 async def keep_updating(settings_file: Path, state_dir: Path, stop: asyncio.Event) -> None:
     """Runs the updating process until `stop` is set. It then ends after the step that it is doing."""
-    command = ("-m", "nodeagent.updates", str(settings_file), str(state_dir), "--with-agent")
+    program = (sys.executable, "-P", "-m", "nodeagent.updates")
+    arguments = (str(settings_file), str(state_dir), "--with-agent")
     while not stop.is_set():
         process = await asyncio.create_subprocess_exec(
-            sys.executable, *command, stdin=asyncio.subprocess.PIPE, start_new_session=True
+            *program, *arguments, stdin=asyncio.subprocess.PIPE, start_new_session=True
         )
         ended = asyncio.create_task(process.wait())
         stopped = asyncio.create_task(stop.wait())

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import rfc8785
 
+from nodeagent.agent_files import AgentFiles
 from trust import secret_values
-from trust.durable_files import write_durably
 from trust.errors import SecretUnreadable, TrustError
 
 if TYPE_CHECKING:
@@ -34,6 +34,7 @@ class NodeSecrets:
     """The secret values of the node with this state directory. Configurations are canonical JSON."""
 
     def __init__(self, state_dir: Path) -> None:
+        self._files = AgentFiles(state_dir)
         self._file = state_dir / KEY_FILE
         self._fields_file = state_dir / FIELDS_FILE
 
@@ -74,12 +75,12 @@ class NodeSecrets:
         if both != known:
             if len(json.dumps(both)) > MAX_FIELDS_BYTES:
                 both = fields
-            write_durably(self._fields_file, json.dumps(both).encode(), private=True)
+            self._files.write(FIELDS_FILE, json.dumps(both).encode())
         return both
 
     def _known_fields(self) -> secret_values.Fields:
         try:
-            fields: secret_values.Fields = json.loads(self._fields_file.read_bytes())
+            fields: secret_values.Fields = json.loads(self._files.read(FIELDS_FILE))
         except FileNotFoundError:
             return {}
         except (OSError, ValueError) as error:
@@ -109,7 +110,7 @@ class NodeSecrets:
         from trust.keys import read_encryption_key
 
         try:
-            return read_encryption_key(self._file.read_bytes())
+            return read_encryption_key(self._files.read(KEY_FILE))
         except (OSError, TrustError) as error:
             raise SecretUnreadable(
                 f"the node's key for secrets cannot be read: {error}; to get another one, move {self._file} away, "

@@ -26,6 +26,7 @@ from typing import TypeVar
 from nodeagent.clock import first_set
 from nodeagent.errors import DiskRefuses, StateDirUnusable, StateUnavailable
 from nodeagent.logs import EventLog
+from trust.durable_files import make_private_directory
 
 T = TypeVar("T")
 
@@ -241,7 +242,7 @@ class StateDir:
     def open(cls, path: Path) -> StateDir:
         """Open `path`, and create it if it is missing. Raises StateDirUnusable, DiskRefuses."""
         try:
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_private_directory(path)
             lock_fd = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             refuse_by_disk(path, error)

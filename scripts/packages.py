@@ -59,7 +59,7 @@ def main() -> None:
     # Packages of a later commit are newer, also between two releases.
     version = f"{project['version']}+git{built:%Y%m%d%H%M%S}"
     python = _output(
-        INTERPRETER, "-c", "import sys; print(sys.version_info.major, sys.version_info.minor)"
+        INTERPRETER, "-P", "-c", "import sys; print(sys.version_info.major, sys.version_info.minor)"
     )
     major, minor = map(int, python.split())
 
@@ -97,7 +97,7 @@ def _output(*command: str | Path) -> str:
 def _wheel(directory: Path) -> Path:
     """Builds the distribution in a directory."""
     before = set(OUT.glob("*.whl"))
-    hatchling = [sys.executable, "-m", "hatchling"]
+    hatchling = [sys.executable, "-P", "-m", "hatchling"]
     subprocess.run(
         [*hatchling, "build", "--target=wheel", f"--directory={OUT}"], cwd=directory, check=True
     )
@@ -107,7 +107,7 @@ def _wheel(directory: Path) -> Path:
 
 def _install_libraries(libraries: list[str], directory: Path) -> None:
     """Installs libraries and what they depend on, for INTERPRETER."""
-    pip = [sys.executable, "-m", "pip", f"--python={INTERPRETER}", "install", "--quiet"]
+    pip = [sys.executable, "-P", "-m", "pip", f"--python={INTERPRETER}", "install", "--quiet"]
     options = ["--disable-pip-version-check", "--no-compile", "--root-user-action=ignore"]
     places = [f"--constraint={ROOT / 'constraints.txt'}", f"--target={directory}"]
     subprocess.run([*pip, *options, *places, *libraries], check=True)

@@ -102,12 +102,19 @@ def run(
 
 
 def _is_ours(command: Sequence[str]) -> bool:
-    return command[0] == sys.executable and command[1] == "-m" and command[2] in PROGRAMS
+    python, option, module, *_ = *_without_safe_path(command), "", ""
+    return python == sys.executable and option == "-m" and module in PROGRAMS
+
+
+def _without_safe_path(command: Sequence[str]) -> Sequence[str]:
+    """Leaves out Python's option -P, which has no effect on modules that are imported already."""
+    return [command[0], *command[2:]] if list(command[1:2]) == ["-P"] else command
 
 
 def _fork(
     command: Sequence[str], environment: Mapping[str, str], out: Path, errors: Path
 ) -> ForkedProcess:
+    command = _without_safe_path(command)
     arguments = (command[2], command[3:], dict(environment), out, errors)
     process = _context.Process(target=_become, args=arguments, daemon=True)
     process.start()
@@ -125,5 +132,5 @@ def _become(
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = [module, *arguments]
-    sys.orig_argv = [sys.executable, "-m", module, *arguments]  # with which an agent restarts
+    sys.orig_argv = [sys.executable, "-P", "-m", module, *arguments]  # with which an agent restarts
     import_module(module).main()

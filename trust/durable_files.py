@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
+import stat
 from pathlib import Path
 
 #: Random bytes at the end of a draft's name.
@@ -28,6 +30,19 @@ def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bo
     finally:
         draft.unlink(missing_ok=True)
     sync_directory(path.parent)
+
+
+def make_private_directory(path: Path) -> None:
+    """Creates a directory that only its owner can enter, or takes the rights of others from an existing one.
+
+    Raises `OSError`; `PermissionError` if it belongs to another user, or is shared like /tmp.
+    """
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if mode & stat.S_ISVTX:
+        raise PermissionError(errno.EPERM, "All users share this directory", str(path))
+    if mode & 0o077:
+        path.chmod(mode & ~0o077)
 
 
 def drafts_in(directory: Path) -> list[Path]:

@@ -157,7 +157,7 @@ class _Restore:
 @contextmanager
 def _only_user_of(data_dir: Path) -> Iterator[None]:
     """Excludes a running controller, and a second restore. Raises `RestoreRefused`."""
-    data_dir.mkdir(parents=True, exist_ok=True)
+    data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = Connections(data_dir / "store.sqlite")
     try:
         lock.lock()

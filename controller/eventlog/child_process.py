@@ -20,7 +20,7 @@ async def run_module(module: str, *arguments: str, stdin: bytes = b"") -> bytes:
     """
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-I", die_with_parent.__file__, str(os.getpid()), sys.executable),
-        *("-m", module, *arguments),
+        *("-P", "-m", module, *arguments),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

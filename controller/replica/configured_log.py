@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,6 +16,9 @@ from controller.eventlog.etcd.access import Access, Password, TlsFiles
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
+from trust.durable_files import make_private_directory
+
+_log = logging.getLogger(__name__)
 
 
 @contextlib.asynccontextmanager
@@ -22,7 +26,7 @@ async def open_log(config: ControllerConfig) -> AsyncIterator[ArchivedLog]:
     """Opens the configured log and archive. Without endpoints, starts an embedded etcd. Raises `ConfigError`."""
     directory = config.controller.data_dir
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        _make_private(directory)
     except OSError as error:
         raise ConfigError(
             f"controller.data_dir {directory} cannot be made: {error.strerror}"
@@ -41,6 +45,17 @@ async def open_log(config: ControllerConfig) -> AsyncIterator[ArchivedLog]:
         max_gib = config.history.max_gib
         limit_bytes = int(max_gib * 1024**3) if max_gib is not None else None
         yield ArchivedLog(log, ArchiveDirectory(config.archive_directory), limit_bytes)
+
+
+def _make_private(directory: Path) -> None:
+    try:
+        make_private_directory(directory)
+    except PermissionError as error:
+        if not directory.is_dir():
+            raise
+        # A volume of a container can belong to root. The umask keeps the files in it private.
+        facts = {"directory": str(directory), "error": error.strerror}
+        _log.warning("other users can list the data directory", extra=facts)
 
 
 def _access(config: ControllerConfig) -> Access:

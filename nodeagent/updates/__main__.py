@@ -1,7 +1,10 @@
-"""`python -m nodeagent.updates SETTINGS_FILE STATE_DIR`: keeps the components of this node as they should be.
+"""`python -P -m nodeagent.updates SETTINGS_FILE STATE_DIR`: keeps the components of this node as they should be.
 
 It ends on SIGTERM. An agent that starts it adds `--with-agent`: then it also ends with its standard input, and so with
 that agent. An update continues when the agent starts again.
+
+Without that option it is a service, and may have more rights than the agent. Then the updaters' files are in
+STATE_DIR-updates, where the agent cannot write.
 """
 
 from __future__ import annotations
@@ -15,9 +18,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from nodeagent.agent_files import AgentFiles
 from nodeagent.logs import set_up_logs
 from nodeagent.updates.component import Component
 from nodeagent.updates.declaration import COMPONENTS_DIRECTORY, components_in
+from trust.durable_files import make_private_directory
 
 WITH_AGENT = "--with-agent"
 
@@ -26,7 +31,7 @@ POLL_S = 1.0
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Runs until it is stopped. Raises ValueError for wrong settings."""
+    """Runs until it is stopped. Raises ValueError for wrong settings, OSError for unusable directories."""
     # Absolute, because updaters run in a directory of their own.
     settings_file, state_dir = (Path(each).absolute() for each in arguments[:2])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
@@ -34,15 +39,18 @@ def main(arguments: Sequence[str]) -> None:
         signal.SIGINT, signal.SIG_IGN
     )  # The agent gets it too, and ends this process's input.
     set_up_logs("info")
-    directory = state_dir / COMPONENTS_DIRECTORY
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with (directory / "lock").open("w") as lock:
+    with_agent = WITH_AGENT in arguments
+    work_dir = state_dir if with_agent else Path(f"{state_dir.resolve()}-updates")
+    make_private_directory(work_dir)
+    directory = AgentFiles(state_dir, COMPONENTS_DIRECTORY)
+    directory.create()
+    with directory.open("lock", create=True) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         components = [
-            Component(name, declared, directory / name)
+            Component(name, declared, state_dir, work_dir)
             for name, declared in components_in(settings_file).items()
         ]
-        run(components, with_agent=WITH_AGENT in arguments)
+        run(components, with_agent=with_agent)
 
 
 def run(components: Sequence[Component], *, with_agent: bool) -> None:

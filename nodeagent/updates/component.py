@@ -6,8 +6,7 @@ decides whether an update succeeded, never an exit code.
 
 from __future__ import annotations
 
-import hashlib
-import os
+import contextlib
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -16,9 +15,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TypeVar
 
+from nodeagent.agent_files import AgentFiles
 from nodeagent.logs import EventLog
 from nodeagent.node_secrets import NodeSecrets
-from nodeagent.updates.declaration import PAYLOADS_DIRECTORY, SHIPPED, ComponentSettings
+from nodeagent.updates.declaration import COMPONENTS_DIRECTORY, SHIPPED, ComponentSettings
 from nodeagent.updates.records import (
     MAX_HISTORY,
     RECORD_FILE,
@@ -28,8 +28,8 @@ from nodeagent.updates.records import (
     Record,
     Target,
     Update,
-    read_record,
-    write_record,
+    encode_record,
+    parse_record,
 )
 from nodeagent.updates.states import FINAL, TRANSITIONS, VERBS, Outcome, State
 from nodeagent.updates.updater import (
@@ -41,7 +41,7 @@ from nodeagent.updates.updater import (
     end_leftovers,
     measured_in,
 )
-from trust.durable_files import write_durably
+from nodeagent.updates.work_directory import PayloadUnusable, WorkDirectory
 from trust.errors import SecretUnreadable
 
 INSPECT_TIMEOUT_S = 30.0
@@ -71,9 +71,6 @@ MAX_INTERRUPTIONS = 5
 """How often the work of a state is begun again after this process was ended in the middle of it. Otherwise, an updater
 that restarts this process would do so for ever."""
 
-CONFIG_FILE = "config.json"
-"""The configuration for the updater."""
-
 NOTHING: Mapping[str, str] = MappingProxyType({})
 
 T = TypeVar("T")
@@ -83,28 +80,33 @@ HOUR_US = 3_600 * US_PER_S
 
 
 class Component:
-    """One component. `directory` holds its target, its record, and a directory for its updater."""
+    """One component. Its target and its record are below `state_dir`, the files for its updater below `work_dir`.
+
+    The agent can change what is in `state_dir`, so all of it is only input. Both may be the same directory.
+    """
 
     def __init__(
         self,
         name: str,
         settings: ComponentSettings,
-        directory: Path,
+        state_dir: Path,
+        work_dir: Path,
         wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000,
         monotonic_s: Callable[[], float] = time.monotonic,
     ) -> None:
         """Raises OSError."""
         self.name = name
         self._settings = settings
-        self._directory = directory
+        self._shared = AgentFiles(state_dir, COMPONENTS_DIRECTORY, name)
+        self._work = WorkDirectory(work_dir / COMPONENTS_DIRECTORY / name, self._shared)
         self._wall_us, self._monotonic_s = wall_us, monotonic_s
-        self._files = directory / "files"
-        self._files.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not self._shared.exists():
+            self._work.erase()
+            self._shared.create()
         self._log = EventLog(component=name)
-        self._secrets = NodeSecrets(directory.parent.parent)
-        self._running = directory / RUNNING_FILE
+        self._secrets = NodeSecrets(state_dir)
         self._record = self._read(Record) or Record()
-        self._record_version = self._version_of(RECORD_FILE)
+        self._record_version = self._shared.version_of(RECORD_FILE)
         #: Why the component could not be inspected the last time; empty if it could.
         self._problem = self._record.problem
         self._target: Target | None = None
@@ -115,17 +117,17 @@ class Component:
         self._began_s = monotonic_s()
         self._verb_done = False
         self._good_since_s: float | None = None
-        if self._running.exists():
+        if self._shared.version_of(RUNNING_FILE) is not None:
             self._clean_up()
 
     def _clean_up(self) -> None:
         """Ends what is left of a call that was interrupted, and counts it."""
-        end_leftovers(self._running.read_text())
+        end_leftovers(self._shared.read(RUNNING_FILE).decode(errors="replace"))
         update = self._record.update
         if update is not None:
             counted = replace(update, interruptions=update.interruptions + 1)
             self._write(replace(self._record, update=counted))
-        self._running.unlink()
+        self._shared.remove(RUNNING_FILE)
 
     def step(self) -> float:
         """Does what is due: at most one call of the updater, or two. Returns the seconds until more is due.
@@ -133,6 +135,9 @@ class Component:
         If the disk refuses, the step is repeated after a pause.
         """
         try:
+            if not self._shared.exists():  # The node was wiped.
+                self._work.erase()
+                return DISK_PAUSE_S
             changed = self._look_at_target()
             if self._monotonic_s() >= self._next_s or (changed and self._record.update is None):
                 self._next_s = self._monotonic_s() + self._act(self._record.update)
@@ -143,19 +148,11 @@ class Component:
 
     def _look_at_target(self) -> bool:
         """Reads the target again if its file was replaced. Returns whether it was."""
-        version = self._version_of(TARGET_FILE)
+        version = self._shared.version_of(TARGET_FILE)
         if version in (None, self._target_version):
             return False
         self._target, self._target_version = self._read(Target), version
         return True
-
-    def _version_of(self, name: str) -> tuple[int, int] | None:
-        """Another one after each replacement of a file. None: there is no such file."""
-        try:
-            found = os.stat(self._directory / name)
-        except FileNotFoundError:
-            return None
-        return found.st_ino, found.st_mtime_ns
 
     def _act(self, update: Update | None) -> float:
         """Goes on with the update, or inspects the component. Returns the pause until the next act."""
@@ -173,6 +170,7 @@ class Component:
         if update.state is State.STAGING and is_replaced:
             # It was never tried, so nothing is remembered: the same may be desired again.
             self._write(replace(self._record, update=None))
+            self._work.remove_copies()
             self._log.info("update_replaced", version=update.target.version)
             return 0.0
         if update.state is State.STAGING and self._is_undone_often(update.target):
@@ -238,16 +236,16 @@ class Component:
         wanted = update.previous if update.state is State.ROLLING_BACK else update.target
         if update.target.is_restart and update.state is State.APPLYING:
             wanted = replace(wanted, version="", payload="", config="")
-        damage = ""
-        if update.state is State.STAGING:
-            if update.previous.version == wanted.version:
-                wanted = replace(wanted, version="", payload="")  # It is installed already.
-            damage = self._damage_of(wanted)
-        if damage and not wanted.command:
-            # The agent fetches it again, as soon as a controller answers.
-            self._payload_of(wanted).unlink(missing_ok=True)
-            return self._wait(update, wanted, damage)
-        called = Called(REFUSED, damage) if damage else self._change(verb, wanted)
+        if update.state is State.STAGING and update.previous.version == wanted.version:
+            wanted = replace(wanted, version="", payload="")  # It is installed already.
+        try:
+            called = self._provide_payload(update.state, wanted) or self._change(verb, wanted)
+        except PayloadUnusable as damage:
+            if not wanted.command:
+                # The agent fetches it again, as soon as a controller answers.
+                self._work.discard_fetched(wanted.payload)
+                return self._wait(update, wanted, str(damage))
+            called = Called(REFUSED, str(damage))
         # Whoever killed the updater, such as a kernel without memory, has nothing against the version.
         is_again = called.exit_code == LATER or called.exit_code < 0
         is_patient = called.exit_code == LATER and not wanted.command
@@ -328,19 +326,24 @@ class Component:
             known += [update.target.config, update.previous.config]
         return replace(measured, config=self._secrets.hidden(measured.config, known))
 
-    def _damage_of(self, wanted: Target) -> str:
-        """Why the version's content cannot be used; empty if it can. The disk may have failed since it was fetched."""
-        if not wanted.payload:
-            return ""
-        try:
-            with self._payload_of(wanted).open("rb") as file:
-                digest = hashlib.file_digest(file, "sha256").hexdigest()
-        except OSError as error:
-            return f"the content of the version is not here: {error.strerror}"
-        return "" if wanted.payload == f"sha256:{digest}" else "the content is damaged"
+    def _provide_payload(self, state: State, wanted: Target) -> Called | None:
+        """Provides the version's content. Returns what counts as the result of the verb if it cannot be called.
 
-    def _payload_of(self, wanted: Target) -> Path:
-        return self._directory / PAYLOADS_DIRECTORY / wanted.payload.removeprefix("sha256:")
+        Raises PayloadUnusable while staging. Later, the agent may have deleted the content, and most updaters have
+        their own copy.
+        """
+        if not wanted.payload:
+            return None
+        if state is not State.STAGING:
+            if not self._work.payload_file(wanted.payload).exists():
+                with contextlib.suppress(PayloadUnusable, OSError):
+                    self._work.provide_payload(wanted.payload)
+            return None
+        try:
+            self._work.provide_payload(wanted.payload)
+        except OSError as error:
+            return Called(LATER, f"the content cannot be copied: {error.strerror}")
+        return None
 
     def _change(self, verb: str, wanted: Target) -> Called:
         """Calls a verb that changes the component. Only now, the secret values in its configuration are decrypted."""
@@ -349,37 +352,41 @@ class Component:
         except SecretUnreadable as error:
             return Called(REFUSED, str(error))
         run = secrets.token_hex(8)
-        write_durably(self._running, run.encode())
+        self._shared.write(RUNNING_FILE, run.encode())
         if config:
-            write_durably(self._directory / CONFIG_FILE, config.encode(), private=True)
+            self._work.write_config(config)
         called = self._call(verb, wanted, self._settings.verb_timeout_s, {RUN_VARIABLE: run})
-        self._running.unlink()
+        self._shared.remove(RUNNING_FILE)
         return called
 
     def _call(
         self, verb: str, wanted: Target, timeout_s: float, more: Mapping[str, str] = NOTHING
     ) -> Called:
+        directory = self._work.updater_directory()
+        payload = self._work.payload_file(wanted.payload) if wanted.payload else ""
         environment = {
             **self._settings.environment,
             "SOUVERIX_COMPONENT": self.name,
             "SOUVERIX_VERSION": wanted.version,
-            "SOUVERIX_PAYLOAD": str(self._payload_of(wanted)) if wanted.payload else "",
-            "SOUVERIX_CONFIG": str(self._directory / CONFIG_FILE) if wanted.config else "",
-            "SOUVERIX_DIR": str(self._files),
+            "SOUVERIX_PAYLOAD": str(payload),
+            "SOUVERIX_CONFIG": str(self._work.config_file) if wanted.config else "",
+            "SOUVERIX_DIR": str(directory),
             "SOUVERIX_UPDATERS": str(SHIPPED),
             **more,
         }
-        return call(self._settings.program, verb, environment, self._files, timeout_s)
+        return call(self._settings.program, verb, environment, directory, timeout_s)
 
     # Writing down.
 
     def _read(self, kind: type[T]) -> T | None:
         """Reads the target or the record. A damaged file is moved away: what it said is measured or sent again."""
+        name = TARGET_FILE if kind is Target else RECORD_FILE
         try:
-            return read_record(self._directory, kind)
+            return parse_record(self._shared.read(name), kind, self._shared.path / name)
+        except FileNotFoundError:
+            return None
         except ValueError as error:
-            file = self._directory / (TARGET_FILE if kind is Target else RECORD_FILE)
-            file.replace(file.with_suffix(".damaged"))
+            self._shared.rename(name, f"{Path(name).stem}.damaged")
             self._log.error("file_damaged", cause=error)
             return None
 
@@ -395,6 +402,7 @@ class Component:
         if update.state in FINAL:
             history = (update.summary(), *record.history)[:MAX_HISTORY]
             self._write(replace(record, update=None, history=history))
+            self._work.remove_copies()
         else:
             self._write(replace(record, update=update))
         self._began_s, self._verb_done, self._good_since_s = self._monotonic_s(), False, None
@@ -405,9 +413,9 @@ class Component:
     def _write(self, record: Record) -> None:
         record = replace(record, problem=self._problem)
         # Somebody may have damaged or deleted the file, and the agent needs it.
-        if record != self._record or self._version_of(RECORD_FILE) != self._record_version:
-            write_record(self._directory, record)
-            self._record, self._record_version = record, self._version_of(RECORD_FILE)
+        if record != self._record or self._shared.version_of(RECORD_FILE) != self._record_version:
+            self._shared.write(RECORD_FILE, encode_record(record))
+            self._record, self._record_version = record, self._shared.version_of(RECORD_FILE)
 
 
 def _missing(measured: Measured | None, wanted: Target) -> str:

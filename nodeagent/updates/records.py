@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 from nodeagent.updates.states import State
-from settings.declaration import from_table
+from settings.declaration import Rule, from_table
 from trust.durable_files import write_durably
 
 T = TypeVar("T")
@@ -31,15 +32,20 @@ RUNNING_FILE = "running"
 MAX_HISTORY = 20
 """Most finished updates that are kept."""
 
+_Version = Annotated[str, Rule("text without NUL", lambda text: "\0" not in text)]
+
+#: It becomes the name of a file.
+_Digest = Annotated[str, Rule("a digest", re.compile(r"(sha256:[0-9a-f]{64})?").fullmatch)]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
     """What a component should be."""
 
     #: Empty: any version is right.
-    version: str = ""
+    version: _Version = ""
     #: Digest of the version's content, "sha256:…". Empty: the updater gets the content by itself.
-    payload: str = ""
+    payload: _Digest = ""
     #: The configuration in canonical JSON; of finished updates only its digest, because it can be large. Empty: the
     #: component keeps the one that it has.
     config: str = ""
@@ -135,16 +141,26 @@ class Record:
 def write_record(directory: Path, record: Target | Record) -> None:
     """Writes a target or a record, durable on return. Raises OSError."""
     name = TARGET_FILE if isinstance(record, Target) else RECORD_FILE
-    write_durably(directory / name, json.dumps(asdict(record), indent=1).encode(), private=True)
+    write_durably(directory / name, encode_record(record), private=True)
 
 
 def read_record(directory: Path, kind: type[T]) -> T | None:
     """Reads a target or a record. None: there is none. Raises ValueError if it is damaged, and OSError."""
     file = directory / (TARGET_FILE if kind is Target else RECORD_FILE)
     try:
-        table: Any = json.loads(file.read_bytes())
+        return parse_record(file.read_bytes(), kind, file)
     except FileNotFoundError:
         return None
+
+
+def encode_record(record: Target | Record) -> bytes:
+    """Returns the content of the file of a target or a record."""
+    return json.dumps(asdict(record), indent=1).encode()
+
+
+def parse_record(content: bytes, kind: type[T], file: Path) -> T:
+    """Reads the content of a file. Raises ValueError, which names `file`, if it is damaged."""
+    table: Any = json.loads(content)
     if not isinstance(table, dict):
         raise ValueError(f"{file} holds no record")
     return from_table(kind, table, f"{file}: ")

@@ -52,8 +52,8 @@ class DatedFederation(LocalFederation):
         if domain in (ROOT, ZONE):
             if not self._ahead(domain).exists():
                 self.set_ahead(domain, 0)
-            python, option, *module = command
-            assert (python, option) == (sys.executable, "-m")
+            python, module = command[0], command[3:]
+            assert list(command[:3]) == [sys.executable, "-P", "-m"]
             command = [python, "-m", "tests.e2e.bent_clock", str(self._ahead(domain)), *module]
         # Two arguments: a dataclass with slots is another class than the one that `super` alone would find.
         return super(DatedFederation, self)._start(name, command, environment)

@@ -136,6 +136,12 @@ def test_an_agents_unit_lets_it_write_its_state_and_its_certificate(
     assert "Read-only file system" in denied.stderr
 
 
+def test_the_agent_cannot_write_where_the_updaters_work(tmp_path: Path) -> None:
+    (work,) = writable_by(UNITS / "souverix-updates.service")
+    assert work == f"{writable_by(AGENTS[0])[0]}-updates"
+    assert "Read-only file system" in write_in_sandbox(AGENTS[0], tmp_path, Path(work)).stderr
+
+
 @pytest.mark.parametrize("unit", RESTRICTED, ids=lambda unit: unit.stem)
 def test_units_permit_little_more_than_needed(unit: Path) -> None:
     """The agent runs as root, and starts programs of the node's owner. The others need less."""

@@ -165,7 +165,7 @@ def test_killed_while_it_unpacks(
     assert new.payload is not None
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    unpacked = place / "releases" / ".partial" / "data"
+    unpacked = place / "releases" / ".partial" / "release" / "data"
     write_half = f'exec > "$0"; head --bytes={MIB // 2} "$1"; exec sleep infinity'
     start_process("writer", ["sh", "-c", write_half, pipe, new.payload])
     updater.kill(start_process, "stage", Target("2.0", pipe), when=unpacked.exists)
@@ -219,3 +219,41 @@ def test_a_full_disk(tmp_path: Path, old: Target, new: Target) -> None:
         disk.set_read_only(False)
         updater.do("apply", target=new)
         assert updater.inspect()["version"] == "2.0"
+
+
+def archive_of(path: Path, *entries: tuple[str, bytes, int]) -> Path:
+    """Makes an archive of empty entries, each with a name, a type and a mode."""
+    with tarfile.open(path, "w") as tar:
+        for name, kind, mode in entries:
+            entry = tarfile.TarInfo(name)
+            entry.type, entry.mode = kind, mode
+            tar.addfile(entry)
+    return path
+
+
+def test_a_release_gives_nobody_the_rights_of_its_owner(
+    updater: Updater, place: Path, tmp_path: Path
+) -> None:
+    content = archive_of(
+        tmp_path / "modes.tar",
+        (".", tarfile.DIRTYPE, 0o700),
+        ("shared", tarfile.DIRTYPE, 0o2777),
+        ("helper", tarfile.REGTYPE, 0o6755),
+        ("open", tarfile.REGTYPE, 0o666),
+        ("key", tarfile.REGTYPE, 0o600),
+    )
+    assert updater.call("stage", Target("3.0", content))[0] == 0
+    release = place / "releases/3.0"
+    modes = {each.name: each.stat().st_mode & 0o7777 for each in (release, *release.iterdir())}
+    assert modes == {"3.0": 0o755, "shared": 0o755, "helper": 0o755, "open": 0o644, "key": 0o600}
+
+
+def test_an_archive_makes_no_device(updater: Updater, place: Path, tmp_path: Path) -> None:
+    content = archive_of(tmp_path / "device.tar", ("device", tarfile.CHRTYPE, 0o666))
+    assert updater.call("stage", Target("3.0", content))[0] in (REFUSED, NOT_NOW)
+    assert not list(place.rglob("device"))
+
+
+def test_the_way_back_does_not_lead_out_of_the_releases(updater: Updater, place: Path) -> None:
+    assert updater.call("rollback", Target("../.."))[0] == REFUSED
+    assert os.readlink(place / "current") == "releases/1.0"

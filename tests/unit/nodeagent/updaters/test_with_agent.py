@@ -24,7 +24,7 @@ class Gateway:
     """A component with the updater `files`. It is healthy unless its release contains the file `broken`."""
 
     def __init__(self, path: Path) -> None:
-        self.place, self.directory = path / "gateway", path / "state"
+        self.place, self.directory = path / "gateway", path / "components/gateway"
         self.place.mkdir()
         self.directory.joinpath(PAYLOADS_DIRECTORY).mkdir(parents=True)
         self.now_s = 0.0
@@ -38,9 +38,7 @@ class Gateway:
             start_timeout_s=0.5,
             healthy_s=0.05,
         )
-        self.component = Component(
-            "gateway", settings, self.directory, monotonic_s=lambda: self.now_s
-        )
+        self.component = Component("gateway", settings, path, path, monotonic_s=lambda: self.now_s)
 
     def store(self, *files: str) -> str:
         """Stores an archive as the agent does with what it fetched. Returns its digest."""

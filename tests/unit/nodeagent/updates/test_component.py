@@ -63,6 +63,7 @@ class Program:
 
     def __init__(self, path: Path) -> None:
         self.home, self.directory = path / "home", path / "components/program"
+        self.state_dir, self.work_dir = path, path / "of-the-service"
         self.secrets = NodeSecrets(path)
         self.now_s, self.ahead_us = 0.0, 0
         self.home.mkdir()
@@ -83,7 +84,8 @@ class Program:
         self.component = Component(
             name,
             self._settings,
-            self.directory,
+            self.state_dir,
+            self.work_dir,
             wall_us=lambda: int(self.now_s * 1e6) + self.ahead_us,
             monotonic_s=lambda: self.now_s,
         )

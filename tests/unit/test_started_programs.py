@@ -1,0 +1,82 @@
+"""However a program is started, it runs nothing of its working directory, and its state is private."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from pathlib import Path
+
+import pytest
+
+from controller.config.sections import ControllerConfig, ControllerSection, LogSection, TrustSection
+from controller.eventlog.child_process import run_module
+from controller.replica.configured_log import open_log
+from nodeagent.errors import StateDirUnusable
+from nodeagent.statedir import StateDir
+
+ROOT = Path(__file__).resolve().parents[2]
+
+#: Python with a module, a command or standard input as its first argument: in a list of arguments, or in a shell.
+UNSAFE_START = re.compile(
+    r'sys\.executable,\s*(\*\()?"-[mc]"|^[^#`\n]*python3? -[mc]? ', re.MULTILINE
+)
+
+#: What is installed on hosts, or starts such programs.
+SHIPPED = (
+    "controller",
+    "nodeagent",
+    "console",
+    "souverixctl",
+    "fleetsim",
+    "deploy",
+    "packaging",
+    "examples",
+)
+
+
+def test_python_is_never_started_with_the_working_directory_on_its_path() -> None:
+    files = [file for name in SHIPPED for file in (ROOT / name).rglob("*") if file.is_file()]
+    programs = [file for file in files if file.suffix in ("", ".py", ".sh", ".service", ".yml")]
+    unsafe = [file for file in programs if UNSAFE_START.search(file.read_text(errors="replace"))]
+    assert unsafe == []
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_child_process_ignores_a_module_in_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "settings.py").write_text("print('planted')")
+    monkeypatch.chdir(tmp_path)
+    assert await run_module("settings.toml_file") == b""
+
+
+def test_an_agent_makes_an_existing_state_directory_private(tmp_path: Path) -> None:
+    tmp_path.chmod(0o755)
+    StateDir.open(tmp_path).close()
+    assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o700
+
+
+def test_an_agent_does_not_take_a_directory_that_all_users_share(tmp_path: Path) -> None:
+    tmp_path.chmod(0o1777)
+    with pytest.raises(StateDirUnusable, match="All users share"):
+        StateDir.open(tmp_path)
+    assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o1777
+
+
+async def test_a_controller_makes_an_existing_data_directory_private(tmp_path: Path) -> None:
+    os.chmod(tmp_path, 0o755)  # noqa: S103 as an earlier release made it
+    config = ControllerConfig(
+        ControllerSection("global-control", "global", tmp_path, "r1"),
+        TrustSection(tmp_path / "key.pem", "00" * 32),
+        log=LogSection(kind="sqlite"),
+    )
+    async with open_log(config):
+        assert stat.S_IMODE(os.stat(tmp_path).st_mode) == 0o700
+
+
+def test_systemd_keeps_state_directories_private() -> None:
+    """It sets their mode at each start."""
+    for unit in (ROOT / "deploy/systemd").glob("*.service"):
+        text = unit.read_text()
+        assert "StateDirectory=" not in text or "StateDirectoryMode=0700" in text, unit.name
