@@ -18,6 +18,7 @@ TOOLS := .tools/.complete
 SEEDS ?= 1000
 START ?= 0
 BENCH ?=
+STEPS ?=
 AGAINST ?=
 TO ?= build/pictures
 ENGINE ?= $(firstword $(shell command -v docker podman))
@@ -61,7 +62,7 @@ lint: setup $(TOOLS) ## check style, types, imports between packages, and the .p
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy $(SOURCES)
-	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR nodeagent/updaters/* examples/interconnect/interconnect packaging/compose/setup.sh packaging/debian/man-page packaging/debian/*.p* packaging/image/build
+	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* nodeagent/updaters/* examples/interconnect/interconnect packaging/compose/setup.sh packaging/debian/man-page packaging/debian/*.p* packaging/image/build
 	$(BIN)/lint-imports
 	buf lint
 	buf format -d --exit-code
@@ -87,8 +88,8 @@ bench: setup $(TOOLS) ## run all benchmarks, or one: make bench BENCH=catchup; A
 demo: setup $(TOOLS) ## run the demonstration, and keep its controllers running
 	$(BIN)/python -m deploy.demo
 
-demo-check: setup $(TOOLS) ## run the demonstration as a test, and exit
-	$(BIN)/python -m deploy.demo --check
+demo-check: setup $(TOOLS) ## run the demonstration as a test, and exit; STEPS=1 only starts it
+	$(BIN)/python -m deploy.demo --check$(if $(STEPS), --steps $(STEPS))
 
 pictures: setup $(TOOLS) ## make a picture of every page of the console: make pictures TO=build/pictures
 	$(BIN)/python -m tests.pictures $(TO)

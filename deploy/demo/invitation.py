@@ -39,17 +39,22 @@ def invitation(stage: Stage) -> Sequence[Line]:
 
 
 def show_invitation(stage: Stage) -> None:
-    """Prints the lines."""
+    """Prints the lines, and how to use them."""
     stage.display.blank()
     stage.display.say(
         "The federation stays up. Try, in another terminal, from the project's directory:"
     )
+    show_lines(stage)
+    stage.display.blank()
+    stage.display.say("Ctrl-C here stops everything.", style="bold")
+
+
+def show_lines(stage: Stage) -> None:
+    """Prints the lines."""
     for line in invitation(stage):
         stage.display.blank()
         stage.display.say(f"# {line.about}", style="dim")
         stage.display.command(line.text)
-    stage.display.blank()
-    stage.display.say("Ctrl-C here stops everything.", style="bold")
 
 
 async def try_all(stage: Stage, lines: Sequence[Line]) -> bool:
@@ -112,9 +117,14 @@ def _souverixctl(stage: Stage) -> list[Line]:
 
 
 def _grpcurl(stage: Stage) -> list[Line]:
+    """Lines for grpcurl, if it is installed: `make tools` needs Go to build it."""
+    try:
+        found = Path(find_program("grpcurl"))
+    except FileNotFoundError:
+        return []
     tls = shown(certificate(stage, GLOBAL))
     files = f"-cacert {tls}/roots.pem -cert {tls}/identity.pem -key {tls}/identity.pem"
-    grpcurl = f"{shown(Path(find_program('grpcurl')))} {files}"
+    grpcurl = f"{shown(found)} {files}"
     above, zone = stage.federation.address(GLOBAL), stage.federation.address(ZONE_A1)
     node = shlex.quote(
         json.dumps({"name": f"nodes/{REAL_NODE}", "readMask": {"paths": ["inventory"]}})

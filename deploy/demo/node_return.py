@@ -7,7 +7,7 @@ and its evidence.
 from __future__ import annotations
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict, ParseDict
@@ -48,6 +48,10 @@ ROUTES: dict[str, Any] = {
 
 #: Bandwidth of the restored link. A chunk takes longer than the pause between two steps of a watched replay.
 THIN_LINK_BYTES_PER_S = 180_000
+
+#: A controller dates links by its wall clock, and commands by one that is never ahead of its parent's. The two may
+#: differ by this much. The replay takes much longer, so a command that did not wait for it is still noticed.
+CLOCKS_DIFFER = timedelta(milliseconds=250)
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
@@ -161,8 +165,15 @@ async def _check_command(client: AsyncClient, name: str, after: datetime) -> Non
     [delivery] = await deliveries_of(client, name)
     state = command_pb2.DeliveryState.Name(delivery.state)
     expect(delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED, f"the command ended {state}")
-    sent = _moment(delivery.dispatch_time)
-    expect(sent >= after, f"the command was sent at {sent}, before the node was live at {after}")
+    expect_sent_after(_moment(delivery.dispatch_time), after)
+
+
+def expect_sent_after(sent: datetime, live: datetime) -> None:
+    """Raises `StepFailed` if a command was sent before its node was live, as far as the clocks can tell."""
+    expect(
+        sent >= live - CLOCKS_DIFFER,
+        f"the command was sent at {sent}, before the node was live at {live}",
+    )
 
 
 async def in_mode(

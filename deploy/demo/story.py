@@ -161,10 +161,10 @@ STEPS: Sequence[Step] = (
 )
 
 
-async def play(stage: Stage) -> list[Outcome]:
-    """Runs the steps until one fails."""
+async def play(stage: Stage, steps: int = len(STEPS)) -> list[Outcome]:
+    """Runs the first `steps` steps until one fails."""
     outcomes = []
-    for number, step in enumerate(STEPS, 1):
+    for number, step in enumerate(STEPS[:steps], 1):
         stage.display.step(number, step.title, step.about)
         began_s = time.monotonic()
         try:
@@ -207,6 +207,6 @@ def show_summary(stage: Stage, outcomes: Sequence[Outcome]) -> None:
     stage.display.table(("", "STEP", "", "TIME", "WHAT WAS SEEN"), rows)
 
 
-def succeeded(outcomes: Sequence[Outcome]) -> bool:
-    """Whether every step was run and succeeded."""
-    return len(outcomes) == len(STEPS) and all(outcome.ok for outcome in outcomes)
+def succeeded(outcomes: Sequence[Outcome], steps: int = len(STEPS)) -> bool:
+    """Whether the first `steps` steps were run and succeeded."""
+    return len(outcomes) == steps and all(outcome.ok for outcome in outcomes)
