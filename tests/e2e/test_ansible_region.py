@@ -53,10 +53,10 @@ def operator(outside: None, tmp_path: Path) -> Iterator[Machine]:
         yield operator
 
 
-def inventory() -> str:
+def inventory(controllers: dict[str, str] = CONTROLLERS) -> str:
     groups = {
         name: {"hosts": {host: {"ansible_host": address} for host, address in hosts.items()}}
-        for name, hosts in (("souverix_controllers", CONTROLLERS), ("souverix_nodes", NODES))
+        for name, hosts in (("souverix_controllers", controllers), ("souverix_nodes", NODES))
     }
     # The network has no default route, by which Ansible finds the address of a host.
     variables = {"ansible_user": "root", "souverix_address": "{{ ansible_host }}"}
@@ -70,6 +70,18 @@ def test_empty_hosts_become_a_region(operator: Machine, tmp_path: Path) -> None:
     def run(command: str) -> str:
         return operator.run("sh", "-c", f"cd {directory} || exit; {command}")
 
+    def refusal(hosts: str) -> str:
+        return run(f"! ansible-playbook -i {hosts} region.yml")
+
+    # From one controller to three, the log would begin empty.
+    first, settings = CONTROLLERS["control-1"], "/etc/souverix/region-a.toml"
+    (directory / "single.toml").write_text('[log]\nkind = "sqlite"\n')
+    run(f"ssh {first} 'mkdir /etc/souverix; cat > {settings}' < single.toml")
+    assert "log.kind would change to etcd on control-1" in refusal("hosts.yml")
+    for address in CONTROLLERS.values():
+        run(f"ssh {address} test ! -e /usr/bin/souverix-controller")
+    run(f"ssh {first} rm -r /etc/souverix")
+
     run("ansible-playbook -i hosts.yml region.yml")
     run("souverixctl pki issue user admin --authority fleet/region-a/ca --out admin")
     servers = ",".join(f"{address}:7443" for address in CONTROLLERS.values())
@@ -82,6 +94,9 @@ def test_empty_hosts_become_a_region(operator: Machine, tmp_path: Path) -> None:
         *CONTROLLERS,
         *NODES,
     ], again
+
+    (directory / "one.yml").write_text(inventory({"control-1": first}))
+    assert "log.kind would change to sqlite on control-1" in refusal("one.yml")
 
     # All controllers restart, but never all at once.
     run("printf '[history]\nstate_days = 100\n' >> fleet/region-a/region-a.toml")

@@ -8,6 +8,10 @@
   delegate_to: localhost
   become: false
 
+- name: Keep the log of the region
+  ansible.builtin.import_tasks: log_kind.yml
+  when: souverix_is_controller
+
 - name: Install the packages of each host
   ansible.builtin.import_tasks: packages.yml
 

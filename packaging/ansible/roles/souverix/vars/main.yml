@@ -8,5 +8,11 @@ souverix_wanted: "{{ ['souverix-controller', 'souverixctl'] * souverix_is_contro
 souverix_controller_addresses: "{{ groups.souverix_controllers | map('extract', hostvars, 'souverix_address') | list }}"
 souverix_servers: "{{ souverix_controller_addresses | product([':7443']) | map('join') | list }}"
 
+# The settings of the controllers, on the machine of the operator.
+souverix_settings: "{{ souverix_fleet }}/{{ souverix_domain }}/{{ souverix_domain }}.toml"
+
+# The answers of those controllers that have settings already.
+souverix_configured: "{{ souverix_present.results | selectattr('rc', 'defined') | selectattr('rc', 'eq', 0) | list }}"
+
 # Waits until the controller of a host serves. It first reads its log, which can take minutes.
 souverix_serves: runuser -u souverix -- souverix-controller health --config /etc/souverix/{{ souverix_domain }}.toml --wait 600
