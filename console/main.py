@@ -14,9 +14,13 @@ from console.settings import load_settings
 from settings.options import option
 from souverix_client import BadInput
 from trust.errors import TrustError
+from trust.passing_conditions import may_pass
 
 #: Exit code for wrong settings, as in `sysexits.h`.
 EXIT_CONFIG = 78
+
+#: Exit code for a start that should be repeated later, as in `sysexits.h`.
+EXIT_NOT_NOW = 75
 
 _config_option = option(
     "--config FILE",
@@ -44,7 +48,7 @@ def main() -> None:
 @_config_option
 def run(path: Path) -> None:
     """Serve the console until SIGTERM or SIGINT."""
-    _configured(path, lambda shared: asyncio.run(shared.serve()))
+    _configured(path, lambda shared: asyncio.run(shared.serve()), passing_code=EXIT_NOT_NOW)
 
 
 @main.command()
@@ -54,7 +58,7 @@ def check(path: Path) -> None:
     _configured(path, lambda shared: click.echo(f"{path}: {shared.settings.public_url}"))
 
 
-def _configured(path: Path, use: Callable[[Any], None]) -> None:
+def _configured(path: Path, use: Callable[[Any], None], passing_code: int = EXIT_CONFIG) -> None:
     try:
         from console.serving import SharedConsole
     except ImportError as error:
@@ -65,7 +69,7 @@ def _configured(path: Path, use: Callable[[Any], None]) -> None:
         shared = SharedConsole(load_settings(path))
     except (ValueError, OSError, BadInput, TrustError) as error:
         click.echo(f"souverix-console: {error}", err=True)
-        sys.exit(EXIT_CONFIG)
+        sys.exit(passing_code if may_pass(error) else EXIT_CONFIG)
     use(shared)
 
 

@@ -142,7 +142,7 @@ STOP_GRACE_S = 2.0
 async def serve(config: ControllerConfig, file: Path | None = None) -> None:
     """Runs one replica until SIGTERM or SIGINT. `file` is its configuration file, for backups.
 
-    Raises `ConfigError`, `LogError`.
+    Raises `ConfigError`, `LogError`, `StoreError`, `OSError`.
     """
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -322,7 +322,7 @@ class Application:
             await Gauges(self._replica, links, nodes, certificates, queue, waits).run()
 
     async def serve_when_replayed(self) -> None:
-        """Starts to serve once the log is replayed: before that, answers would be incomplete. Raises `ConfigError`."""
+        """Starts to serve once the log is replayed: before that, answers would be incomplete. Raises `OSError`."""
         await self._checks.open()
         await self._replica.replayed()
         at = self._config.listen

@@ -28,14 +28,15 @@ import uvloop
 from controller.api.health import LIVENESS, is_serving
 from controller.config.file import load_config
 from controller.config.sections import ConfigError, ControllerConfig
-from controller.eventlog.errors import LogError
+from controller.eventlog.errors import LogError, LogUnavailable
 from controller.pki.credentials import read_credentials
 from controller.pki.signing import Ed25519Signer
-from controller.readmodel.store.connections import StoreError
+from controller.readmodel.store.connections import StoreError, StoreInUse
 from controller.replica.genesis import make_genesis
 from controller.telemetry import gc_tuning, logs
 from settings.commands import DeferredCommand, DeferringGroup
 from trust.channels import ClientTls
+from trust.passing_conditions import may_pass
 
 #: Longest time in seconds that another thread holds the interpreter lock while the event loop waits for it. With
 #: Python's default (5 ms), a request that arrives while the store writes would wait that long several times.
@@ -77,14 +78,22 @@ def main() -> None:
     "--etcd-binary", default=None, help="etcd to start where no endpoints are configured."
 )
 @click.option(
+    "--abandon-log",
+    metavar="ID",
+    help="Start although this log is lost, with all that it held. The refusal to start names the id.",
+)
+@click.option(
     "--log-level",
     type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
     default="info",
     show_default=True,
     help="Least severe messages to log.",
 )
-def run(path: Path, etcd_binary: str | None, log_level: str) -> None:
-    """Run one replica of a controller until SIGTERM or SIGINT."""
+def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level: str) -> None:
+    """Run one replica of a controller until SIGTERM or SIGINT.
+
+    Exit code 75: something is not there yet, so start it again. Exit code 78: the configuration is wrong.
+    """
     with gc_tuning.loading():
         from controller import app  # Not at the top: `health` starts often, and needs a part of it.
 
@@ -94,23 +103,24 @@ def run(path: Path, etcd_binary: str | None, log_level: str) -> None:
     os.umask(0o077)  # Everything that a controller writes is private, wherever its settings put it.
     try:
         config = load_config(path)
-        if etcd_binary is not None:
-            config = dataclasses.replace(
-                config, log=dataclasses.replace(config.log, etcd_binary=etcd_binary)
-            )
-        uvloop.run(app.serve(config, path))
+        log = dataclasses.replace(
+            config.log,
+            etcd_binary=etcd_binary or config.log.etcd_binary,
+            abandon=abandon_log or config.log.abandon,
+        )
+        uvloop.run(app.serve(dataclasses.replace(config, log=log), path))
     except ConfigError as error:
         click.echo(f"souverix-controller: {error}", err=True)
-        sys.exit(EXIT_CONFIG)
+        sys.exit(EXIT_NOT_NOW if may_pass(error) else EXIT_CONFIG)
     except LogError as error:
         click.echo(f"souverix-controller: the event log: {error}", err=True)
-        sys.exit(1)
+        sys.exit(EXIT_NOT_NOW if isinstance(error, LogUnavailable) else 1)
     except StoreError as error:
         click.echo(f"souverix-controller: the store: {error}", err=True)
-        sys.exit(1)
+        sys.exit(EXIT_NOT_NOW if isinstance(error, StoreInUse) else 1)
     except OSError as error:
         click.echo(f"souverix-controller: {error}", err=True)
-        sys.exit(1)
+        sys.exit(EXIT_NOT_NOW if may_pass(error) else 1)
 
 
 @main.command()

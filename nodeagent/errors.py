@@ -11,6 +11,7 @@ from collections.abc import Callable
 import click
 
 from trust.errors import TrustError
+from trust.passing_conditions import may_pass
 
 
 class AgentError(Exception):
@@ -18,7 +19,7 @@ class AgentError(Exception):
 
 
 class OperatorMustAct(AgentError):
-    """The agent cannot start or continue until a person changes something."""
+    """The agent cannot start or continue until a person changes something, or a condition of the host passes."""
 
 
 class SettingsInvalid(OperatorMustAct):
@@ -35,6 +36,10 @@ class JoiningRefused(OperatorMustAct):
 
 class JoiningUnavailable(AgentError):
     """No controller that could decide answers at an address now."""
+
+
+class AddressUnavailable(AgentError):
+    """A relay cannot listen on its address now."""
 
 
 class StateUnavailable(AgentError):
@@ -78,13 +83,14 @@ class NumberingBegunAnew(AgentError):
 
 
 def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -> None:
-    """Runs `action`. If it fails, prints the cause in one line, and exits: with 2 if a person must act, else with 1."""
+    """Runs `action`. If it fails, prints the cause in one line, and exits: with 2 if only a person can help, or 1."""
     cause: BaseException | None = None
     try:
         action()
     except* (
         OperatorMustAct,
         TrustError,
+        AddressUnavailable,
         StateUnavailable,
         JoiningUnavailable,
         EventNotTold,
@@ -95,4 +101,5 @@ def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -
             cause = cause.exceptions[0]
     if cause is not None:
         click.echo(f"{program}: {cause}", err=True)
-        sys.exit(2 if isinstance(cause, (OperatorMustAct, TrustError)) else 1)
+        is_final = isinstance(cause, (OperatorMustAct, TrustError)) and not may_pass(cause)
+        sys.exit(2 if is_final else 1)

@@ -16,7 +16,7 @@ from nodeagent.certificates import AgentCertificate, certificate_of
 from nodeagent.clock import Clock, timestamp
 from nodeagent.connection import MAX_MESSAGE_BYTES
 from nodeagent.dialling import DialPlan
-from nodeagent.errors import SettingsInvalid
+from nodeagent.errors import AddressUnavailable
 from nodeagent.logs import EventLog
 from nodeagent.process import CHANCE, Stop, host_agent, run_on
 from nodeagent.relay_payloads import RelayPayloads
@@ -35,6 +35,7 @@ from nodeagent.telemetry import (
 from nodeagent.uplink import Uplink
 from nodeagent.version import AGENT_VERSION
 from payloads.link_limits import NO_LIMITS
+from settings.addresses import NOT_BOUND
 from souverix.agent.v1 import nodelink_pb2_grpc, renewal_pb2_grpc
 from souverix.v1 import node_pb2, payload_pb2_grpc
 from telemetry.port import OFF, Telemetry
@@ -129,7 +130,7 @@ def _listener(
     address: str,
     certificate: AgentCertificate | None,
 ) -> grpc.aio.Server:
-    """The server for the relay's agents. Raises SettingsInvalid if the address cannot be bound."""
+    """The server for the relay's agents. Raises AddressUnavailable if the address cannot be bound."""
     server = grpc.aio.server(
         options=[
             ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -150,5 +151,5 @@ def _listener(
     except RuntimeError:
         port = 0
     if not port:
-        raise SettingsInvalid(f"listen {address} cannot be bound; is it in use?")
+        raise AddressUnavailable(f"listen {address} {NOT_BOUND}")
     return server

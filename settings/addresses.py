@@ -11,6 +11,9 @@ from settings.declaration import Rule
 
 _ADDRESS = re.compile(r"(\S+):(\d{1,5})", re.ASCII)
 
+#: What a program says about an address on which it cannot listen. gRPC does not tell the cause.
+NOT_BOUND = "cannot be bound: the port is in use, or this host does not have the address (yet)"
+
 
 def host_of(address: str) -> str:
     """Returns the host in HOST:PORT, or "" if the text is not such an address."""

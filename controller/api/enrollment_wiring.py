@@ -76,7 +76,7 @@ class EnrollmentWiring:
         self.renewal = RenewalService(domain, issuer, bearers, renewals)
 
     async def start(self) -> None:
-        """Starts the enrollment listener, which asks for no client certificates. Raises `ConfigError`."""
+        """Starts the enrollment listener, which asks for no client certificates. Raises `OSError`."""
         if self._server is not None and self._bearers is not None:
             credentials = ListenerTls(self._bearers.held, demand_certificates=False).credentials()
             address = self._config.listen.enrollment_address

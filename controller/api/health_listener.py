@@ -32,7 +32,7 @@ class HealthListener:
         self.status.add_to(self._server)
 
     async def open(self) -> None:
-        """Reports that the process lives, and does not serve yet. Raises `ConfigError`."""
+        """Reports that the process lives, and does not serve yet. Raises `OSError`."""
         await self.status.begin_replay()
         if self._address:
             await listen(self._server, "listen.health_address", self._address)

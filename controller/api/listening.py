@@ -8,8 +8,8 @@ from typing import Any
 import grpc
 
 from controller.api.calls import CallInterceptor
-from controller.config.sections import ConfigError
 from controller.scheduling.tasks import finish
+from settings.addresses import NOT_BOUND
 
 #: Maximum message size of any call, in bytes. Large enough for the largest event, a page of resources, or a
 #: frame of several runs of events.
@@ -70,7 +70,7 @@ async def listen(
     address: str,
     credentials: grpc.ServerCredentials | None = None,
 ) -> None:
-    """Binds a port and starts the server. Raises `ConfigError` if the port cannot be bound.
+    """Binds a port and starts the server. Raises `OSError` if the port cannot be bound.
 
     The server starts at once, because gRPC releases a port only if its server was started, and a restarting
     replica needs the port again. Depending on its version, gRPC reports a failure by an exception or by
@@ -84,5 +84,5 @@ async def listen(
     except RuntimeError:
         bound = False
     if not bound:
-        raise ConfigError(f"{setting} {address} cannot be bound; is it in use?")
+        raise OSError(f"{setting} {address} {NOT_BOUND}")
     await finish(server.start())

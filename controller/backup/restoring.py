@@ -25,7 +25,7 @@ from controller.eventlog.port import Head
 from controller.readmodel.store.connections import Connections, StoreInUse
 from controller.replica.blobs import MAX_CHUNK_BYTES, ValueStore
 from controller.replica.configured_log import open_log
-from controller.replica.files_beside_log import IncarnationFile
+from controller.replica.files_beside_log import IncarnationFile, witness_in
 from payloads.files import ARRIVING, KEPT, PayloadStore, on_disk
 from souverix.v1.backup_pb2 import Backup
 from trust.durable_files import write_durably
@@ -95,7 +95,19 @@ async def restore(
             # Peers may hold events that were written after the backup. No sequence number must stand for two events.
             file = IncarnationFile(identity.data_dir)
             file.store(max(file.load(), backup.incarnation + 1))
+        _forget_other_log(identity.data_dir, head)
     return restored
+
+
+def _forget_other_log(data_dir: Path, restored: Head) -> None:
+    """Removes the witness of another log than the restored one. The controller would refuse to start without that."""
+    file = witness_in(data_dir)
+    witness = file.load()
+    if witness is not None and witness.head.nonce != restored.nonce:
+        # The other log has used sequence numbers of the stored incarnation.
+        incarnation = IncarnationFile(data_dir)
+        incarnation.store(incarnation.load() + 1)
+        file.remove()
 
 
 class _Restore:

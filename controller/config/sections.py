@@ -39,7 +39,10 @@ Filled = Annotated[str, Rule("text that is not empty", bool)]
 
 
 class ConfigError(Exception):
-    """The configuration is wrong, and the operator must correct the file. The message names the setting."""
+    """A setting, or a file that it names, cannot be used. The message names the setting.
+
+    Raise it `from` its cause: that decides whether a supervisor tries again (`trust.passing_conditions`).
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +113,9 @@ class LogSection:
     budget_mib: Annotated[float, at_least(1)] = 256.0
     #: Directory of the archive. Replicas on one machine may share it. Empty: a directory in data_dir.
     archive_dir: str = ""
+    #: Id of a lost log that the root's controller may give up, as its refusal to start names it. No other log is given
+    #: up.
+    abandon: str = ""
     access: EtcdAccessSection = field(default_factory=EtcdAccessSection)
 
 

@@ -43,6 +43,10 @@ class LogRefused(LogError):
     """The store refuses access (credentials, permission, version). An operator must act; nothing was written."""
 
 
+class LogLost(LogError):
+    """The log that this replica knows is not in the store, and no peer can refill it. An operator must act."""
+
+
 class Trimmed(LogError):
     """The store holds the log only from `start_offset` on. Earlier commits are in the archive.
 

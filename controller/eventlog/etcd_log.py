@@ -97,6 +97,12 @@ class EtcdLog:
         """The etcd cluster's id; known once opened."""
         return f"{self._etcd.cluster_id:016x}"
 
+    async def exists(self) -> bool:
+        """Implements Log.exists."""
+        with as_log_errors():
+            await self._etcd.open()
+            return bool((await self._etcd.range(self._layout.head)).kvs)
+
     async def open(self, fresh_nonce: bytes) -> Head:
         """Implements Log.open."""
         return await self.create(Head(0, EMPTY_HASH, fresh_nonce))

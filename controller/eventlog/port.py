@@ -99,6 +99,9 @@ class Log(Protocol):
     def identity(self) -> str:
         """Identifies the store: the etcd cluster id, or the SQLite file's uuid. Known once the log is open."""
 
+    async def exists(self) -> bool:
+        """Return whether the store has this log. Creates nothing. Raises LogUnavailable, LogRefused."""
+
     async def open(self, fresh_nonce: bytes) -> Head:
         """Connect, check the store's version, and return the head.
 

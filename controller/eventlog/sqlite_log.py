@@ -124,6 +124,10 @@ class SqliteLog:
             raise LogUnavailable("the log is not open yet")
         return self._identity
 
+    async def exists(self) -> bool:
+        """Implements Log.exists."""
+        return await self._run(lambda: self._path.exists() and self._path.stat().st_size > 0)
+
     async def open(self, fresh_nonce: bytes) -> Head:
         """Implements Log.open."""
         return await self.create(Head(0, EMPTY_HASH, fresh_nonce))

@@ -23,6 +23,11 @@ class Witness:
     identity: str
     head: Head
 
+    @property
+    def log_id(self) -> str:
+        """A short name of the log, for people. A restore keeps it."""
+        return self.head.nonce[:4].hex()
+
 
 class Continuity(enum.Enum):
     """How a log relates to what the witness saw."""
@@ -49,6 +54,19 @@ async def check_continuity(witness: Witness, log: Log) -> Continuity:
         # The witness is older than the history that is kept, and the log continues from there.
         return Continuity.SAME
     return Continuity.SAME if is_same else Continuity.REWOUND
+
+
+async def is_lost(witness: Witness, log: Log) -> bool:
+    """Whether the store has none of the commits that the witness saw. Raises LogUnavailable, LogRefused, LogCorrupt.
+
+    No log is created: an empty one would be in the way of a restore.
+    """
+    if not witness.head.next_offset:
+        return False
+    if not await log.exists():
+        return True
+    head = await log.open(witness.head.nonce)
+    return head.nonce != witness.head.nonce or not head.next_offset
 
 
 class WitnessFile:
@@ -89,3 +107,7 @@ class WitnessFile:
         }
         self._path.parent.mkdir(parents=True, exist_ok=True)
         write_durably(self._path, json.dumps(fields).encode())
+
+    def remove(self) -> None:
+        """Forget the witness. Raises OSError."""
+        self._path.unlink(missing_ok=True)

@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from controller.eventlog.errors import LogError
+from controller.config.sections import ControllerConfig
+from controller.eventlog.errors import LogError, LogLost
 from controller.eventlog.port import Head, Log
-from controller.eventlog.witness import Witness, WitnessFile
+from controller.eventlog.witness import Continuity, Witness, WitnessFile, check_continuity, is_lost
 from federation.state import State
 from trust.durable_files import write_durably
 
@@ -22,6 +24,36 @@ from trust.durable_files import write_durably
 WITNESS_INTERVAL_S = 1.0
 
 _log = logging.getLogger(__name__)
+
+
+def witness_in(directory: Path) -> WitnessFile:
+    """Returns the witness file in a replica's data directory."""
+    return WitnessFile(directory / "witness.json")
+
+
+async def open_witnessed(
+    file: WitnessFile, log: Log, config: ControllerConfig
+) -> tuple[Head, Continuity]:
+    """Opens the log, and compares it with the witness. Raises `LogError`.
+
+    Only a parent can refill a log: a child holds just what concerns its own subtree. So the root raises `LogLost`
+    rather than begin again with an empty fleet, in which revoked certificates work.
+    """
+    witness = await asyncio.to_thread(file.load)
+    if (
+        witness is not None
+        and config.parent is None
+        and config.log.abandon != witness.log_id
+        and await is_lost(witness, log)
+    ):
+        raise LogLost(
+            f"this replica knows the log {witness.log_id} with {witness.head.next_offset} commits, but its store has "
+            "no log or another one, and there is no parent to refill it. Correct [log] in the configuration, or bring "
+            "the store back, or restore a backup with `souverix-controller restore`. To give that log up, with its "
+            f"nodes, roles and revocations, start with --abandon-log {witness.log_id}, or set log.abandon to that id"
+        )
+    head = await log.open(os.urandom(16))
+    return head, Continuity.SAME if witness is None else await check_continuity(witness, log)
 
 
 async def keep_witness(

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 from collections import deque
 from itertools import islice
 from typing import Any, NoReturn
@@ -23,7 +22,7 @@ from controller.errors.exceptions import JournalClosed
 from controller.eventlog.archive.archived_log import LogStorage
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import EMPTY_HASH, Head, Log, MastershipLease, hash_after
-from controller.eventlog.witness import Continuity, WitnessFile, check_continuity
+from controller.eventlog.witness import Continuity
 from controller.fleet.attention.controllers import BackupSignal
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.revocation.entries import Revocations, RevokedCallers
@@ -38,7 +37,12 @@ from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
 from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability
-from controller.replica.files_beside_log import IncarnationFile, keep_witness
+from controller.replica.files_beside_log import (
+    IncarnationFile,
+    keep_witness,
+    open_witnessed,
+    witness_in,
+)
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.log_freshness import LogFreshness
 from controller.replica.patient_commits import RETRY_S, Duty, kept_up, reappend_all
@@ -159,7 +163,7 @@ class Replica:
         self._recent_bytes = 0
         #: The log's chain hash after the last applied commit.
         self._log_hash = EMPTY_HASH
-        self._witness = WitnessFile(config.controller.data_dir / "witness.json")
+        self._witness = witness_in(config.controller.data_dir)
         self._incarnation_file = IncarnationFile(config.controller.data_dir)
         self._replayed = asyncio.Event()
 
@@ -270,11 +274,8 @@ class Replica:
 
     async def _open(self) -> None:
         self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
-        self.log_nonce = (await self.log.open(os.urandom(16))).nonce
-        continuity = Continuity.SAME
-        witness = await asyncio.to_thread(self._witness.load)
-        if witness is not None:
-            continuity = await check_continuity(witness, self.log)
+        head, continuity = await open_witnessed(self._witness, self.log, self.config)
+        self.log_nonce = head.nonce
         cut = await self.store.open(self.log_nonce, self.log.hash_before, anew=self._folds_anew)
         if cut is not None:
             self._log_hash = cut.log_hash

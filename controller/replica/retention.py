@@ -247,7 +247,7 @@ def _copies(place: str) -> Copies:
         raise ConfigError(
             f"history.copies is set, and {error.name} is not installed: run pip install '.[archive]'"
         ) from error
-    except ValueError as error:
+    except (ValueError, OSError) as error:
         raise ConfigError(f"history.copies {place!r} cannot be used: {error}") from error
 
 

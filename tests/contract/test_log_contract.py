@@ -19,7 +19,7 @@ from controller.eventlog.port import (
     hash_after,
 )
 from controller.eventlog.witness import Continuity, Witness, check_continuity
-from tests.contract.conftest import NONCE, OpenLog
+from tests.contract.conftest import NONCE, NewLog, OpenLog
 
 TTL_S = 2.0
 PATIENCE_S = 60.0
@@ -54,6 +54,13 @@ async def test_a_new_log_is_empty_and_bears_the_given_nonce(open_log: OpenLog) -
     assert await log.head() == Head(0, EMPTY_HASH, NONCE)
     assert await log.read(0, MAX_COMMIT_BYTES) == []
     assert log.identity
+
+
+async def test_asking_whether_a_log_exists_creates_none(new_log: NewLog) -> None:
+    log = new_log()
+    assert [await log.exists(), await log.exists()] == [False, False]
+    await log.open(NONCE)
+    assert await new_log().exists()
 
 
 async def test_opening_again_finds_the_log_as_it_was_left(open_log: OpenLog) -> None:

@@ -240,7 +240,8 @@ def test_a_node_is_handed_over_from_a_relay_that_hangs_and_comes_back_to_it(site
 
 
 def test_the_state_directory_of_another_relay_is_refused(site: Site, tmp_path: Path) -> None:
+    wait_until(lambda: site.is_live(RELAY, ""), "the relay's own node live")
     directory = site.federation.directory / f"relay-{RELAY}"
     running = site.federation.start_relay(ZONE, "relay-9", "--state-dir", str(directory))
-    assert running.process.wait(DEADLINE_S) == 2
+    assert running.process.wait(DEADLINE_S) == 1
     assert "in use by another agent" in running.log_path.read_text()

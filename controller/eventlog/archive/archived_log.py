@@ -118,6 +118,10 @@ class ArchivedLog:
         """Implements Log.identity."""
         return self.store.identity
 
+    async def exists(self) -> bool:
+        """Implements Log.exists."""
+        return await self.store.exists()
+
     async def open(self, fresh_nonce: bytes) -> Head:
         """Implements Log.open."""
         head = await self.store.open(fresh_nonce)

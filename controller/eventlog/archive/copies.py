@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError
@@ -18,15 +19,21 @@ from controller.eventlog.errors import LogUnavailable
 
 
 class Copies:
-    """The copies at one place: a path, or an address such as s3://bucket/prefix. Raises ValueError for another one."""
+    """The copies at one place: a path, or an address such as s3://bucket/prefix.
+
+    Raises ValueError for another one, and OSError if a directory cannot be reached.
+    """
 
     def __init__(self, place: str) -> None:
         self.place = place
+        # The library's errors would not tell a directory that is not mounted from a wrong address.
+        if "://" not in place:
+            Path(place).mkdir(parents=True, exist_ok=True)
+            place = Path(place).absolute().as_uri()
+        elif place.startswith("file://"):
+            Path(unquote(urlsplit(place).path)).stat()
         try:
-            if "://" in place:
-                self._store: ObjectStore = from_url(place)
-            else:
-                self._store = from_url(Path(place).absolute().as_uri(), mkdir=True)
+            self._store: ObjectStore = from_url(place)
         except BaseError as error:
             raise ValueError(_first_line(error)) from error
         #: Names of the files there, as far as they were looked up.

@@ -50,6 +50,9 @@ class GatedLog:
     def identity(self) -> str:
         return self.log.identity
 
+    async def exists(self) -> bool:
+        return await self.log.exists()
+
     async def open(self, fresh_nonce: bytes) -> Head:
         return await self.log.open(fresh_nonce)
 

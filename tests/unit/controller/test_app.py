@@ -23,7 +23,7 @@ from controller.app import running
 from controller.auth.methods import CONTRACT
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
-from controller.main import EXIT_CONFIG, main
+from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from controller.pki.signing import Ed25519Signer
 from controller.reconcilers.sbom_index import LiveSboms
 from controller.replica.journal import Journal
@@ -34,6 +34,7 @@ from souverix.v1 import node_pb2
 from tests.e2e.clients import DEADLINE_S, Clients, wait_until
 from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
 from tests.unit.controller.sync.tree import until
+from trust.passing_conditions import may_pass
 
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 
@@ -149,12 +150,14 @@ async def test_a_wrong_configuration_is_refused_with_the_place(
     with pytest.raises(ConfigError) as refused:
         await live(laid_out)
     assert place in str(refused.value)
+    # A file that is missing may be on a file system that is not mounted yet.
+    assert may_pass(refused.value) == (spoil in (missing_signing_key, missing_genesis))
 
 
 def test_a_wrong_configuration_ends_the_process_with_its_exit_code(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
-    missing_genesis(laid_out)
+    genesis_that_is_none(laid_out)
     process = start(start_process, laid_out)
     assert process.wait_for_exit(within_s=DEADLINE_S) == EXIT_CONFIG
     assert "souverix-controller: trust.genesis" in process.log()
@@ -169,7 +172,7 @@ def test_a_port_in_use_ends_the_process_with_the_address(
         other.bind((host, int(port)))
         other.listen()
         process = start(start_process, laid_out)
-        assert process.wait_for_exit(within_s=DEADLINE_S) == EXIT_CONFIG
+        assert process.wait_for_exit(within_s=DEADLINE_S) == EXIT_NOT_NOW
     assert f"listen.address {host}:{port} cannot be bound" in process.log()
     assert "Traceback" not in process.log()
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 from controller import app
 from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogRefused
-from controller.main import EXIT_CONFIG, main
+from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from souverix.internal.v1 import facts_pb2
 
 
@@ -86,26 +86,26 @@ def test_a_wrong_configuration_has_an_exit_code_of_its_own(made: Path, command: 
     assert result.exit_code == EXIT_CONFIG
     assert "log.kind is 'paper'" in result.output
     missing = invoke(command, "--config", made / "nowhere.toml")
-    assert missing.exit_code == EXIT_CONFIG
+    assert missing.exit_code == (EXIT_NOT_NOW if command == "run" else EXIT_CONFIG)
     assert "nowhere.toml" in missing.output
 
 
 @pytest.mark.parametrize(
-    ("error", "text"),
+    ("error", "text", "code"),
     [
-        (LogRefused("the log is of another version"), "the event log: the log is of another"),
-        (OSError(28, "No space left on device"), "No space left"),
+        (LogRefused("the log is of another version"), "the event log: the log is of another", 1),
+        (OSError(28, "No space left on device"), "No space left", EXIT_NOT_NOW),
     ],
 )
 def test_a_failure_in_running_is_told_and_is_no_wrong_configuration(
-    made: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str
+    made: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str, code: int
 ) -> None:
     async def fail(_: ControllerConfig, file: Path) -> None:
         raise error
 
     monkeypatch.setattr(app, "serve", fail)
     result = invoke("run", "--config", made / "global.toml")
-    assert result.exit_code == 1
+    assert result.exit_code == code
     assert text in result.output
 
 

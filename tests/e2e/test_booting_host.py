@@ -1,0 +1,158 @@
+"""Programs on a host that is still booting. What may pass never ends one with the code that stops its supervisor."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from console.main import main as console_main
+from controller.main import EXIT_NOT_NOW
+from deploy.local_federation import LocalFederation
+from deploy.local_layout import DomainPlan
+from tests import forked_programs
+from tests.processes import free_port
+from tests.unit.console.test_settings import write_settings
+from trust.identity import Kind
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+ROOT = "global"
+PROJECT = Path(__file__).resolve().parents[2]
+
+#: No host has this address (RFC 5737), and no name server this name (RFC 6761).
+NOT_YET_THERE = ["203.0.113.7", "controller.invalid"]
+
+#: Runs a program for which every certificate is checked at the beginning of 1970.
+IN_1970 = """
+import datetime, importlib, sys
+from trust import certificates
+check_time, then = certificates.check_time, datetime.datetime.fromtimestamp(0, datetime.UTC)
+certificates.check_time = lambda certificate, at: check_time(certificate, then)
+importlib.import_module(sys.argv.pop(1)).main()
+"""
+
+
+@pytest.fixture
+def federation(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalFederation]:
+    plans = [DomainPlan(ROOT, kind="global", level="global", log="sqlite")]
+    enrolling = getattr(request, "param", [])
+    with LocalFederation(
+        tmp_path / "federation", plans, secured=True, admins=["user:operator"], enrolling=enrolling
+    ) as laid_out:
+        yield laid_out
+
+
+def ended(module: str, *arguments: str | Path) -> tuple[int, str]:
+    ran = forked_programs.run([sys.executable, "-m", module, *map(str, arguments)])
+    assert "Traceback" not in ran.stderr
+    return ran.returncode, ran.stderr
+
+
+def ended_in_1970(module: str, *arguments: str | Path) -> tuple[int, str]:
+    command = [sys.executable, "-c", IN_1970, module, *map(str, arguments)]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    return ran.returncode, ran.stderr
+
+
+def controller_ended(federation: LocalFederation, old: str = "", new: str = "") -> tuple[int, str]:
+    """Runs the controller, with a text of its configuration replaced."""
+    config = federation.config_path(ROOT)
+    config.write_text(config.read_text().replace(old, new, 1))
+    return ended("controller.main", "run", "--config", config)
+
+
+@pytest.mark.parametrize("host", NOT_YET_THERE)
+def test_a_controller_without_its_address_is_started_again(
+    federation: LocalFederation, host: str
+) -> None:
+    code, said = controller_ended(federation, federation.address(ROOT), f"{host}:7443")
+    assert code == EXIT_NOT_NOW
+    assert f"listen.address {host}:7443 cannot be bound" in said
+
+
+@pytest.mark.parametrize("federation", [[], [ROOT]], ids=["trusts", "issues"], indirect=True)
+def test_a_controller_with_a_clock_of_1970_is_started_again(federation: LocalFederation) -> None:
+    code, said = ended_in_1970("controller.main", "run", "--config", federation.config_path(ROOT))
+    assert code == EXIT_NOT_NOW
+    assert "is a clock wrong?" in said
+    federation.start_all()
+
+
+def test_a_controller_whose_port_for_metrics_is_still_in_use_is_started_again(
+    federation: LocalFederation,
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        section = f'[telemetry]\nprometheus_address = "127.0.0.1:{other.getsockname()[1]}"'
+        code, said = controller_ended(federation, "[log]", f"{section}\n[log]")
+    assert code == EXIT_NOT_NOW
+    assert "cannot be bound" in said
+
+
+@pytest.mark.parametrize("place", ["file:///not/mounted", "/proc/not/mounted"])
+def test_a_controller_without_the_directory_for_copies_is_started_again(
+    federation: LocalFederation, place: str
+) -> None:
+    code, said = controller_ended(federation, "[log]", f'[history]\ncopies = "{place}"\n[log]')
+    assert code == EXIT_NOT_NOW
+    assert "history.copies" in said
+
+
+def test_a_controller_whose_etcd_is_away_is_started_again(federation: LocalFederation) -> None:
+    away = f'kind = "etcd"\nendpoints = ["127.0.0.1:{free_port()}"]'
+    code, said = controller_ended(federation, 'kind = "sqlite"', away)
+    assert code == EXIT_NOT_NOW
+    assert "the event log" in said
+
+
+def test_programs_whose_files_are_not_mounted_are_started_again(tmp_path: Path) -> None:
+    unmounted = tmp_path / "unmounted"
+    assert ended("controller.main", "run", "--config", unmounted / "a.toml")[0] == EXIT_NOT_NOW
+    console = CliRunner().invoke(console_main, ["run", "--config", str(write_settings(tmp_path))])
+    assert console.exit_code == EXIT_NOT_NOW
+    agent = ("--node", "edge-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
+    code, said = ended("nodeagent.main", "run", *agent, "--tls", unmounted)
+    assert code == 1
+    assert "identity.pem cannot be read" in said
+
+
+def test_a_relay_without_its_address_is_started_again(
+    federation: LocalFederation, tmp_path: Path
+) -> None:
+    tls = federation.certificates.leaf(ROOT, Kind.RELAY, "relay-7")
+    relay = ("--node", "relay-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
+    code, said = ended(
+        "nodeagent.main", "relay", *relay, "--tls", tls, "--listen", "203.0.113.7:7600"
+    )
+    assert code == 1
+    assert "listen 203.0.113.7:7600 cannot be bound" in said
+
+
+@pytest.mark.parametrize("federation", [[ROOT]], ids=["issues"], indirect=True)
+def test_a_machine_with_a_wrong_clock_tries_to_enroll_again(
+    federation: LocalFederation, tmp_path: Path
+) -> None:
+    federation.start_all()
+    roots = federation.certificates.leaf(ROOT, Kind.USER, "operator") / "roots.pem"
+    code, said = ended_in_1970(
+        *("nodeagent.main", "enroll", "--node", "edge-7", "--token", f"{ROOT}.id.secret"),
+        *("--controller", federation.enrollment_address(ROOT)),
+        *("--roots", roots, "--tls", tmp_path / "tls"),
+    )
+    assert code == 1
+    assert "is a clock wrong?" in said
+
+
+def test_no_unit_gives_up_after_some_restarts() -> None:
+    units = list((PROJECT / "deploy" / "systemd").glob("*.service"))
+    assert units
+    for unit in units:
+        general, _, service = unit.read_text().partition("[Service]")
+        assert "\nStartLimitIntervalSec=0\n" in general, unit
+        assert re.search(r"^Restart=(always|on-failure)$", service, re.MULTILINE), unit
