@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from controller.api import fact_checks, supply_gate
+from controller.api import fact_checks, policy_checks, supply_gate
 from controller.api.fact_change import FactChange, FactsAtMark
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
@@ -50,6 +50,7 @@ RULES: Final[dict[str, FactRule]] = {
     "node_spec": FactRule(
         Role.OPERATOR,
         OPERATE,
+        (policy_checks.check_node_spec,),
         collection="nodes",
     ),
     "desired_state": FactRule(
@@ -58,13 +59,14 @@ RULES: Final[dict[str, FactRule]] = {
         (
             fact_checks.check_autonomy_for_desired_state,
             supply_gate.check_desired_state,
+            policy_checks.check_desired_state,
         ),
         collection="nodes",
     ),
     "placement": FactRule(
         Role.OPERATOR,
         OPERATE,
-        (fact_checks.check_move,),
+        (fact_checks.check_move, policy_checks.check_move),
     ),
     "lifecycle": FactRule(Role.OPERATOR, OPERATE, (fact_checks.check_lifecycle,)),
     "drift_waiver": FactRule(Role.OPERATOR, POLICIES),
@@ -74,6 +76,7 @@ RULES: Final[dict[str, FactRule]] = {
     "command": FactRule(
         Role.OPERATOR,
         (),
+        (supply_gate.check_command, policy_checks.check_command),
     ),
     "relationship": FactRule(
         Role.OPERATOR, OPERATE, (fact_checks.check_edge,), collection="relationships"
@@ -90,13 +93,14 @@ RULES: Final[dict[str, FactRule]] = {
         (
             fact_checks.check_autonomy_for_versions,
             supply_gate.check_policy,
+            policy_checks.check_policy,
         ),
         collection="policies",
     ),
     "rollout": FactRule(
         Role.DOMAIN_ADMIN,
         POLICIES_AND_VERSIONS,
-        (supply_gate.check_rollout,),
+        (supply_gate.check_rollout, policy_checks.check_rollout),
         collection="rollouts",
     ),
     "rollout_order": FactRule(Role.DOMAIN_ADMIN, POLICIES_AND_VERSIONS),

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 from controller.api.fact_change import FactChange
 from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admitted_content import names_software, why_not_admitted
 from controller.fleet.twin.effective import Level, component_type_of, versions_in
 from federation.errors import NotVerified
+from federation.scan import Scan
 from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
+from souverix.v1.command_pb2 import ApplyConfig
 
 
 def check_desired_state(change: FactChange) -> None:
@@ -27,9 +30,24 @@ def check_policy(change: FactChange) -> None:
 
 
 def check_rollout(change: FactChange) -> None:
-    """Refuses a rollout of a version that its domain does not admit."""
+    """Refuses a rollout of a version or a content that its domain does not admit."""
     if change.new is not None:
         _check_versions(change, None, change.new.target)
+        _check_content(change, change.new.action.apply_config, "")
+
+
+def check_command(change: FactChange) -> None:
+    """Refuses a command with a version or a content that is not admitted for one of its nodes."""
+    if names_software(change.new.action):
+        domain, facts = change.key.domain, Scan(change.after.state)
+        own = {component_type_of(facts, domain, f"nodes/{node}") for node in change.new.nodes}
+        for component in sorted(own):
+            _check_content(change, change.new.action.apply_config, component)
+
+
+def _check_content(change: FactChange, apply: ApplyConfig, own_component: str) -> None:
+    if why := why_not_admitted(_gate(change), change.key.domain, own_component, apply):
+        raise NotVerified(why, domain=change.key.domain)
 
 
 def _check_versions(

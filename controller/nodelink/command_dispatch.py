@@ -136,6 +136,7 @@ class Dispatcher:
     async def _begin(self, journal: Journal) -> Deliverer:
         """Returns a new deliverer, built from the current facts and links."""
         state = self._replica.state
+        self._desired = DesiredStates(state)
         self._start_over = False
         self._knows_past = self._clock.knows_past()
         answers = [given for given in self._inbox if isinstance(given, Answered)]
@@ -150,6 +151,7 @@ class Dispatcher:
             self._is_returning,
             self._may_change,
             knows_past=self._knows_past,
+            admits=lambda command, node: self._desired.admits(command.domain, node, command.action),
         )
         effects: list[Effect] = []
         commands = [(w.stamp, key) for key, w in _commands_of(state, self._domains)]

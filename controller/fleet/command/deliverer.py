@@ -152,7 +152,8 @@ class Deliverer:
     `fencing_token` identifies the mastership. `rewound_ms` is when the log restarted after it was set back, or None if
     it never was; for commands older than that, the record of a dispatch may be lost. `takes` tells whether a new
     command may be sent to a node, given the domain, the node and the kind of action. `is_returning` tells whether a
-    node has a link that is locked until its backlog is reconciled.
+    node has a link that is locked until its backlog is reconciled. `admits` tells whether the supply gate admits
+    the software that a command names for a node.
 
     `knows_past` is False while lost events may still come back to a log that was set back. Until then only a node's
     answer ends a delivery. When this changes, a new deliverer must be created.
@@ -168,9 +169,11 @@ class Deliverer:
         may_change: Callable[[str, str], bool] = lambda domain, node: True,
         *,
         knows_past: bool = True,
+        admits: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
     ) -> None:
         self._knows_past = knows_past
         self._takes = takes
+        self._admits = admits
         self._is_returning = is_returning
         self._may_change = may_change
         self._fencing_token = fencing_token
@@ -348,6 +351,10 @@ class Deliverer:
                 continue
             if self._is_barred(held):
                 yield from self._move(held, Trigger.NODE_BARRED, now_ms)
+                continue
+            if not self._admits(held.command, node):
+                # One that was sent before is not sent again, and waits for its answer.
+                yield from self._move(held, Trigger.NOT_ADMITTED, now_ms)
                 continue
             if held.delivery.state is DeliveryState.PENDING:
                 if held.command.needs_permission and not self._may_change(

@@ -11,6 +11,7 @@ from controller.fleet.facts import Facts, body_of
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import rollout_updating
 from controller.fleet.supply.admission_policy import AdmissionPolicy, StandingArtifact
+from controller.fleet.supply.admitted_content import names_software, why_not_admitted
 from controller.fleet.twin.change_rules import Level, Verdict, judge_change, levels_above
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.domain_rules import drift_correction_in
@@ -93,6 +94,13 @@ class DesiredStates:
         """Returns whether a change of a node may begin."""
         subject = f"nodes/{node}"
         return self._judge(domain, subject, self._effective(domain, subject), now_ms)
+
+    def admits(self, domain: str, node: str, action: command_pb2.Action) -> bool:
+        """Tells whether the versions and contents that an action names may be sent to a node."""
+        if not names_software(action):
+            return True
+        own = component_type_of(self._facts, domain, f"nodes/{node}")
+        return not why_not_admitted(self._gate, domain, own, action.apply_config)
 
     def of(self, domain: str, node: str) -> command_pb2.ApplyConfig:
         """Returns the effective desired state of a node and its components, with the content of each version."""

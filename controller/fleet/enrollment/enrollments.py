@@ -12,7 +12,7 @@ from typing import NamedTuple
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
-from controller.fleet.facts import Facts, body_of, home_of, resource_name, timestamp
+from controller.fleet.facts import Facts, body_of, domains_of, resource_name, timestamp
 from federation.errors import WrongState
 from federation.identifiers import Key
 from federation.state import Applied, State
@@ -92,7 +92,7 @@ def admit(
         return _again(token, earlier, newcomer, now_ms, certificate)
     tokens.check_open(token, shown, now_ms)
     if not token.spec.node:
-        _check_name_is_free(facts, newcomer, own_domain, earlier, now_ms)
+        _check_name_is_free(facts, newcomer, earlier, now_ms)
     waits = token.spec.needs_approval
     if waits and pending >= MAX_PENDING:
         raise QueueFull(
@@ -160,26 +160,20 @@ def _again(
 
 
 def _check_name_is_free(
-    facts: Facts, newcomer: Newcomer, own_domain: str, earlier: Record | None, now_ms: int
+    facts: Facts, newcomer: Newcomer, earlier: Record | None, now_ms: int
 ) -> None:
-    """Raises `EnrollmentRefused` if the node exists or its enrollment is in progress.
+    """Raises `EnrollmentRefused` if anything is known of the node, or if its enrollment is in progress.
 
-    A token without a node name admits new nodes only. Otherwise its holder could take the place of any existing node,
-    also in a domain below, where certificates of this domain are valid, too.
+    A token without a node name admits new names only. Otherwise its holder could take the place of a node, and get what
+    is declared for it: also of one that has not connected yet, and in a domain below, where certificates of this domain
+    are valid, too.
     """
     node = f"nodes/{newcomer.node}"
     waits = earlier is not None and stage_at(earlier, now_ms) not in (Stage.REJECTED, Stage.LAPSED)
-    home = home_of(facts, node)
-    domain = home.domain if home is not None else own_domain
-    known = any(
-        body_of(facts, Key(at, node, aspect)) is not None
-        for at in (own_domain, domain)
-        for aspect in ("actual_state", "agent_key")
-    )
-    if waits or known:
+    if waits or domains_of(facts, node):
         raise EnrollmentRefused(
             "ENROLLMENT_NAME_TAKEN",
-            f"there is a machine {newcomer.node} in domain {domain}; to enroll it anew, have a token made for it "
+            f"the name {newcomer.node} is taken; to enroll a machine as this node, have a token made for it "
             f"(souverixctl enrollment token create --node {newcomer.node})",
             subject=node,
         )

@@ -147,6 +147,7 @@ class AdmissionPolicy:
         self._now_ms = now_ms
         self._policies: dict[str, artifact_pb2.SupplyPolicySpec] = {}
         self._standings: dict[tuple[str, str, str], Standing] = {}
+        self._digests: dict[tuple[str, str, str], set[str]] = {}
 
     def mode(self, domain: str) -> int:
         """Returns the enforcement mode of a domain, a `EnforcementMode`."""
@@ -185,6 +186,17 @@ class AdmissionPolicy:
                 verdict = body_of(self._facts, Key(at, subject, "artifact_verdict"))
                 return standing, spec, verdict or artifact_pb2.ArtifactVerdict()
         return None
+
+    def verified_digests(self, domain: str, version: str, component: str = "") -> set[str]:
+        """Returns the digests of the contents that are verified as a version in a domain."""
+        key = (domain, version, component)
+        if key not in self._digests:
+            self._digests[key] = {
+                spec.digest
+                for at, subject, spec in self._artifacts(*key)
+                if self._judged(domain, at, subject, spec).is_verified
+            }
+        return self._digests[key]
 
     def components_with(self, domain: str, version: str) -> set[str]:
         """Returns the components that have an artifact of this version in a domain or above."""

@@ -19,9 +19,11 @@ from souverix.v1 import (
     artifact_pb2,
     attention_pb2,
     authority_pb2,
+    command_pb2,
     node_pb2,
     observation_pb2,
     policy_pb2,
+    rollout_pb2,
     supply_chain_pb2,
 )
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
@@ -106,6 +108,62 @@ async def test_closed_gate_admits_verified_versions_only(
     )
     statuses = (await root.stub.BatchUpdateNodes(batch)).results
     assert "no artifact stands for" in statuses[0].status.message
+
+
+UNSIGNED = "sha256:" + "6" * 64
+SIGNED = "sha256:" + hashlib.sha256(PAYLOAD).hexdigest()
+
+
+async def command(root: Served, **apply: Any) -> Any:
+    request = command_pb2.IssueCommandRequest(
+        targets={"nodes": ["n1"]}, action={"apply_config": {"document": {}, **apply}}
+    )
+    return await root.stub.IssueCommand(request)
+
+
+async def roll_out(root: Served, **fields: Any) -> Any:
+    request = rollout_pb2.CreateRolloutRequest(domain="global", rollout_id="r", spec=fields)
+    return await root.stub.CreateRollout(request)
+
+
+async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts(
+    root: Served, builder: CryptoSigner
+) -> None:
+    entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
+    await believe(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await create(root, spec(enveloped(builder, provenance())))
+    await create_node(root, "n1", component="souverix-rempart")
+
+    for part in (
+        {"target_version": "6.6", "payload_digest": UNSIGNED},
+        {"target_version": "6.6"},
+        {"target_version": "1.4.7", "payload_digest": UNSIGNED},
+        {"target_version": "1.4.7"},
+        {"payload_digest": UNSIGNED},
+    ):
+        for apply in (part, {"components": {"souverix-rempart": part}}):
+            action = {"apply_config": {"document": {}, **apply}}
+            for call in (command(root, **apply), roll_out(root, action=action)):
+                assert (await refusal(call))[1].reason == "VERSION_NOT_VERIFIED", apply
+    signed: dict[str, Any] = {"target_version": "1.4.7", "payload_digest": SIGNED}
+    for call in (
+        command(root, components={"agent": signed}),
+        roll_out(root, target={"components": {"agent": {"target_version": "6.6"}}}),
+    ):
+        assert (await refusal(call))[1].reason == "VERSION_NOT_VERIFIED"
+    await command(root, **signed)
+    await command(root)
+
+
+async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
+    root: Served, builder: CryptoSigner
+) -> None:
+    await believe(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await create(root, spec(enveloped(builder, provenance())))
+    await create_node(root, "n1", component="souverix-rempart")
+    _, _, message = await refusal(command(root, target_version="1.4.7", payload_digest=UNSIGNED))
+    assert "verified with another content" in message
+    await command(root, target_version="6.6", payload_digest=UNSIGNED)
 
 
 @pytest.mark.parametrize(

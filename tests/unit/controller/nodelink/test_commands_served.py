@@ -15,7 +15,7 @@ from controller.fleet.command.messages import NOT_HEARD_OF
 from controller.fleet.facts import timestamp
 from federation.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
-from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
+from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
@@ -414,6 +414,23 @@ async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Served
     ping = await issue(served, "n1")
     frame = await agent.hear("command")
     assert frame.command.command_id == ping.id
+
+
+async def test_a_command_that_waited_is_not_sent_through_a_gate_that_has_closed(
+    served: Served,
+) -> None:
+    await served.create_node("n2")
+    apply = command_pb2.ApplyConfig(document=Struct(), target_version="6.6")
+    waiting = await issue(served, "n2", action=command_pb2.Action(apply_config=apply))
+    closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await served.submit(
+        lambda p: p.write(ROOT, f"domains/{ROOT}", "supply_policy", closed, principal="user:test")
+    )
+    agent = ScriptedAgent(served, "n2")
+    await agent.greet()
+    ping = await issue(served, "n2")
+    assert (await agent.hear("command")).command.command_id == ping.id
+    assert (await reached(served, waiting.name, REJECTED, "n2")).reason == "VERSION_NOT_VERIFIED"
 
 
 async def test_a_dry_run_tells_which_nodes_of_a_filter_would_get_the_command(

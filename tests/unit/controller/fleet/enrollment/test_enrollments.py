@@ -126,10 +126,12 @@ def test_what_is_no_token_is_none(text: str) -> None:
         tokens.read(text)
 
 
-@pytest.mark.parametrize("aspect", ["actual_state", "enrollment"])
+@pytest.mark.parametrize("aspect", ["actual_state", "existence", "enrollment"])
 def test_a_token_for_any_node_admits_new_ones_only(zone: Zone, aspect: str) -> None:
     if aspect == "actual_state":
         zone.write("nodes/n1", aspect, node_pb2.ActualState())
+    elif aspect == "existence":  # It is declared, and has not connected yet.
+        zone.write("nodes/n1", aspect, facts_pb2.Existence(exists=True))
     else:
         zone.comes(zone.token("t0"))
     assert zone.refusal(zone.token("t1")) == "ENROLLMENT_NAME_TAKEN"

@@ -1,0 +1,241 @@
+"""Keeps nodes under the policies of the domains above them: checks of `fact_rules.py`. Each raises `AccessDenied`.
+
+- To take a node out of an enforced policy, the caller must be an operator of the policy's domain.
+- To bring a node under a policy with tags, the caller must be a viewer of the policy's domain, since the node shows the
+  policy. This is not needed if the policy already applies to a node of the same domain.
+
+The policies and bindings of all domains above reach every controller, so the checks need no link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+from controller.api.fact_change import FactChange
+from controller.auth.roles import Role
+from controller.fleet.facts import Facts, body_of, home_of
+from controller.fleet.twin.domain import live_subtree, nodes_in
+from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, VERSION_FIELD
+from controller.fleet.twin.effective import (
+    PolicyAt,
+    component_type_of,
+    declared_in,
+    effective_state,
+    policies_along,
+    policies_of_node,
+)
+from federation.identifiers import Key
+from federation.scan import Scan
+from souverix.v1 import command_pb2
+
+#: A node: its domain and its subject.
+_Node = tuple[str, str]
+
+#: The fields of a node's own component, which a declaration under the name of this component replaces.
+_OWN_FIELDS = frozenset({VERSION_FIELD, CONFIGURATION_FIELD})
+
+
+def check_node_spec(change: FactChange) -> None:
+    """Tags select policies, and the component type selects the content of a version."""
+    old, new, domain = change.old, change.new, change.key.domain
+    if old is None:
+        _check_node(change, None, domain)
+    elif new is None:
+        _check_node(change, domain, None)
+    elif (old.tags, old.component_type) != (new.tags, new.component_type):
+        _check_node(change, domain, domain)
+
+
+def check_desired_state(change: FactChange) -> None:
+    """A desired state can name a policy, or the node's own component."""
+    new, domain = change.new, change.key.domain
+    if new is None:
+        return
+    old = change.old or type(new)()
+    if (old.policy, set(old.components)) != (new.policy, set(new.components)):
+        is_new = home_of(change.before, change.key.subject) is None
+        _check_node(change, None if is_new else domain, domain)
+
+
+def check_move(change: FactChange) -> None:
+    """Other domains have other policies."""
+    home = home_of(change.before, change.key.subject)
+    if home is not None and home.domain != change.new.domain:
+        _check_node(change, home.domain, change.new.domain)
+
+
+def check_command(change: FactChange) -> None:
+    """A command must not give a node another version or configuration than an enforced policy does."""
+    if change.new.action.HasField("apply_config"):
+        nodes = ((change.key.domain, f"nodes/{node}") for node in change.new.nodes)
+        _check_overrides(change, nodes, partial(_contradicts, change.new.action.apply_config))
+
+
+def check_policy(change: FactChange) -> None:
+    """A policy can name the own component of nodes, or take the place of one above that nodes name."""
+    old, new = change.old, change.new
+    if new is not None:
+        _check_components(change, set(new.components) - set(old.components if old else ()))
+    policy_id = change.key.subject.partition("/")[2]
+    for policy in _along(change, change.key.domain):
+        if policy.policy != policy_id or not policy.spec.tags:
+            continue
+        if old is None and _is_guarded(change, policy) and _is_named_below(change, policy):
+            _require_operator(change, policy)
+        is_hidden = not change.has_role(Role.VIEWER, policy.domain)
+        if new is None and is_hidden and _is_named_below(change, policy):
+            _require_viewer(change, policy)
+
+
+def check_rollout(change: FactChange) -> None:
+    """A rollout is checked for all nodes of its domain and below, since its filters can match others later."""
+    if change.new is None:
+        return
+    new, old = change.new, change.old or type(change.new)()
+    if new.action != old.action and new.action.HasField("apply_config"):
+        _check_overrides(
+            change, _nodes_below(change), partial(_contradicts, new.action.apply_config)
+        )
+    _check_components(change, set(new.target.components) - set(old.target.components))
+    if new.target.policy in ("", old.target.policy):
+        return
+    for policy in (each for each in _along(change, change.key.domain) if each.spec.tags):
+        if policy.policy == new.target.policy:
+            _check_entry(change, policy, change.key.domain)
+        elif _is_guarded(change, policy) and _is_named_below(change, policy):
+            _require_operator(change, policy)
+
+
+def _check_node(change: FactChange, source: str | None, target: str | None) -> None:
+    """`source` and `target` are the node's domain before and after the change. None: it does not exist."""
+    if not change.authorizer.enforced:
+        return
+    subject = change.key.subject
+    held = (
+        policies_of_node(change.before, source, subject, _along(change, source)) if source else []
+    )
+    if target is None:
+        # A policy without tags applies as well to a node that is created in the place of this one.
+        for policy in held:
+            if policy.spec.enforced and policy.spec.tags:
+                _require_operator(change, policy)
+        return
+    applying = policies_of_node(change.after, target, subject, _along(change, target))
+    for policy in applying:
+        if policy.spec.tags and all(policy.name != each.name for each in held):
+            _check_entry(change, policy, target)
+    guarded = {policy.name: policy for policy in (*held, *applying) if _is_guarded(change, policy)}
+    if not guarded:
+        return
+    kept, displaced = _effects(change, change.after, target)
+    had, was_displaced = _effects(change, change.before, source) if source else (set(), set())
+    for name in sorted({name for name, _ in had - kept} | (displaced - was_displaced)):
+        if name in guarded:
+            _require_operator(change, guarded[name])
+
+
+def _effects(
+    change: FactChange, facts: Facts, domain: str
+) -> tuple[set[tuple[str, str]], set[str]]:
+    """Returns what policies do for the node, each with the policy's name. And the policies whose fields have no effect,
+    because the node's own component is also declared by its name.
+    """
+    effective = effective_state(facts, domain, change.key.subject, _along(change, domain))
+    own = component_type_of(facts, domain, change.key.subject)
+    effects = {(policy.name, "applies") for policy in effective.policies}
+    for path, source in effective.decided_by.items():
+        effects.add((source, f"{path} of {own}" if path in _OWN_FIELDS else path))
+    deciding = {source for path, source in effective.decided_by.items() if path in _OWN_FIELDS}
+    return effects, deciding if own in effective.desired.components else set()
+
+
+def _check_entry(change: FactChange, policy: PolicyAt, domain: str) -> None:
+    """Checks that the caller may read a policy, or can read it already from a node of the domain."""
+
+    def applies_already() -> bool:
+        facts = Scan(change.after.state)
+        return any(
+            policy in policies_of_node(facts, domain, at.subject, _along(change, domain))
+            for at in nodes_in(change.after.state, domain)
+        )
+
+    if not change.has_role(Role.VIEWER, policy.domain) and not change.once(
+        (applies_already.__name__, policy.name, domain), applies_already
+    ):
+        _require_viewer(change, policy)
+
+
+def _check_components(change: FactChange, named: set[str]) -> None:
+    """Checks a declaration, for all nodes below, of components that may be their own."""
+
+    def displaces(policy: PolicyAt, own: str) -> bool:
+        return own in named and any(str(each) in _OWN_FIELDS for each in declared_in(policy.spec))
+
+    if named:
+        _check_overrides(change, _nodes_below(change), displaces)
+
+
+def _check_overrides(
+    change: FactChange, nodes: Iterable[_Node], overrides: Callable[[PolicyAt, str], bool]
+) -> None:
+    """`overrides` tells whether the change overrides a policy for a node with this own component."""
+    if not change.authorizer.enforced:
+        return
+    guarded = {each.name for each in _along(change, change.key.domain) if _is_guarded(change, each)}
+    facts = Scan(change.after.state)
+    for domain, subject in nodes if guarded else ():
+        for policy in policies_of_node(facts, domain, subject, _along(change, domain)):
+            if policy.name in guarded and overrides(
+                policy, component_type_of(facts, domain, subject)
+            ):
+                _require_operator(change, policy)
+
+
+def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own: str) -> bool:
+    """Tells whether a command sets a version or a configuration that a policy declares otherwise."""
+    parts: list[tuple[str, Any]] = [(own, apply), *apply.components.items()]
+    for declared in declared_in(policy.spec):
+        wanted = declared.holder_in(policy.spec)
+        for part in (part for component, part in parts if component == (declared.component or own)):
+            if declared.name == VERSION_FIELD and part.target_version not in (
+                "",
+                wanted.target_version,
+            ):
+                return True
+            has_document = declared.name == CONFIGURATION_FIELD and part.HasField("document")
+            if has_document and part.document != wanted.configuration:
+                return True
+    return False
+
+
+def _is_named_below(change: FactChange, policy: PolicyAt) -> bool:
+    """Tells whether a node in the domain of the change, or below, names a policy's id in its desired state."""
+    facts = Scan(change.after.state)
+    declared = (body_of(facts, Key(*node, "desired_state")) for node in _nodes_below(change))
+    return any(each is not None and each.policy == policy.policy for each in declared)
+
+
+def _nodes_below(change: FactChange) -> Iterator[_Node]:
+    state = change.after.state
+    for domain in live_subtree(state, change.key.domain):
+        yield from ((domain, at.subject) for at in nodes_in(state, domain))
+
+
+def _along(change: FactChange, domain: str) -> list[PolicyAt]:
+    return change.once((policies_along, domain), lambda: policies_along(change.before, domain))
+
+
+def _is_guarded(change: FactChange, policy: PolicyAt) -> bool:
+    """Tells whether a policy is enforced against the caller."""
+    return policy.spec.enforced and not change.has_role(Role.OPERATOR, policy.domain)
+
+
+def _require_operator(change: FactChange, policy: PolicyAt) -> None:
+    change.require(Role.OPERATOR, policy.domain, f"taking a node out of the enforced {policy.name}")
+
+
+def _require_viewer(change: FactChange, policy: PolicyAt) -> None:
+    doing = f"bringing a node under a policy of {policy.domain} that applies to no node of its domain yet"
+    change.require(Role.VIEWER, policy.domain, doing)

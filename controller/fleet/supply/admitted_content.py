@@ -1,0 +1,47 @@
+"""Decides whether a command may name a version and a content for a node.
+
+Nodes report versions, not contents. So the number of a verified version is only ever sent with its artifact's content.
+"""
+
+from __future__ import annotations
+
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from souverix.v1 import command_pb2
+from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
+
+_Part = command_pb2.ApplyConfig | command_pb2.ApplyComponent
+
+
+def names_software(action: command_pb2.Action) -> bool:
+    """Tells whether an action names a version or a content itself."""
+    apply = action.apply_config
+    parts: list[_Part] = [apply, *apply.components.values()]
+    return any(part.target_version or part.payload_digest for part in parts)
+
+
+def why_not_admitted(
+    gate: AdmissionPolicy, domain: str, own_component: str, apply: command_pb2.ApplyConfig
+) -> str:
+    """Returns why a node of a domain must not get this, for people; empty if it may. `own_component` is the component
+    to which the node's own version belongs; empty if it is not known.
+    """
+    parts: list[tuple[str, _Part]] = [(own_component, apply), *sorted(apply.components.items())]
+    return next(filter(None, (_why_not(gate, domain, *each) for each in parts)), "")
+
+
+def _why_not(gate: AdmissionPolicy, domain: str, component: str, part: _Part) -> str:
+    version, digest = part.target_version, part.payload_digest
+    is_closed = gate.mode(domain) == ENFORCEMENT_MODE_ENFORCE
+    closed = f"the gate of domain {domain} is closed to what is not verified"
+    if not version:
+        return f"{closed}: a payload_digest needs a target_version" if digest and is_closed else ""
+    standing = gate.standing(domain, version, component)
+    if not standing.is_verified:
+        return f"{closed}: {standing.words}" if is_closed else ""
+    contents = gate.verified_digests(domain, version, component)
+    if digest in contents or not (digest or is_closed):
+        return ""
+    return (
+        f"version {version} is verified with another content than the payload_digest: name that of "
+        f"{standing.artifact}, or declare the version and use apply_desired_state"
+    )

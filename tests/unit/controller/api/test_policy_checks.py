@@ -1,0 +1,243 @@
+"""The people of a zone that is cut off neither leave the root's enforced policies nor read its other ones."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.api.commands import CommandService
+from controller.api.node_batches import NodeBatches
+from controller.api.node_writes import NodeWrites
+from controller.api.policy import PolicyMethods
+from controller.api.rollouts import RolloutMethods
+from controller.auth.caller import Caller
+from controller.auth.roles import Role
+from controller.errors.exceptions import AccessDenied
+from federation.identifiers import Key
+from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.api.cut_off_zone import (
+    ADMIN,
+    EXISTS,
+    FLEET_ADMIN,
+    GONE,
+    OPERATOR,
+    READER,
+    ROOT_OPERATOR,
+    ZONE,
+    CutOffZone,
+    binding,
+    cut_off_zone,
+)
+
+NODE = "nodes/n1"
+PINNED: dict[str, Any] = {"tags": ["pci"], "component_type": "gateway"}
+MINE = {"target_version": "mine"}
+LEAVING = "taking a node out of the enforced domains/.*/policies/pin"
+READING = "needs the role viewer over domain global"
+
+Way = Callable[[CutOffZone, Caller], Awaitable[object]]
+
+
+@pytest.fixture
+async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
+    """The root enforces "pin" on n1, and has the policy "core" for other nodes."""
+    async with cut_off_zone(tmp_path) as zone:
+        pin = policy_pb2.PolicySpec(
+            enforced=True, tags=["pci"], target_version="pinned", configuration={"mode": "strict"}
+        )
+        await zone.declare(Key(ROOT, "policies/pin", "policy"), pin)
+        core = policy_pb2.PolicySpec(tags=["core"], configuration={"token": "of-the-root"})
+        await zone.declare(Key(ROOT, "policies/core", "policy"), core)
+        await create(zone, FLEET_ADMIN, "n1", spec=PINNED)
+        yield zone
+
+
+async def create(zone: CutOffZone, caller: Caller, node: str, **fields: Any) -> Any:
+    request = node_pb2.CreateNodeRequest(node_id=node, **fields)
+    return await NodeWrites(zone.here.replica).create_node(request, caller)
+
+
+def update_of(path: str, node: str = NODE, **fields: Any) -> node_pb2.UpdateNodeRequest:
+    return node_pb2.UpdateNodeRequest(node={"name": node, **fields}, update_mask={"paths": [path]})
+
+
+async def update(
+    zone: CutOffZone, caller: Caller, path: str, node: str = NODE, **fields: Any
+) -> Any:
+    return await NodeWrites(zone.here.replica).update_node(update_of(path, node, **fields), caller)
+
+
+async def delete(zone: CutOffZone, caller: Caller, node: str = NODE) -> Any:
+    request = node_pb2.DeleteNodeRequest(name=node)
+    return await NodeWrites(zone.here.replica).delete_node(request, caller)
+
+
+async def move(zone: CutOffZone, caller: Caller, domain: str) -> Any:
+    request = node_pb2.MoveNodeRequest(name=NODE, domain=domain)
+    return await NodeWrites(zone.here.replica).move_node(request, caller)
+
+
+async def subdomain(zone: CutOffZone, domain: str, parent: str = ZONE) -> None:
+    request = domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
+    await zone.here.domains.create_domain(request, ADMIN)
+
+
+async def command(zone: CutOffZone, caller: Caller, **apply: Any) -> Any:
+    request = command_pb2.IssueCommandRequest(
+        targets={"nodes": ["n1"]}, action={"apply_config": apply}
+    )
+    return await CommandService(zone.here.replica).issue_command(request, caller)
+
+
+async def policy(zone: CutOffZone, caller: Caller, policy_id: str, **spec: Any) -> Any:
+    request = policy_pb2.CreatePolicyRequest(domain=ZONE, policy_id=policy_id, spec=spec)
+    return await PolicyMethods(zone.here.replica).create(request, caller)
+
+
+async def rollout(zone: CutOffZone, caller: Caller, **spec: Any) -> Any:
+    request = rollout_pb2.CreateRolloutRequest(domain=ZONE, rollout_id="r", spec=spec)
+    return await RolloutMethods(zone.here.replica).create(request, caller)
+
+
+WAYS_OUT: dict[str, Way] = {
+    "tags": lambda z, c: update(z, c, "spec.tags", spec={}),
+    "component type": lambda z, c: update(
+        z, c, "spec.component_type", spec={"component_type": "x"}
+    ),
+    "own component by name": lambda z, c: update(
+        z, c, "desired_state", desired_state={"components": {"gateway": MINE}}
+    ),
+    "created with own component by name": lambda z, c: create(
+        z, c, "n2", spec=PINNED, desired_state={"components": {"gateway": MINE}}
+    ),
+    "deletion": delete,
+    "command with a configuration": lambda z, c: command(z, c, document={}),
+    "command with a version": lambda z, c: command(z, c, components={"gateway": MINE}),
+    "policy": lambda z, c: policy(z, c, "local", components={"gateway": MINE}),
+    "rollout": lambda z, c: rollout(z, c, target={"components": {"gateway": MINE}}),
+    "rollout of a command": lambda z, c: rollout(z, c, action={"apply_config": {"document": {}}}),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_OUT)
+async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(
+    zone: CutOffZone, way: str
+) -> None:
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await WAYS_OUT[way](zone, ADMIN)
+    await WAYS_OUT[way](
+        zone, FLEET_ADMIN if way.startswith(("policy", "rollout")) else ROOT_OPERATOR
+    )
+
+
+async def test_a_batch_refuses_only_the_item_that_leaves(zone: CutOffZone) -> None:
+    await create(zone, OPERATOR, "n2")
+    items = [update_of("spec.tags", node, spec={"tags": ["mine"]}) for node in (NODE, "nodes/n2")]
+    batch = node_pb2.BatchUpdateNodesRequest(items=items)
+    reply = await NodeBatches(zone.here.replica).batch_update_nodes(batch, READER)
+    assert [each.status.reason for each in reply.results] == ["ACCESS_DENIED", ""]
+    tags = [zone.value(Key(ZONE, node, "node_spec")).tags for node in (NODE, "nodes/n2")]
+    assert tags == [["pci"], ["mine"]]
+
+
+@pytest.mark.parametrize(
+    ("aspect", "loser", "winner"),
+    [("node_spec", node_pb2.NodeSpec(), node_pb2.NodeSpec(**PINNED)), ("existence", GONE, EXISTS)],
+    ids=["tags", "deletion"],
+)
+async def test_a_restored_value_is_no_way_out(
+    zone: CutOffZone, aspect: str, loser: Any, winner: Any
+) -> None:
+    request = await zone.lose(Key(ZONE, NODE, aspect), loser, winner)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await zone.here.federation.restore_conflict_value(request, OPERATOR)
+
+
+async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:
+    await create(zone, FLEET_ADMIN, "n2", desired_state={"policy": "pin"})
+    for way in (
+        update(zone, ADMIN, "desired_state.policy", "nodes/n2", desired_state={}),
+        policy(zone, ADMIN, "pin", **MINE),
+        rollout(zone, ADMIN, target={"policy": "local"}),
+    ):
+        with pytest.raises(AccessDenied, match=LEAVING):
+            await way
+
+
+async def test_an_enforced_policy_of_higher_priority_is_no_way_out(zone: CutOffZone) -> None:
+    lab = policy_pb2.PolicySpec(enforced=True, tags=["lab"], priority=1, target_version="lab")
+    await zone.declare(Key(ROOT, "policies/lab", "policy"), lab)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await update(zone, READER, "spec.tags", spec={"tags": ["pci", "lab"]})
+
+
+async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there(
+    zone: CutOffZone,
+) -> None:
+    for domain, parent in (("hall", ZONE), ("rack", "hall"), ("yard", ZONE)):
+        await subdomain(zone, domain, parent)
+    await move(zone, OPERATOR, "rack")
+    mover = Caller("user:mover", "")
+    for key, body in (
+        (Key("rack", "bindings/b", "role_binding"), binding(Role.OPERATOR, mover.principal)),
+        (Key("yard", "bindings/b", "role_binding"), binding(Role.OPERATOR, mover.principal)),
+        (
+            Key("hall", "policies/pin", "policy"),
+            policy_pb2.PolicySpec(enforced=True, constraints={}),
+        ),
+    ):
+        await zone.here.write(key._replace(aspect="existence"), EXISTS)
+        await zone.here.write(key, body)
+    with pytest.raises(AccessDenied, match="enforced domains/hall/policies/pin"):
+        await move(zone, mover, "yard")
+    await move(zone, OPERATOR, "yard")
+
+
+async def test_a_subdomain_whose_gate_holds_the_enforced_version_back_is_no_way_out(
+    zone: CutOffZone,
+) -> None:
+    await subdomain(zone, "hall")
+    closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await zone.here.write(Key("hall", "domains/hall", "supply_policy"), closed)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await move(zone, ADMIN, "hall")
+
+
+WAYS_IN: dict[str, Way] = {
+    "tags": lambda z, c: update(z, c, "spec.tags", spec={"tags": ["pci", "core"]}),
+    "creation": lambda z, c: create(z, c, "n2", spec={"tags": ["core"]}),
+    "name": lambda z, c: update(z, c, "desired_state.policy", desired_state={"policy": "core"}),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_IN)
+async def test_a_node_is_no_way_to_read_a_policy(zone: CutOffZone, way: str) -> None:
+    with pytest.raises(AccessDenied, match=READING):
+        await WAYS_IN[way](zone, ADMIN)
+    await WAYS_IN[way](zone, READER)
+
+
+async def test_a_rollout_or_a_namesake_is_no_way_to_read_a_policy(zone: CutOffZone) -> None:
+    with pytest.raises(AccessDenied, match=READING):
+        await rollout(zone, ADMIN, target={"policy": "core"})
+    await policy(zone, ADMIN, "core", version="own")
+    await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
+    deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
+    with pytest.raises(AccessDenied, match=READING):
+        await PolicyMethods(zone.here.replica).delete(deletion, ADMIN)
+
+
+async def test_the_zone_goes_on_with_what_leaves_the_policies_as_they_are(zone: CutOffZone) -> None:
+    everywhere = policy_pb2.PolicySpec(enforced=True, constraints={"min_battery_pct": 10})
+    await zone.declare(Key(ROOT, "policies/all", "policy"), everywhere)
+    await update(zone, OPERATOR, "spec.tags", spec={"tags": ["pci", "mine"]})
+    await update(zone, OPERATOR, "desired_state", desired_state={"components": {"agent": MINE}})
+    await command(zone, OPERATOR, document={"mode": "strict"}, components={"agent": MINE})
+    await policy(zone, ADMIN, "local", components={"agent": MINE})
+    await create(zone, OPERATOR, "second-gateway", spec=PINNED)
+    await create(zone, OPERATOR, "plain")
+    await delete(zone, OPERATOR, "nodes/plain")
