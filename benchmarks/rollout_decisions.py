@@ -16,7 +16,8 @@ from controller.fleet.facts import set_time
 from controller.fleet.rollout.accounts import Rollout
 from controller.fleet.rollout.attempts import TRANSITIONS, limits_of, observe
 from controller.fleet.rollout.attempts import State as AttemptState
-from controller.fleet.rollout.run import declared, next_run
+from controller.fleet.rollout.orders import declared
+from controller.fleet.rollout.run import next_run
 from controller.pki.signing import Ed25519Signer
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns

@@ -82,6 +82,13 @@ def _steer(action: rollout_pb2.RolloutAction) -> MakeWrites:
     return _one(lambda form: rollout_pb2.ControlRolloutRequest(name=form["name"], action=action))
 
 
+def _approval(form: Form) -> rollout_pb2.ControlRolloutRequest:
+    """The etag makes it an approval of the content that the page showed."""
+    return rollout_pb2.ControlRolloutRequest(
+        name=form["name"], action=rollout_pb2.ROLLOUT_ACTION_APPROVE, etag=form["etag"]
+    )
+
+
 async def _undo(client: AsyncClient, form: Form) -> Sequence[Any]:
     """Makes a rollout that undoes another one, with the same waves and limits."""
     undone = (await client.call(rollout_pb2.GetRolloutRequest(name=form["name"]))).rollout
@@ -184,8 +191,8 @@ ACTIONS = {
     ),
     "approve-rollout": Action(
         "Approve rollout",
-        "It starts. The person who declared it cannot approve it.",
-        _steer(rollout_pb2.ROLLOUT_ACTION_APPROVE),
+        "It goes on as the page showed it, until it is edited. Those who have written it cannot approve it.",
+        _one(_approval),
     ),
     "pause-rollout": Action(
         "Pause rollout",

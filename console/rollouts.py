@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterable, Mapping
+
+from google.protobuf.json_format import MessageToDict
 
 from console.actions import Offer, find_obstacle
 from console.view import View
@@ -19,7 +22,7 @@ FINISHED = ("completed", "aborted")
 
 #: In which states of a rollout each action makes sense.
 STATES = {
-    "approve-rollout": ("waiting",),
+    "approve-rollout": ("waiting", "running", "paused", "tail", "completed"),
     "pause-rollout": ("running", "tail"),
     "resume-rollout": ("paused",),
     "abort-rollout": ("new", "waiting", "running", "paused", "tail"),
@@ -41,6 +44,12 @@ async def show_rollout(
     values = {
         "rollout": found.rollout,
         "told": told,
+        "content": json.dumps(
+            MessageToDict(found.rollout.spec, preserving_proto_field_name=True),
+            indent=2,
+            ensure_ascii=False,
+            sort_keys=True,
+        ),
         "offers": offers,
         "unheard_count": may_begin_unheard(told.domains),
     }
@@ -62,5 +71,7 @@ def _senseless(action: str, rollout: rollout_pb2.Rollout) -> str:
     """Returns why an action makes no sense for a rollout as it is, or an empty text."""
     if action == "undo-rollout" and rollout.spec.HasField("action"):
         return "what its nodes did cannot be undone"
+    if action == "approve-rollout" and not rollout.awaits_approval:
+        return "it awaits no approval"
     state = word(rollout, "state") or "new"
     return "" if state in STATES[action] else f"not while it is {state}"

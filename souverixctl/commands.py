@@ -324,6 +324,7 @@ def apply_desired(session: Session, **given: Any) -> None:
 
 @group.command("restart")
 @option("--component NAME", "Restart this component. Default: the agent.", default="")
+@_override_option
 @_issue_options
 def restart(session: Session, component: str, **given: Any) -> None:
     """Restart the agent of nodes, or one of their components.
@@ -354,6 +355,7 @@ def collect_logs(session: Session, **given: Any) -> None:
 
 @group.command("run-script")
 @option("--script NAME", "Name of the script in the agents' settings.", required=True)
+@_override_option
 @_issue_options
 def run_script(session: Session, script: str, **given: Any) -> None:
     """Run a script on nodes. Only scripts that the nodes' owners allowed by name can run.

@@ -42,14 +42,24 @@ _quarantine_options = combined(
 )
 
 
+#: The word before the reason of a freeze that allows local emergencies.
+_LOCAL_EMERGENCIES = "+local-emergencies"
+
+
 def read_freeze(text: str) -> domain_pb2.ChangeFreeze:
     """Parses a freeze such as "2026-12-20/2027-01-02 holidays". Raises BadInput."""
     times, _, reason = text.strip().partition(" ")
     begin, slash, end = times.partition("/")
+    allows = reason.partition(" ")[0] == _LOCAL_EMERGENCIES
+    if allows:
+        reason = reason.partition(" ")[2]
     if not slash or not reason:
         raise BadInput(f"{text!r} is no freeze", "write it like '2026-12-20/2027-01-02 holidays'")
     return domain_pb2.ChangeFreeze(
-        begin_time=parse_time(begin), end_time=parse_time(end), reason=reason
+        begin_time=parse_time(begin),
+        end_time=parse_time(end),
+        reason=reason,
+        allows_local_emergencies=allows,
     )
 
 
@@ -117,11 +127,18 @@ DOMAINS = Resource(
         options.constraint_options,
         option(
             "--freeze FREEZE",
-            "A time in which no change begins, with the reason, such as '2026-12-20/2027-01-02 holidays'. Repeatable."
+            "A time in which no change begins, with the reason, such as '2026-12-20/2027-01-02 holidays'. With"
+            f" {_LOCAL_EMERGENCIES} before the reason, operators of the domains below may override it, too. Repeatable."
             " Replaces all freezes that the domain had; 'none' removes them.",
             "freezes",
             multiple=True,
             callback=_each(read_freeze),
+        ),
+        option(
+            "--requires-approval/--no-requires-approval",
+            "Whether nodes here and below get another version only by a rollout that a second person has approved. A"
+            " domain cannot lift what one above demands.",
+            default=None,
         ),
         option(
             "--child-limit LIMIT",

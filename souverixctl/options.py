@@ -153,7 +153,7 @@ constraint_options = combined(
 #: What `override_constraints` does, for the help.
 ABOUT_OVERRIDE = (
     "For emergencies: change nodes although their maintenance window, another constraint or a freeze forbids it. The"
-    " audit log names the reason."
+    " audit log names the reason. A freeze yields only to operators of its domain, unless it allows local emergencies."
 )
 as_of_option = option(
     "--as-of TIME",

@@ -89,6 +89,11 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     """Prints how far a rollout is."""
     output = session.output
     output.line(scoped_id(rollout), word(rollout, "state"), rollout.reason)
+    if rollout.awaits_approval:
+        command = f"souverixctl rollout approve {scoped_id(rollout)} --etag {rollout.etag}"
+        output.note(f"it awaits the approval of a person who has not written it: {command}")
+    elif rollout.approver:
+        output.note(f"approved by {rollout.approver}")
     rows: list[tuple[str, ...]] = []
     for wave, counts in _named(rollout.spec, rollout.waves):
         numbers = [str(getattr(counts, field) or "") for field in WAVES.values()]

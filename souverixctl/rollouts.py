@@ -129,8 +129,8 @@ ROLLOUTS = Resource(
             "Update a node only while it matches, such as 'version >= 1.8 AND battery >= 50'. Until then, it waits.",
         ),
         option(
-            "--needs-approval/--no-approval",
-            "Whether another person must approve it before it starts.",
+            "--needs-approval",
+            "Another person must approve it before it starts, and after each edit. This cannot be taken back.",
             default=None,
         ),
         option("--override-constraints REASON", options.ABOUT_OVERRIDE),
@@ -223,7 +223,7 @@ def _add_action(name: str, about: str, action: rollout_pb2.RolloutAction) -> Non
     @group.command(name, help=f"{about}\n\n\b\nsouverixctl rollout {name} global/gateway-2")
     @ROLLOUTS.argument
     @options.reason_option
-    @options.write_options
+    @options.change_options
     def run(session: Session, **given: Any) -> None:
         reply = send(session, rollout_pb2.ControlRolloutRequest(action=action), given)
         present_write(session, reply, f"rollout {options.short_name(given['name'])}: {name}")
@@ -231,7 +231,8 @@ def _add_action(name: str, about: str, action: rollout_pb2.RolloutAction) -> Non
 
 _add_action(
     "approve",
-    "Approve a rollout. The person who declared it cannot do this.",
+    "Approve a rollout as it is now. Those who have written it cannot do this. With --etag, it fails if the rollout was"
+    " edited after you read it.",
     rollout_pb2.ROLLOUT_ACTION_APPROVE,
 )
 _add_action(

@@ -6,6 +6,7 @@ import secrets
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import aclosing
 
+from controller.api.freeze_checks import OVERRIDING_ROLE
 from controller.api.nodes import snapshot_of
 from controller.api.paging import listed
 from controller.api.scopes import Scope
@@ -77,6 +78,9 @@ class CommandService(Part):
                 )
                 return
             for domain, fact in facts.items():
+                if request.override_constraints:
+                    gate = self._replica.gate
+                    fact.override_domain = gate.topmost(OVERRIDING_ROLE, caller, domain)
                 draft.write(domain, subject, "command", fact)
             if request.override_constraints:
                 audit_override(draft, next(iter(facts)), subject, request.override_constraints)

@@ -12,7 +12,14 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from controller.api import fact_checks, policy_checks, supply_gate
+from controller.api import (
+    approval_checks,
+    fact_checks,
+    freeze_checks,
+    policy_checks,
+    rollout_checks,
+    supply_gate,
+)
 from controller.api.fact_change import FactChange, FactsAtMark
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
@@ -50,7 +57,7 @@ RULES: Final[dict[str, FactRule]] = {
     "node_spec": FactRule(
         Role.OPERATOR,
         OPERATE,
-        (policy_checks.check_node_spec,),
+        (policy_checks.check_node_spec, approval_checks.check_node),
         collection="nodes",
     ),
     "desired_state": FactRule(
@@ -60,13 +67,19 @@ RULES: Final[dict[str, FactRule]] = {
             fact_checks.check_autonomy_for_desired_state,
             supply_gate.check_desired_state,
             policy_checks.check_desired_state,
+            approval_checks.check_node,
         ),
         collection="nodes",
     ),
     "placement": FactRule(
         Role.OPERATOR,
         OPERATE,
-        (fact_checks.check_move, policy_checks.check_move),
+        (
+            fact_checks.check_move,
+            policy_checks.check_move,
+            freeze_checks.check_move,
+            approval_checks.check_move,
+        ),
     ),
     "lifecycle": FactRule(Role.OPERATOR, OPERATE, (fact_checks.check_lifecycle,)),
     "drift_waiver": FactRule(Role.OPERATOR, POLICIES),
@@ -76,7 +89,12 @@ RULES: Final[dict[str, FactRule]] = {
     "command": FactRule(
         Role.OPERATOR,
         (),
-        (supply_gate.check_command, policy_checks.check_command),
+        (
+            supply_gate.check_command,
+            policy_checks.check_command,
+            approval_checks.check_command,
+            freeze_checks.check_command,
+        ),
     ),
     "relationship": FactRule(
         Role.OPERATOR, OPERATE, (fact_checks.check_edge,), collection="relationships"
@@ -84,7 +102,7 @@ RULES: Final[dict[str, FactRule]] = {
     "artifact": FactRule(
         Role.OPERATOR,
         VERSIONS,
-        (fact_checks.check_measurements,),
+        (fact_checks.check_measurements, approval_checks.check_artifact),
         collection="artifacts",
     ),
     "policy": FactRule(
@@ -94,16 +112,24 @@ RULES: Final[dict[str, FactRule]] = {
             fact_checks.check_autonomy_for_versions,
             supply_gate.check_policy,
             policy_checks.check_policy,
+            approval_checks.check_policy,
         ),
         collection="policies",
     ),
     "rollout": FactRule(
         Role.DOMAIN_ADMIN,
         POLICIES_AND_VERSIONS,
-        (supply_gate.check_rollout, policy_checks.check_rollout),
+        (
+            supply_gate.check_rollout,
+            policy_checks.check_rollout,
+            rollout_checks.check_undo,
+            rollout_checks.check_edit,
+        ),
         collection="rollouts",
     ),
-    "rollout_order": FactRule(Role.DOMAIN_ADMIN, POLICIES_AND_VERSIONS),
+    "rollout_order": FactRule(
+        Role.DOMAIN_ADMIN, POLICIES_AND_VERSIONS, (rollout_checks.check_order,)
+    ),
     "domain_spec": FactRule(
         Role.DOMAIN_ADMIN,
         OPERATE,

@@ -8,7 +8,7 @@ how to add a kind of resource.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
 from google.protobuf.message import Message
 
@@ -39,20 +39,6 @@ from souverix.internal.v1 import facts_pb2
 M = TypeVar("M", bound=Message)
 
 
-class Change(NamedTuple):
-    """One write of a resource, before it is made."""
-
-    draft: WriteContext
-    caller: Caller
-    domain: str
-    #: The resource in its domain, such as "policies/p1".
-    subject: str
-    #: The spec so far. None: the resource is created.
-    old: Any
-    #: The spec from now on. None: the resource is deleted.
-    new: Any
-
-
 class ResourceMethods(Part, Generic[M]):
     """The standard methods of one kind of resource."""
 
@@ -81,9 +67,6 @@ class ResourceMethods(Part, Generic[M]):
     def check(self, spec: Any) -> None:
         """Checks a spec. Raises `InvalidWrite`."""
 
-    def decide(self, change: Change) -> None:
-        """Checks a write against the facts, with the right to refuse it. Raises core errors."""
-
     def complete(self, resource: M, facts: Facts, subject: str) -> None:
         """Fills the fields of a resource that are computed."""
 
@@ -111,7 +94,6 @@ class ResourceMethods(Part, Generic[M]):
             if exists(draft.proposal, domain, subject):
                 name = self.kind.name(domain, subject)
                 raise AlreadyExists(f"{name} exists; change it, or choose another id", subject=name)
-            self.decide(Change(draft, caller, domain, subject, None, request.spec))
             now = timestamp(draft.proposal.wall_ms)
             draft.write(domain, subject, "existence", facts_pb2.Existence(exists=True, time=now))
             draft.write(domain, subject, self.kind.aspect, request.spec)
@@ -121,13 +103,12 @@ class ResourceMethods(Part, Generic[M]):
     async def update(self, request: Any, caller: Caller) -> Any:
         """Changes the fields of the spec that the request names or sets."""
         changed = getattr(request, self._field_of(request))
-        domain, subject = self.kind.named(changed.name)
+        self.kind.named(changed.name)
         mask = masks_below(request, changed, "spec")["spec"]
 
         def apply(draft: WriteContext, old: Any) -> Any:
             new = apply_update_mask(mask, old, changed.spec)
             self._accept(new)
-            self.decide(Change(draft, caller, domain, subject, old, new))
             return new
 
         return await self.replace(request, caller, changed, apply)
@@ -139,8 +120,7 @@ class ResourceMethods(Part, Generic[M]):
         check_text(reason, "reason")
 
         def decide(draft: WriteContext) -> None:
-            old = self._present(draft.proposal, domain, subject, request.etag)
-            self.decide(Change(draft, caller, domain, subject, old, None))
+            self._present(draft.proposal, domain, subject, request.etag)
             now = timestamp(draft.proposal.wall_ms)
             gone = facts_pb2.Existence(exists=False, reason=reason, time=now)
             draft.write(domain, subject, "existence", gone)

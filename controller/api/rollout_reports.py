@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from controller.api.freeze_checks import OVERRIDING_ROLE
 from controller.api.nodes import snapshot_of
 from controller.api.paging import size_of
 from controller.api.rollouts import RolloutMethods
@@ -14,16 +15,17 @@ from controller.fleet.facts import body_of, timestamp
 from controller.fleet.rollout.accounts import added, budget_of, places_taken
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.rollout.course import advise
+from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
+from controller.fleet.rollout.orders import declared
 from controller.fleet.rollout.plan import obstacles, shortest_time_s
-from controller.fleet.rollout.run import Run, added_up, declared, strictest_order
-from controller.fleet.twin.change_rules import levels_above
+from controller.fleet.rollout.run import Run, added_up
+from controller.fleet.twin.change_rules import judge_levels
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.readmodel.snapshot import Snapshot
 from controller.reconcilers.rollouts import read_nodes
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
-from federation.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
 
@@ -49,7 +51,13 @@ class RolloutReports(Part):
         below = self._state.authority.subtree_of(owner)
         await self._replica.nodes.caught_up()
         freshness = freshness_of(self._replica)
-        now = facts_pb2.RolloutOrder(target_time=timestamp(freshness.now_ms))
+        # The plan is for the time after the approval.
+        revision = facts_pb2.RolloutRevision(
+            is_approved=True,
+            override_domain=self._replica.gate.topmost(OVERRIDING_ROLE, caller, owner),
+        )
+        now = facts_pb2.RolloutOrder(target_time=timestamp(freshness.now_ms), revision=revision)
+        planned = Declaration(owner, subject, spec, now)
         target = declared(spec, now)
         at = snapshot_of(self._replica, freshness, below)
         reply = rollout_pb2.PlanRolloutResponse()
@@ -57,7 +65,7 @@ class RolloutReports(Part):
         update_s: list[list[float]] = []
         for domain in below:
             nodes = read_nodes(self._state, Run(domain, owner, subject), spec, target)
-            waves = nodes.count(at, levels_above(self._state, domain)).waves
+            waves = nodes.count(at, levels_for(self._state, planned, domain)).waves
             ready, deferred = (
                 sum(getattr(w, name) for w in waves) for name in ("ready", "deferred")
             )
@@ -67,6 +75,10 @@ class RolloutReports(Part):
             update_s.append(nodes.update_s(at))
         reply.waves.extend(added_up(counted))
         reply.obstacles.extend(obstacles(spec, counted))
+        reply.obstacles.extend(
+            f"domains/{each} demands that another person approves it"
+            for each in demands_along(self._state, owner, spec)
+        )
         reply.shortest_time.FromSeconds(
             shortest_time_s(spec, reply.waves, [sum(each) for each in zip(*update_s, strict=True)])
         )
@@ -99,11 +111,13 @@ class RolloutReports(Part):
         size = size_of(request)
         reply.node_count = len(found)
         desired = DesiredStates(self._state)
+        declaration = declaration_of(self._state, owner, subject)
         for node in found[:size]:
             attempt = body_of(self._state, attempt_key(node.domain, f"nodes/{node.node}"))
             if node.state == "deferred":
-                held: Sequence[str] = ()
-                if not rollout.spec.override_constraints:
+                levels = levels_for(self._state, declaration, node.domain)
+                held = judge_levels(levels, freshness.now_ms).reasons
+                if not (rollout.spec.override_constraints or any(e.obstacle for e in levels)):
                     held = desired.judge(node.domain, node.node, freshness.now_ms).reasons
                 node.reason = "; ".join(held) or (
                     "it is not connected, does not match the condition, or is being worked on"
@@ -117,9 +131,11 @@ class RolloutReports(Part):
         self, run: Run, spec: rollout_pb2.RolloutSpec, at: Snapshot
     ) -> Iterator[rollout_pb2.RolloutNode]:
         """Yields the nodes of one domain that are not updated."""
-        order = strictest_order(self._state, Key(run.owner, run.subject, "rollout_order"))
-        nodes = read_nodes(self._state, run, spec, declared(spec, order))
-        for node_id, wave, state in nodes.not_updated(at, levels_above(self._state, run.domain)):
+        rollout = declaration_of(self._state, run.owner, run.subject)
+        nodes = read_nodes(self._state, run, spec, declared(spec, rollout.order))
+        for node_id, wave, state in nodes.not_updated(
+            at, levels_for(self._state, rollout, run.domain)
+        ):
             yield rollout_pb2.RolloutNode(
                 node=node_id, domain=run.domain, wave=wave + 1, state=state
             )

@@ -5,19 +5,19 @@
 
 from __future__ import annotations
 
-from controller.api.resources import Change, ResourceMethods
+from controller.api.resources import ResourceMethods
 from controller.auth.caller import Caller
-from controller.errors.exceptions import AccessDenied
 from controller.fleet.command.issuing import check_action
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, body_of
 from controller.fleet.resource import ResourceKind
 from controller.fleet.rollout.accounts import budget_of, places_taken
-from controller.fleet.rollout.run import Run, declared, strictest_order, target_of
+from controller.fleet.rollout.demands import declaration_of, demands_along, missing_approval
+from controller.fleet.rollout.orders import approved, declared
+from controller.fleet.rollout.run import Run
 from controller.fleet.twin.fields import accept_desired_state, check_size, check_text
 from controller.readmodel.rollout_nodes import check_filters
-from controller.replica.writes import WriteContext, audit_override
+from controller.replica.writes import WriteContext
 from federation.errors import InvalidField
-from federation.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, rollout_pb2
 
@@ -56,37 +56,17 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
                 raise InvalidField(f"spec.{name}", "must not be negative")
         check_filters(spec)
 
-    def decide(self, change: Change) -> None:
-        """Notes when the target was declared, and why constraints are overridden. Raises `InvalidField`."""
-        if change.new is None:
-            return
-        if change.old is None or target_of(change.old) != target_of(change.new):
-            key = Key(change.domain, change.subject, "rollout_order")
-            order = facts_pb2.RolloutOrder(
-                number=strictest_order(change.draft.proposal, key).number,
-                target_time=timestamp(change.draft.proposal.wall_ms),
-                target_principal=change.caller.principal,
-            )
-            change.draft.write(*key, order)
-        if change.new.undoes:
-            undone = body_of(
-                change.draft.proposal, Key(*self.kind.named(change.new.undoes), "rollout")
-            )
-            if undone is not None and undone.HasField("action"):
-                raise InvalidField(
-                    "spec.undoes", "is a rollout of a command, which cannot be undone"
-                )
-        why = change.new.override_constraints
-        if why and (change.old is None or change.old.override_constraints != why):
-            name = self.kind.name(change.domain, change.subject)
-            audit_override(change.draft, change.domain, name, why)
-
     def complete(self, resource: rollout_pb2.Rollout, facts: Facts, subject: str) -> None:
         """Fills in how far the rollout is."""
         resource.budget.CopyFrom(budget_of(resource.spec))
         run = body_of(facts, Run(resource.domain, resource.domain, subject).key_in(resource.domain))
-        order = strictest_order(facts, Key(resource.domain, subject, "rollout_order"))
-        if run is None or run.target != declared(resource.spec, order):
+        rollout = declaration_of(facts, resource.domain, subject)
+        resource.approver = rollout.revision.approver
+        resource.awaits_approval = any(
+            missing_approval(facts, rollout, domain)
+            for domain in (rollout.owner, *demands_along(facts, rollout.owner, rollout.spec))
+        )
+        if run is None or run.target != declared(resource.spec, rollout.order):
             return
         resource.state, resource.reason = run.state, run.reason
         resource.released_waves = run.released_waves
@@ -104,25 +84,21 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
             raise InvalidField("action", "is required")
 
         def decide(draft: WriteContext) -> None:
-            spec = self._present(draft.proposal, domain, subject, "")
-            key = Key(domain, subject, "rollout_order")
-            before = strictest_order(draft.proposal, key)
+            self._present(draft.proposal, domain, subject, request.etag)
+            held = declaration_of(draft.proposal, domain, subject)
             order = facts_pb2.RolloutOrder(
-                action=request.action,
-                reason=request.reason,
-                number=before.number + 1,
-                approved_target=before.approved_target,
-                target_time=before.target_time,
-                target_principal=before.target_principal,
+                action=held.order.action,
+                reason=held.order.reason,
+                number=held.order.number,
+                target_time=held.order.target_time,
+                revision=held.revision,
             )
             if request.action == rollout_pb2.ROLLOUT_ACTION_APPROVE:
-                if before.target_principal == caller.principal:
-                    raise AccessDenied(
-                        f"{caller.principal} declared this rollout: another person must approve it",
-                        principal=caller.principal,
-                    )
-                order.approved_target = declared(spec, before)
-            draft.write(*key, order)
+                order.revision.CopyFrom(approved(held.revision, caller.principal))
+            else:
+                order.action, order.reason = request.action, request.reason
+                order.number += 1
+            draft.write(domain, subject, "rollout_order", order)
 
         reply: rollout_pb2.ControlRolloutResponse = await self.write(
             request, caller, domain, subject, decide

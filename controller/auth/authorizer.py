@@ -126,6 +126,14 @@ class Authorizer:
         if denial is not None:
             raise denial
 
+    def topmost(self, role: Role, caller: Caller, domain: str) -> str:
+        """Returns the topmost domain on the path to `domain` in which the caller has a role; else `domain` itself."""
+        path = self._state.authority.path_of(domain) or (domain,)
+        if not self.enforced:
+            return path[0]
+        grants, bearing = self.grants(), self.bearing_of(caller)
+        return next((at for at in path if grants.covers(bearing, role, at)), domain)
+
     def denial(
         self,
         action: str,

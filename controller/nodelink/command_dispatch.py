@@ -32,6 +32,7 @@ from controller.fleet.command.deliverer import (
 from controller.fleet.command.delivery import Delivery, Semantics, Target
 from controller.fleet.command.desired_state import DesiredStates, action_for
 from controller.fleet.command.messages import (
+    CommandForNodes,
     answer_from_result,
     command_from_fact,
     delivery_from_message,
@@ -42,6 +43,7 @@ from controller.fleet.command.messages import (
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.facts import body_of, timestamp
 from controller.fleet.lifecycle.transitions import takes_command
+from controller.fleet.twin.change_rules import judge_levels, levels_in_emergency
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
@@ -224,8 +226,12 @@ class Dispatcher:
         recorded = body_of(self._replica.state, Key(domain, f"nodes/{node}", "lifecycle"))
         return takes_command(recorded, action)
 
-    def _may_change(self, domain: str, node: str) -> bool:
-        return not self._desired.judge(domain, node, self._clock.now_ms()).reasons
+    def _may_change(self, command: CommandForNodes, node: str) -> bool:
+        domain, now_ms = command.domain, self._clock.now_ms()
+        if command.override_domain is None:
+            return not self._desired.judge(domain, node, now_ms).reasons
+        levels = levels_in_emergency(self._replica.state, domain, command.override_domain)
+        return not judge_levels(levels, now_ms).reasons
 
     def _may_be_sent(self, link: Link) -> bool:
         """Returns whether a link may carry commands. It may not before the node's backlog is applied."""

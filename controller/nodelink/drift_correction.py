@@ -34,7 +34,7 @@ _OF_NODES = ("desired_state", "node_spec", "lifecycle", "rollout_attempt")
 #: another policy win.
 _OF_DOMAINS = (
     "policy", "domain_spec", "supply_policy", "artifact", "artifact_verdict", "admission",
-    "authority", "rollout",
+    "authority", "rollout", "rollout_order",
 )  # fmt: skip
 
 #: Resources that have an effect until they are deleted.

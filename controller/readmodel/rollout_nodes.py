@@ -13,8 +13,9 @@ import numpy.typing as npt
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import LEFT_AS_IT_IS
 from controller.fleet.rollout.attempts import HELD, IN_PROGRESS, MAY_FAIL, UNAVAILABLE, State
-from controller.fleet.rollout.run import Own, target_of
-from controller.fleet.twin.change_rules import Level, allowed_span, least_battery_pct
+from controller.fleet.rollout.orders import target_of
+from controller.fleet.rollout.run import Own
+from controller.fleet.twin.change_rules import Level, allowed_span, judge_levels, least_battery_pct
 from controller.readmodel.filter import Filter, all_of, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.internal.v1 import facts_pb2
@@ -99,8 +100,8 @@ class RolloutNodes:
             self._counts[known] -= 1
 
     def count(self, at: Snapshot, above: Sequence[Level], others: Iterable[str] = ()) -> Own:
-        """Returns how far the nodes are, and the first `MAX_BEGUN` that can begin now. `above` is what the domains
-        demand of changes. Nodes that match a filter in `others` are left out.
+        """Returns how far the nodes are, and the first `MAX_BEGUN` that can begin now. `above` is from
+        `levels_for`. Nodes that match a filter in `others` are left out.
         """
         rows, waves = self._sorted(at, others)
         is_able = self._can_begin(at, rows, above)
@@ -211,7 +212,9 @@ class RolloutNodes:
         able: npt.NDArray[np.bool_] = np.isin(at.column("mode", rows), _LINKED)
         able &= ~at.in_stages(LEFT_AS_IT_IS, rows) & self._condition(at, rows)
         able &= ~self._rows_of(at, self._busy)[rows]
-        if not self.spec.override_constraints:
+        if self.spec.override_constraints:
+            able &= not judge_levels(above, at.now_ms).reasons
+        else:
             able &= _is_allowed(at, rows, above)
         return able
 

@@ -17,6 +17,7 @@ from controller.fleet.rollout.attempts import (
     has_target,
     limits_of,
 )
+from controller.fleet.rollout.demands import Declaration
 from controller.fleet.rollout.run import Run
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.effective import (
@@ -52,7 +53,7 @@ class _Shared(NamedTuple):
 def begin_updates(
     proposal: Proposal,
     run: Run,
-    spec: rollout_pb2.RolloutSpec,
+    rollout: Declaration,
     target: str,
     nodes: Sequence[tuple[str, int]],
     controller: str,
@@ -60,7 +61,8 @@ def begin_updates(
     """Begins the updates of nodes in the domain of a run: all that get a command, or else a few. Returns the others,
     for the next commit. `nodes` are their ids, each with its wave. `target` is from `declared`.
     """
-    command = _command(run, spec, proposal.wall_ms, controller)
+    spec = rollout.spec
+    command = _command(run, rollout, proposal.wall_ms, controller)
     shared = _Shared(
         run,
         spec,
@@ -87,10 +89,9 @@ def lives_in(facts: Facts, domain: str, subject: str) -> bool:
     return at is not None and at.home.domain == domain
 
 
-def _command(
-    run: Run, spec: rollout_pb2.RolloutSpec, now_ms: int, controller: str
-) -> facts_pb2.CommandFact:
+def _command(run: Run, rollout: Declaration, now_ms: int, controller: str) -> facts_pb2.CommandFact:
     """Returns the command for nodes that begin now, still without them."""
+    spec = rollout.spec
     ttl_ms = min(limits_of(spec).timeout_ms, MAX_TTL_S * 1000)
     return facts_pb2.CommandFact(
         command_id=command_id_of(f"controller:{controller}", f"{run.domain} {run.name} {now_ms}"),
@@ -101,6 +102,7 @@ def _command(
         issuing_controller=controller,
         reason=run.name,
         override_constraints=spec.override_constraints,
+        override_domain=rollout.revision.override_domain if spec.override_constraints else "",
     )
 
 

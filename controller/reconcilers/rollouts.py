@@ -11,7 +11,7 @@ from functools import partial
 
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_to
-from controller.fleet.facts import Facts, body_of, set_time
+from controller.fleet.facts import Facts, body_of, exists, set_time
 from controller.fleet.rollout.attempts import (
     MAX_REFUSED,
     TRANSITIONS,
@@ -27,8 +27,9 @@ from controller.fleet.rollout.attempts import (
 )
 from controller.fleet.rollout.attempts import State as AttemptState
 from controller.fleet.rollout.course import State as CourseState
-from controller.fleet.rollout.run import Next, Run, declared, holder_of, next_run, seen_from
-from controller.fleet.twin.change_rules import levels_above
+from controller.fleet.rollout.demands import Declaration, declaration_of, levels_for
+from controller.fleet.rollout.orders import declared
+from controller.fleet.rollout.run import Next, Run, holder_of, next_run, seen_from
 from controller.fleet.twin.effective import effective_state
 from controller.fleet.twin.node import find_node
 from controller.readmodel.rollout_nodes import MAX_BEGUN, RolloutNodes
@@ -115,7 +116,9 @@ class RolloutReconciler(Reconciler[Run | str]):
             return None
         nodes = self._nodes_of(key, rollout.spec, declared(rollout.spec, rollout.order))
         at = Snapshot(self.replica.nodes.columns, wall_clock_ms(), {})
-        own = nodes.count(at, levels_above(self.state, key.domain), self._newer(key, nodes))
+        declaration = Declaration(key.owner, key.subject, rollout.spec, rollout.order)
+        levels = levels_for(self.state, declaration, key.domain)
+        own = nodes.count(at, levels, self._newer(key, nodes))
         before = body_of(self.state, key.key_in(key.domain)) or facts_pb2.RolloutRun()
         me = Origin(self.me, self.replica.incarnation)
         holder = holder_of(before, self.state, key.domain, me)
@@ -123,7 +126,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         begun = [*(own.held if due.is_on else ()), *own.able[: due.may_begin]][:MAX_BEGUN]
         if due.run == before and not begun:
             return LOOK_S
-        return partial(self._write, run=key, due=due, begun=begun)
+        return partial(self._write, run=key, rollout=declaration, due=due, begun=begun)
 
     def _newer(self, run: Run, nodes: RolloutNodes) -> list[str]:
         """Returns the filters of the rollouts whose targets were declared later. A late node gets only the newest."""
@@ -145,19 +148,24 @@ class RolloutReconciler(Reconciler[Run | str]):
         return freshness_of(self.replica).cut_off(self.state.authority.children_of(domain))
 
     def _write(
-        self, proposal: Proposal, run: Run, due: Next, begun: Sequence[tuple[str, int]]
+        self,
+        proposal: Proposal,
+        run: Run,
+        rollout: Declaration,
+        due: Next,
+        begun: Sequence[tuple[str, int]],
     ) -> Draft | None:
         """Writes the record of a domain, and begins the updates of some nodes. Returns the draft for the others."""
-        rollout = seen_from(self.state, run)
-        if rollout is None or declared(rollout.spec, rollout.order) != due.run.target:
+        is_same = declaration_of(self.state, run.owner, run.subject) == rollout
+        if not is_same or not exists(self.state, run.owner, run.subject):
             return None
         if due.run.state and not due.run.HasField("state_time"):
             set_time(due.run.state_time, proposal.wall_ms)
         self._audit(proposal, run, due.run)
         if body_of(proposal, run.key_in(run.domain)) != due.run:
             proposal.write(*run.key_in(run.domain), due.run, principal=self.principal)
-        left = begin_updates(proposal, run, rollout.spec, due.run.target, begun, self.me)
-        return partial(self._write, run=run, due=due, begun=left) if left else None
+        left = begin_updates(proposal, run, rollout, due.run.target, begun, self.me)
+        return partial(self._write, run=run, rollout=rollout, due=due, begun=left) if left else None
 
     def _audit(self, proposal: Proposal, run: Run, now: facts_pb2.RolloutRun) -> None:
         """Records that a rollout has entered another state, or that its next wave begins."""

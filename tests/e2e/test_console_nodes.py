@@ -203,6 +203,14 @@ def test_a_rollout_is_undone_by_another_one(running: Running) -> None:
     assert "next-undone" in running.operator.do("undo-rollout", name=page.removeprefix("/"))
 
 
+def test_an_approval_is_for_the_content_that_the_page_showed(running: Running) -> None:
+    name = f"domains/{TOP}/rollouts/careful"
+    running.ctl("rollout", "start", f"{TOP}/careful", "--target-version", "4.0", "--needs-approval")
+    running.waits_for(f"/{name}", '"target_version": "4.0"')
+    assert "has changed since" in running.operator.ask("approve-rollout", name=name, etag="old")
+    running.ctl("delete", "rollout", f"{TOP}/careful")
+
+
 def test_a_domain_is_handed_over(running: Running) -> None:
     page = f"/domains/{ZONE}/authority"
     assert f"{ZONE}-control decides in {ZONE}" in running.operator.read(page)

@@ -9,15 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from controller.fleet.facts import Facts, body_of
 from controller.fleet.rollout.attempts import attempt_key
+from controller.fleet.rollout.orders import declared, strictest_order
 from controller.fleet.rollout.run import (
     Next,
     Own,
     Run,
-    declared,
     holder_of,
     next_run,
     seen_from,
-    strictest_order,
 )
 from federation.identifiers import Key
 from federation.proposal import Proposal

@@ -166,7 +166,7 @@ class Deliverer:
         chance: Callable[[], float],
         takes: Callable[[str, str, str], bool] = lambda domain, node, action: True,
         is_returning: Callable[[str], bool] = lambda node: False,
-        may_change: Callable[[str, str], bool] = lambda domain, node: True,
+        may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
         *,
         knows_past: bool = True,
         admits: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
@@ -357,9 +357,7 @@ class Deliverer:
                 yield from self._move(held, Trigger.NOT_ADMITTED, now_ms)
                 continue
             if held.delivery.state is DeliveryState.PENDING:
-                if held.command.needs_permission and not self._may_change(
-                    held.delivery.target.domain, node
-                ):
+                if held.command.needs_permission and not self._may_change(held.command, node):
                     # Not at the same time for all nodes of a command.
                     held.due_ms = now_ms + int(PERMISSION_LOOK_MS * (0.5 + self._chance()))
                     self._wake_at(held.due_ms, held.delivery.target)

@@ -10,9 +10,16 @@ from controller.fleet.attestation.baseline import CONFIGURATION, configuration_v
 from controller.fleet.facts import Facts, body_of
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import rollout_updating
+from controller.fleet.rollout.demands import emergency_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy, StandingArtifact
 from controller.fleet.supply.admitted_content import names_software, why_not_admitted
-from controller.fleet.twin.change_rules import Level, Verdict, judge_change, levels_above
+from controller.fleet.twin.change_rules import (
+    Level,
+    Verdict,
+    judge_change,
+    judge_levels,
+    levels_above,
+)
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.domain_rules import drift_correction_in
 from controller.fleet.twin.effective import (
@@ -85,8 +92,12 @@ class DesiredStates:
         if rollout is None and not self._is_corrected(domain, subject):
             return Kept(_NOTHING)
         effective = self._effective(domain, subject)
-        verdict = self._judge(domain, subject, effective, now_ms, has_begun=rollout is not None)
-        if not verdict.reasons or (rollout is not None and rollout.override_constraints):
+        emergency = emergency_of(self._facts, rollout, domain) if rollout is not None else None
+        if emergency is None:
+            verdict = self._judge(domain, subject, effective, now_ms, has_begun=rollout is not None)
+        else:
+            verdict = judge_levels(emergency, now_ms)
+        if not verdict.reasons:
             return Kept(self._apply(domain, subject, effective), verdict.until_ms)
         return Kept(_NOTHING, verdict.until_ms or now_ms + RECHECK_MS)
 

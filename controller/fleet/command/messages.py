@@ -57,14 +57,18 @@ class CommandForNodes:
     stamp_ms: int
     #: The trace context of the command; empty if there is none.
     traceparent: str = ""
-    #: It is sent although the node must not be changed.
-    overrides_constraints: bool = False
+    #: As in `CommandFact`, if the command is an emergency. None: it obeys all constraints and freezes.
+    override_domain: str | None = None
 
     @property
     def needs_permission(self) -> bool:
         """Tells whether it must wait while a node must not be changed."""
-        changes = self.action.WhichOneof("action") in ("apply_config", "apply_desired_state")
-        return changes and not self.overrides_constraints
+        return changes_node(self.action)
+
+
+def changes_node(action: command_pb2.Action) -> bool:
+    """Tells whether an action changes a node. A new kind of action does, until it is known to only read."""
+    return action.WhichOneof("action") not in ("ping", "refresh_inventory", "collect_logs")
 
 
 def subject_of_command(command_id: str) -> str:
@@ -93,7 +97,7 @@ def command_from_fact(domain: str, fact: facts_pb2.CommandFact, stamp_ms: int) -
         fact.expire_time.ToMilliseconds(),
         stamp_ms,
         fact.traceparent,
-        bool(fact.override_constraints),
+        fact.override_domain if fact.override_constraints else None,
     )
 
 

@@ -38,6 +38,8 @@ class Rollout:
     below: Sequence[facts_pb2.RolloutRun]
     #: Number of domains below, with or without a record.
     domains_below: int
+    #: Why it must be approved before it goes on in this domain. Empty: it need not.
+    missing_approval: str = ""
 
 
 def budget_of(spec: rollout_pb2.RolloutSpec) -> rollout_pb2.RolloutTokens:

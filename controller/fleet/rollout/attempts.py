@@ -133,12 +133,13 @@ def attempt_key(domain: str, subject: str) -> Key:
     return Key(domain, f"attempts/{subject.partition('/')[2]}", "rollout_attempt")
 
 
-def rollout_updating(facts: Facts, domain: str, subject: str) -> rollout_pb2.RolloutSpec | None:
-    """Returns the rollout that has begun to update a node, or None if there is none or the update has ended."""
+def rollout_updating(facts: Facts, domain: str, subject: str) -> str | None:
+    """Returns the name of the rollout that has begun to update a node; None if no update is going on."""
     attempt = body_of(facts, attempt_key(domain, subject))
     if attempt is None or State(attempt.state) not in UNAVAILABLE:
         return None
-    return spec_of(facts, attempt)
+    name: str = attempt.rollout
+    return name
 
 
 def spec_of(facts: Facts, attempt: facts_pb2.RolloutAttempt) -> rollout_pb2.RolloutSpec:

@@ -30,7 +30,8 @@ class State(enum.IntEnum):
 class Trigger(enum.Enum):
     """What moves a rollout to another state."""
 
-    APPROVED = "a person approves it"
+    APPROVED = "a person approves it, or it needs no approval"
+    APPROVAL_MISSING = "it was edited, or a domain demands approval now"
     PAUSED = "a person pauses it"
     RESUMED = "a person resumes it"
     ABORTED = "a person aborts it"
@@ -50,10 +51,14 @@ class Edge(NamedTuple):
 
 _TO_PERSON = "a person must decide how to continue"
 _STOPPED = "nodes keep what they have"
+_NOT_APPROVED = "an approval covers only what was approved"
 
 TRANSITIONS: Final[Mapping[tuple[State, Trigger], Edge]] = {
     (State.WAITING, Trigger.APPROVED): Edge(State.RUNNING, "nothing else was missing"),
+    (State.WAITING, Trigger.PAUSED): Edge(State.PAUSED, "an approval alone does not start it then"),
+    (State.WAITING, Trigger.HOLDER_CHANGED): Edge(State.PAUSED, _TO_PERSON),
     (State.WAITING, Trigger.ABORTED): Edge(State.ABORTED, _STOPPED),
+    (State.RUNNING, Trigger.APPROVAL_MISSING): Edge(State.WAITING, _NOT_APPROVED),
     (State.RUNNING, Trigger.PAUSED): Edge(State.PAUSED, "updates that have begun are completed"),
     (State.RUNNING, Trigger.TOO_MANY_FAILURES): Edge(State.PAUSED, _TO_PERSON),
     (State.RUNNING, Trigger.HOLDER_CHANGED): Edge(State.PAUSED, _TO_PERSON),
@@ -61,6 +66,7 @@ TRANSITIONS: Final[Mapping[tuple[State, Trigger], Edge]] = {
     (State.RUNNING, Trigger.ABORTED): Edge(State.ABORTED, _STOPPED),
     (State.PAUSED, Trigger.RESUMED): Edge(State.RUNNING, "it continues where it was"),
     (State.PAUSED, Trigger.ABORTED): Edge(State.ABORTED, _STOPPED),
+    (State.TAIL, Trigger.APPROVAL_MISSING): Edge(State.WAITING, _NOT_APPROVED),
     (State.TAIL, Trigger.PAUSED): Edge(State.PAUSED, "updates that have begun are completed"),
     (State.TAIL, Trigger.TOO_MANY_FAILURES): Edge(State.PAUSED, _TO_PERSON),
     (State.TAIL, Trigger.HOLDER_CHANGED): Edge(State.PAUSED, _TO_PERSON),
@@ -75,7 +81,6 @@ TRANSITIONS: Final[Mapping[tuple[State, Trigger], Edge]] = {
 UPDATING: Final = frozenset({State.RUNNING, State.TAIL})
 
 _BY_PERSON: Final = {
-    _Action.ROLLOUT_ACTION_APPROVE: Trigger.APPROVED,
     _Action.ROLLOUT_ACTION_PAUSE: Trigger.PAUSED,
     _Action.ROLLOUT_ACTION_RESUME: Trigger.RESUMED,
     _Action.ROLLOUT_ACTION_ABORT: Trigger.ABORTED,
@@ -93,16 +98,16 @@ class Course:
     reason: str = ""
 
 
-def begin(spec: rollout_pb2.RolloutSpec) -> Course:
-    """Returns the course at its beginning, also after a change of the target."""
-    if spec.needs_approval:
-        return Course(State.WAITING, reason="another person must approve it")
-    return Course(State.RUNNING)
+def follow_approval(course: Course, missing: str) -> Course:
+    """Returns the course of a rollout that has the approval it needs, or lacks it for the reason in `missing`."""
+    if missing and course.state is State.WAITING:
+        return replace(course, reason=missing)
+    return _move(course, Trigger.APPROVAL_MISSING if missing else Trigger.APPROVED, missing)
 
 
 def act(course: Course, action: rollout_pb2.RolloutAction, reason: str) -> Course:
     """Returns the course after an action of a person. An action that does not fit its state has no effect."""
-    return _move(course, _BY_PERSON[action], reason)
+    return _move(course, _BY_PERSON[action], reason) if action in _BY_PERSON else course
 
 
 def pause_after_change(course: Course) -> Course:
@@ -126,8 +131,6 @@ def advance(
 
     `silent_domains` is the number of domains below that have not told about this target yet.
     """
-    if course.state is State.WAITING and not spec.needs_approval:
-        course = _move(course, Trigger.APPROVED, "")
     failed = sum(each.failed + each.silent + each.stuck for each in waves)
     if failed >= max_failures:
         return _move(

@@ -5,11 +5,10 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, body_of, exists
+from controller.fleet.facts import body_of, exists
 from controller.fleet.rollout.accounts import (
     Rollout,
     budget_of,
@@ -22,10 +21,12 @@ from controller.fleet.rollout.course import (
     Course,
     act,
     advance,
-    begin,
+    follow_approval,
     pause_after_change,
 )
 from controller.fleet.rollout.course import State as CourseState
+from controller.fleet.rollout.demands import declaration_of, missing_approval
+from controller.fleet.rollout.orders import declared
 from federation.identifiers import Key, Origin
 from federation.state import State
 from souverix.internal.v1 import facts_pb2
@@ -75,29 +76,6 @@ class Next(NamedTuple):
     is_on: bool
 
 
-def declared(spec: rollout_pb2.RolloutSpec, order: facts_pb2.RolloutOrder) -> str:
-    """Returns the target of a rollout with the time of its declaration, so that later ones are greater. Another one
-    begins the rollout again.
-    """
-    return f"{order.target_time.ToMilliseconds():013}-{target_of(spec)}"
-
-
-def target_of(spec: rollout_pb2.RolloutSpec) -> str:
-    """Returns the digest of what a rollout brings to the nodes."""
-    parts = [spec.target.SerializeToString(deterministic=True), spec.undoes.encode()]
-    if spec.HasField("action"):
-        parts.append(spec.action.SerializeToString(deterministic=True))
-    return hashlib.sha256(b"\0".join(parts)).hexdigest()[:16]
-
-
-def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
-    """Returns what people want of a rollout; empty if nothing was said. Among concurrent orders, the strictest counts:
-    who stops a rollout must be able to rely on it.
-    """
-    orders = [write.body() for write in facts.siblings(key)]
-    return max(orders, key=lambda order: order.action, default=facts_pb2.RolloutOrder())
-
-
 def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: Origin) -> str:
     """Returns who holds the places of a domain: the controller that decides there, with the incarnation of its log. One
     controller can decide in several domains.
@@ -115,17 +93,18 @@ def seen_from(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout 
     """Returns a rollout as one domain sees it, or None if it does not exist. `cut_off` names the domains directly below
     that cannot be reached.
     """
-    spec = body_of(state, Key(run.owner, run.subject, "rollout"))
     record = state.authority.records.get(run.domain)
-    if spec is None or record is None or not exists(state, run.owner, run.subject):
+    written = state.winner(Key(run.owner, run.subject, "rollout"))
+    if written is None or record is None or not exists(state, run.owner, run.subject):
         return None
+    rollout = declaration_of(state, run.owner, run.subject)
     below = state.authority.children_of(run.domain)
     told = {child: body_of(state, run.key_in(child)) for child in below}
     is_top = run.domain == run.owner
     above = None if is_top else body_of(state, run.key_in(record.parent))
     return Rollout(
-        spec,
-        strictest_order(state, Key(run.owner, run.subject, "rollout_order")),
+        rollout.spec,
+        rollout.order,
         top=None if is_top else body_of(state, run.key_in(run.owner)),
         above=None if is_top else above or facts_pb2.RolloutRun(),
         below=[
@@ -134,6 +113,7 @@ def seen_from(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout 
             if record is not None
         ],
         domains_below=len(below),
+        missing_approval=missing_approval(state, rollout, run.domain),
     )
 
 
@@ -170,7 +150,10 @@ def next_run(before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, own: O
     if run.followed_order != before.followed_order:
         write_off(run, rollout)
     free_written_off(run, rollout)
-    is_on = top.target == target and CourseState(top.state) in UPDATING
+    # An edit can arrive before the record that says that the rollout waits for its approval.
+    is_on = (
+        top.target == target and CourseState(top.state) in UPDATING and not rollout.missing_approval
+    )
     # After the budget was reduced, the domains below give back what they have, and get less.
     is_reduced = above is not None and top.uncovered.unavailable > 0
     released = own.waves[: top.released_waves] if is_on and not is_reduced else ()
@@ -186,17 +169,15 @@ def _course(
     if before.target == run.target:
         course = Course(CourseState(before.state), before.released_waves, before.reason)
     else:
-        course = begin(spec)
+        course = Course(CourseState.WAITING)
+    course = follow_approval(course, rollout.missing_approval)
     if before.holder not in ("", holder):
         course = pause_after_change(course)
-    is_approval = order.action == rollout_pb2.ROLLOUT_ACTION_APPROVE
-    if (
-        order.action
-        and order.number != before.followed_order
-        and (not is_approval or order.approved_target == run.target)
-    ):
+    if order.number != before.followed_order:
         course = act(course, order.action, order.reason)
-    return advance(course, spec, run.waves, budget_of(spec).failures, run.silent_domains)
+    course = advance(course, spec, run.waves, budget_of(spec).failures, run.silent_domains)
+    # It may have been resumed, or have found further nodes.
+    return follow_approval(course, rollout.missing_approval)
 
 
 def added_up(

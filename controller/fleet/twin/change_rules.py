@@ -1,6 +1,7 @@
 """Whether a change of a node may begin: by the constraints and freezes of its domains, and by its own constraints.
 
-All of them must allow it, and the change must be expected to end in time.
+All of them must allow it, and the change must be expected to end in time. An emergency overrides all constraints, and
+the freezes of the domains in which its author has a role.
 """
 
 from __future__ import annotations
@@ -9,9 +10,11 @@ import statistics
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
+from itertools import takewhile
 from typing import Final, NamedTuple
 
-from controller.fleet.facts import Facts, authority_in, body_of
+from controller.fleet.facts import Facts, body_of
+from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.effective import EffectiveState
 from federation.identifiers import Key
 from settings.time_windows import read_windows
@@ -36,6 +39,8 @@ class Level(NamedTuple):
     name: str
     constraints: node_pb2.Constraints
     freezes: Sequence[domain_pb2.ChangeFreeze] = ()
+    #: Why it allows no change at any time, for people. Empty: it does.
+    obstacle: str = ""
 
 
 class Span(NamedTuple):
@@ -57,11 +62,35 @@ class Verdict(NamedTuple):
 def levels_above(facts: Facts, domain: str) -> list[Level]:
     """Returns what the domains on a path demand, from the root down."""
     levels = []
-    for at in authority_in(facts).path_of(domain) or (domain,):
+    for at in path_to(facts, domain):
         spec = body_of(facts, Key(at, f"domains/{at}", "domain_spec"))
         if spec is not None and (spec.HasField("constraints") or spec.freezes):
             levels.append(Level(f"domains/{at}", spec.constraints, spec.freezes))
     return levels
+
+
+def levels_in_emergency(facts: Facts, domain: str, override_domain: str) -> list[Level]:
+    """Returns what an emergency in a domain must still obey: the freezes above `override_domain` that allow no local
+    emergencies. An empty `override_domain` is from an earlier release, whose emergencies obey nothing.
+    """
+    if not override_domain:
+        return []
+    levels = []
+    for at in takewhile(lambda at: at != override_domain, path_to(facts, domain)):
+        spec = body_of(facts, Key(at, f"domains/{at}", "domain_spec")) or domain_pb2.DomainSpec()
+        freezes = [each for each in spec.freezes if not each.allows_local_emergencies]
+        if freezes:
+            levels.append(Level(f"domains/{at}", node_pb2.Constraints(), freezes))
+    return levels
+
+
+def judge_levels(levels: Iterable[Level], now_ms: int) -> Verdict:
+    """Returns whether some levels allow changes at this moment, whatever the node and however long they take."""
+    spans = [each for level in levels for each in _spans(level, now_ms)]
+    reasons = tuple(reason for span, reason in spans if span.begin_ms > now_ms)
+    turns_ms = (span.begin_ms if span.begin_ms > now_ms else span.end_ms for span, _ in spans)
+    until_ms = min(turns_ms, default=_NEVER_MS)
+    return Verdict(reasons, None if until_ms == _NEVER_MS else until_ms)
 
 
 def judge_change(
@@ -141,6 +170,8 @@ def _spans(level: Level, at_ms: int) -> Iterator[tuple[Span, str]]:
 
     The text says why a change must wait until then.
     """
+    if level.obstacle:
+        yield Span(_NEVER_MS, _NEVER_MS), level.obstacle
     text = level.constraints.maintenance_window
     if text:
         windows = read_windows(text)

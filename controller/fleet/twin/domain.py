@@ -17,7 +17,11 @@ from controller.fleet.facts import (
     state_of,
 )
 from controller.fleet.twin.connectivity import controller_mode
-from controller.fleet.twin.domain_rules import drift_correction_in, quarantine_rules_in
+from controller.fleet.twin.domain_rules import (
+    approval_domain_of,
+    drift_correction_in,
+    quarantine_rules_in,
+)
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.fleet.twin.node_flags import LIVES_HERE, may_be
@@ -102,6 +106,7 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
         controller_mode=controller_mode(domain, freshness),
         effective_drift_correction=drift_correction_in(facts, domain),
         effective_quarantine=quarantine_rules_in(facts, domain),
+        approval_domain=approval_domain_of(facts, domain),
     )
     if record is not None:
         resource.authority.record.CopyFrom(record)

@@ -1,8 +1,11 @@
-"""Rules that a domain declares for its nodes, and that the domains below inherit. The nearest declaration counts."""
+"""Rules that a domain declares for its nodes, and that the domains below inherit.
+
+The nearest declaration counts. A demand for approval is the exception: no domain below can lift it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from controller.fleet.facts import Facts, authority_in, body_of
 from federation.identifiers import Key
@@ -21,9 +24,25 @@ def quarantine_rules_in(facts: Facts, domain: str) -> domain_pb2.QuarantineRules
     return next((spec.quarantine for spec in specs if spec.HasField("quarantine")), None)
 
 
+def demanding_approval(facts: Facts, domains: Iterable[str]) -> list[str]:
+    """Returns those of some domains that themselves demand approval for changes of software, in the same order."""
+    specs = ((at, body_of(facts, Key(at, f"domains/{at}", "domain_spec"))) for at in domains)
+    return [at for at, spec in specs if spec is not None and spec.requires_approval]
+
+
+def approval_domain_of(facts: Facts, domain: str) -> str:
+    """Returns the topmost domain that demands approval for changes of software in a domain; empty if none does."""
+    return next(iter(demanding_approval(facts, path_to(facts, domain))), "")
+
+
+def path_to(facts: Facts, domain: str) -> Sequence[str]:
+    """Returns the domains from the root down to a domain; only the domain itself if its path is not known."""
+    return authority_in(facts).path_of(domain) or (domain,)
+
+
 def _specs_upwards(facts: Facts, domain: str) -> Iterator[domain_pb2.DomainSpec]:
     """Yields the descriptions of a domain and of all domains above it."""
-    for at in reversed(authority_in(facts).path_of(domain) or (domain,)):
+    for at in reversed(path_to(facts, domain)):
         spec = body_of(facts, Key(at, f"domains/{at}", "domain_spec"))
         if spec is not None:
             yield spec

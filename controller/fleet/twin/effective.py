@@ -147,6 +147,12 @@ def effective_state(
     return _join(policies, own, subject, held_back)
 
 
+def declared_state(facts: Facts, domain: str, subject: str) -> node_pb2.DesiredState:
+    """Returns the desired state that a node has once the admission policy admits all its versions."""
+    own = body_of(facts, Key(domain, subject, "desired_state")) or node_pb2.DesiredState()
+    return _join(policies_of_node(facts, domain, subject), own, subject).desired
+
+
 def policy_to_follow(effective: EffectiveState) -> PolicyAt | None:
     """Returns the policy that the node should follow: the one it names, otherwise the nearest that applies.
 

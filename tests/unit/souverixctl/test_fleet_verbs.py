@@ -224,20 +224,21 @@ def test_a_wave_of_no_percent_is_not_a_wave_of_all_nodes() -> None:
     assert read_wave("0%") == rollout_pb2.RolloutWave(node_filter="0%"), "the controller refuses it"
 
 
-async def test_domains_get_and_lose_windows_and_freezes(
+async def test_domains_get_and_lose_windows_freezes_and_demands(
     serve: Serve, controller: ScriptedController
 ) -> None:
     changed = domain_pb2.UpdateDomainResponse(domain=domain_pb2.Domain(id="a3"), receipt=RECEIPT)
     controller.on(domain_pb2.UpdateDomainRequest, changed)
     address = await serve(controller)
-    holidays = "2026-12-20/2027-01-02T06:00+01:00 winter holidays"
+    holidays = "2026-12-20/2027-01-02T06:00+01:00 +local-emergencies winter holidays"
     await ctl(
         "set", "domain", "a3", "--maintenance-window", "Sun 02:00-04:00", "--freeze", holidays,
-        "--server", address,
+        "--requires-approval", "--server", address,
     )  # fmt: skip
     await ctl(
-        "set", "domain", "a3", "--maintenance-window", "", "--freeze", "none", "--server", address
-    )
+        "set", "domain", "a3", "--maintenance-window", "", "--freeze", "none", "--no-requires-approval",
+        "--server", address,
+    )  # fmt: skip
     declared, removed = controller.requests(domain_pb2.UpdateDomainRequest)
     [freeze] = declared.domain.spec.freezes
     assert (show_exact(freeze.begin_time), show_exact(freeze.end_time), freeze.reason) == (
@@ -245,8 +246,10 @@ async def test_domains_get_and_lose_windows_and_freezes(
         "2027-01-02T05:00:00Z",
         "winter holidays",
     )
+    assert freeze.allows_local_emergencies
+    assert [each.domain.spec.requires_approval for each in (declared, removed)] == [True, False]
     for request in (declared, removed):
-        paths = ["spec.constraints.maintenance_window", "spec.freezes"]
+        paths = ["spec.constraints.maintenance_window", "spec.freezes", "spec.requires_approval"]
         assert list(request.update_mask.paths) == paths
     assert removed.domain.spec.constraints.maintenance_window == ""
     assert not removed.domain.spec.freezes

@@ -221,30 +221,6 @@ async def test_a_rollout_with_the_id_of_a_deleted_one_begins_at_the_beginning(
     await until(lambda: attempt(controller, "n1") is State.UPDATING)
 
 
-async def test_an_approval_needs_another_person(controller: Served) -> None:
-    await add_nodes(controller, "n1")
-    await start(controller, target=V2, needs_approval=True)
-    await until_shown(controller, rollout_pb2.ROLLOUT_STATE_WAITING)
-    key = Key(ROOT, "rollouts/r1", "rollout")
-    spec = rollout_pb2.RolloutSpec(target=V2, needs_approval=True, max_failures=3)
-
-    def change_something_else(proposal: Proposal) -> None:
-        proposal.write(*key, spec, principal="user:bob")
-
-    await submit(controller, change_something_else)
-    code, info, _ = await refusal(
-        controller.stub.ControlRollout(
-            rollout_pb2.ControlRolloutRequest(name=NAME, action=rollout_pb2.ROLLOUT_ACTION_APPROVE)
-        )
-    )
-    assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
-    assert not updating(controller)
-    request = rollout_pb2.UpdateRolloutRequest(rollout=rollout_pb2.Rollout(name=NAME))
-    request.update_mask.paths.append("spec.needs_approval")
-    await controller.stub.UpdateRollout(request)
-    await until(lambda: updating(controller) == ["n1"])
-
-
 async def test_a_rollout_is_undone_by_another_one(controller: Served) -> None:
     await add_nodes(controller, "n1", "n2")
     old = node_pb2.DesiredState(target_version="1.0")

@@ -88,17 +88,21 @@ def test_a_command_for_a_linked_node_is_recorded_and_then_sent() -> None:
 
 def test_a_command_that_changes_a_node_waits_until_this_is_allowed() -> None:
     allowed: set[str] = set()
-    core = Deliverer(TOKEN, None, lambda: 0.5, may_change=lambda domain, node: node in allowed)
+
+    def may_change(command: CommandForNodes, node: str) -> bool:
+        return node in allowed or command.override_domain is not None
+
+    core = Deliverer(TOKEN, None, lambda: 0.5, may_change=may_change)
     core.step(LinkOpened("n1", "zone"), NOW_MS)
     assert sent(core.step(seen(command(command_id="ping")), NOW_MS)) == [("n1", "ping", 1)]
     apply = command_pb2.Action(apply_desired_state=command_pb2.ApplyDesiredState())
     change = replace(command(), action=apply)
-    urgent = replace(change, command_id="urgent", overrides_constraints=True)
+    urgent = replace(change, command_id="urgent", override_domain="global")
     assert sent(core.step(seen(urgent), NOW_MS)) == [("n1", "urgent", 1)]
     assert states(core.step(seen(change), NOW_MS)) == [("n1", S.PENDING, "NODE_MUST_NOT_CHANGE")]
     later_ms = NOW_MS + PERMISSION_LOOK_MS
     assert "c1" not in [command_id for _, command_id, _ in sent(core.tick(later_ms))]
-    again = Deliverer(TOKEN, None, lambda: 0.5, may_change=lambda domain, node: False)
+    again = Deliverer(TOKEN, None, lambda: 0.5, may_change=lambda command, node: False)
     again.step(LinkOpened("n1", "zone"), NOW_MS)
     again.step(seen(change), NOW_MS)
     assert states(again.tick(EXPIRE_MS)) == [("n1", S.EXPIRED, "NODE_MUST_NOT_CHANGE")]

@@ -1,0 +1,104 @@
+"""What domains demand of a rollout before it changes their nodes: an approval, and that they are not frozen.
+
+Each domain checks this for its own nodes, by the facts that it has. So it does not matter which facts arrive first.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from controller.fleet.facts import Facts, authority_in, body_of
+from controller.fleet.rollout.orders import declared, revision_of, strictest_order
+from controller.fleet.twin.change_rules import Level, levels_above, levels_in_emergency
+from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
+from controller.fleet.twin.effective import versions_in
+from federation.identifiers import Key
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2, rollout_pb2
+
+
+class Declaration(NamedTuple):
+    """A rollout as people have declared it."""
+
+    #: The domain that declares it.
+    owner: str
+    #: The rollout in that domain, as "rollouts/{id}".
+    subject: str
+    spec: rollout_pb2.RolloutSpec
+    order: facts_pb2.RolloutOrder
+
+    @property
+    def revision(self) -> facts_pb2.RolloutRevision:
+        """Who stands behind its content."""
+        return revision_of(self.spec, self.order)
+
+
+def declaration_of(facts: Facts, owner: str, subject: str) -> Declaration:
+    """Returns a rollout; one with an empty spec if it is not known here."""
+    spec = body_of(facts, Key(owner, subject, "rollout")) or rollout_pb2.RolloutSpec()
+    order = strictest_order(facts, Key(owner, subject, "rollout_order"))
+    return Declaration(owner, subject, spec, order)
+
+
+def changes_software(spec: rollout_pb2.RolloutSpec) -> bool:
+    """Tells whether a rollout can bring nodes under another version. A policy can, and so can an undo."""
+    return bool(versions_in(spec.target) or spec.target.policy or spec.undoes)
+
+
+def missing_approval(facts: Facts, rollout: Declaration, domain: str) -> str:
+    """Returns why a rollout must be approved before it goes on in a domain, for people; empty if it need not."""
+    if rollout.revision.is_approved:
+        return ""
+    if changes_software(rollout.spec) and (demanding := approval_domain_of(facts, domain)):
+        return f"another person must approve it, as domains/{demanding} demands"
+    if rollout.spec.needs_approval and not _began_in_earlier_release(facts, rollout):
+        return "another person must approve it"
+    return ""
+
+
+def demands_along(facts: Facts, owner: str, spec: rollout_pb2.RolloutSpec) -> list[str]:
+    """Returns the domains that demand an approval of a rollout: above its own domain, that one, and below."""
+    if not changes_software(spec):
+        return []
+    reached = [*path_to(facts, owner)[:-1], *authority_in(facts).subtree_of(owner)]
+    return demanding_approval(facts, reached)
+
+
+def levels_for(facts: Facts, rollout: Declaration, domain: str) -> list[Level]:
+    """Returns what the domains on a path demand of the updates by a rollout.
+
+    A rollout waits as a whole for an approval that its own domain needs. If only a domain below demands one, the nodes
+    there are held back, and the others go on.
+    """
+    if rollout.spec.override_constraints:
+        levels = levels_in_emergency(facts, domain, rollout.revision.override_domain)
+    else:
+        levels = levels_above(facts, domain)
+    missing = missing_approval(facts, rollout, domain)
+    if missing and not missing_approval(facts, rollout, rollout.owner):
+        levels.append(Level(f"domains/{domain}", node_pb2.Constraints(), obstacle=missing))
+    return levels
+
+
+def emergency_of(facts: Facts, name: str, domain: str) -> list[Level] | None:
+    """Returns what an update by a rollout must still obey, if the rollout is an emergency; otherwise None."""
+    _, owner, subject = name.split("/", 2)
+    spec = body_of(facts, Key(owner, subject, "rollout"))
+    if spec is None or not spec.override_constraints:
+        return None
+    rollout = declaration_of(facts, owner, subject)
+    if missing_approval(facts, rollout, domain):
+        return None
+    return levels_in_emergency(facts, domain, rollout.revision.override_domain)
+
+
+def _began_in_earlier_release(facts: Facts, rollout: Declaration) -> bool:
+    """Earlier releases did not stop a rollout that got `needs_approval` after its start. An upgrade does not either."""
+    if rollout.order.HasField("revision"):
+        return False
+    run = body_of(facts, Key(rollout.owner, rollout.subject, "rollout_run"))
+    return (
+        run is not None
+        and run.target == declared(rollout.spec, rollout.order)
+        and run.state != rollout_pb2.ROLLOUT_STATE_WAITING
+    )

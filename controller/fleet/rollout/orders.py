@@ -1,0 +1,93 @@
+"""What people have said about a rollout: its target, who wrote and approved its content, and whether it shall go on.
+
+An approval is for one revision, which is the whole spec. So each edit needs a new one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from controller.fleet.facts import Facts
+from federation.identifiers import Key
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import rollout_pb2
+
+#: Most authors that a revision remembers. Few people edit one rollout between two approvals.
+MAX_AUTHORS: Final = 64
+
+
+def declared(spec: rollout_pb2.RolloutSpec, order: facts_pb2.RolloutOrder) -> str:
+    """Returns the target of a rollout with the time of its declaration, so that later ones are greater. Another one
+    begins the rollout again.
+    """
+    return f"{order.target_time.ToMilliseconds():013}-{target_of(spec)}"
+
+
+def target_of(spec: rollout_pb2.RolloutSpec) -> str:
+    """Returns the digest of what a rollout brings to the nodes."""
+    parts = [spec.target.SerializeToString(deterministic=True), spec.undoes.encode()]
+    if spec.HasField("action"):
+        parts.append(spec.action.SerializeToString(deterministic=True))
+    return hashlib.sha256(b"\0".join(parts)).hexdigest()[:16]
+
+
+def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
+    """Returns what people want of a rollout; empty if nothing was said. Among concurrent orders, the strictest counts:
+    who stops a rollout must be able to rely on it.
+
+    Its revision is that of the spec in force, also if a concurrent edit has won.
+    """
+    orders: list[facts_pb2.RolloutOrder] = [write.body() for write in facts.siblings(key)]
+    order = max(orders, key=lambda order: order.action, default=facts_pb2.RolloutOrder())
+    revisions = [each.revision for each in orders if each.HasField("revision")]
+    written = facts.winner(Key(key.domain, key.subject, "rollout"))
+    if revisions and written is not None:
+        digest = _digest_of(written.body())
+        # Of its writer, it is only known that they have a role in the rollout's own domain.
+        unknown = facts_pb2.RolloutRevision(
+            digest=digest, authors=[written.principal], override_domain=key.domain
+        )
+        fitting = (each for each in revisions if each.digest == digest)
+        order.revision.CopyFrom(max(fitting, key=lambda each: each.is_approved, default=unknown))
+    return order
+
+
+def revision_of(
+    spec: rollout_pb2.RolloutSpec, order: facts_pb2.RolloutOrder
+) -> facts_pb2.RolloutRevision:
+    """Returns the revision of a rollout. For an order of an earlier release, it says what that order has recorded."""
+    if order.HasField("revision"):
+        return order.revision
+    return facts_pb2.RolloutRevision(
+        digest=_digest_of(spec),
+        authors=[order.target_principal] if order.target_principal else [],
+        is_approved=order.approved_target == declared(spec, order),
+    )
+
+
+def next_revision(
+    before: facts_pb2.RolloutRevision,
+    spec: rollout_pb2.RolloutSpec,
+    author: str,
+    override_domain: str,
+) -> facts_pb2.RolloutRevision:
+    """Returns the revision after an edit. It is not approved."""
+    others = [] if before.is_approved else [each for each in before.authors if each != author]
+    return facts_pb2.RolloutRevision(
+        digest=_digest_of(spec),
+        authors=[*others, author][-MAX_AUTHORS:],
+        override_domain=override_domain,
+    )
+
+
+def approved(revision: facts_pb2.RolloutRevision, approver: str) -> facts_pb2.RolloutRevision:
+    """Returns a revision with the approval of a person."""
+    result = facts_pb2.RolloutRevision()
+    result.CopyFrom(revision)
+    result.is_approved, result.approver = True, approver
+    return result
+
+
+def _digest_of(spec: rollout_pb2.RolloutSpec) -> str:
+    return hashlib.sha256(spec.SerializeToString(deterministic=True)).hexdigest()

@@ -1,0 +1,75 @@
+"""Which software is declared for nodes, in forms that can be compared before and after a write.
+
+Software is the version of a node and of its components. Configurations are not. The admission policy is ignored: a
+version that it holds back takes effect later, without another write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from controller.fleet.facts import Facts
+from controller.fleet.twin.effective import (
+    Level,
+    PolicyAt,
+    component_type_of,
+    declared_state,
+    versions_in,
+)
+
+
+class Release(NamedTuple):
+    """One version of one component."""
+
+    #: Empty: the node's own component, if it is not known which one that is.
+    component: str
+    version: str
+
+
+class _Rung(NamedTuple):
+    """What a policy contributes to the versions of nodes."""
+
+    domain: str
+    policy: str
+    releases: frozenset[Release]
+    tags: frozenset[str]
+    enforced: bool
+
+
+def releases_in(level: Level, own_component: str = "") -> frozenset[Release]:
+    """Returns the versions that a desired state or a policy declares. If it also names a node's own component, the
+    version under that name counts.
+    """
+    versions = {field.component or own_component: v for field, v in versions_in(level).items()}
+    return frozenset(Release(*each) for each in versions.items())
+
+
+def releases_of(facts: Facts, domain: str, subject: str) -> frozenset[Release]:
+    """Returns the versions that a node and its policies declare for it."""
+    desired = declared_state(facts, domain, subject)
+    return releases_in(desired, component_type_of(facts, domain, subject))
+
+
+def may_change_versions(before: Sequence[PolicyAt], after: Sequence[PolicyAt]) -> bool:
+    """Tells whether any node, also a later one, could get another version if the policies on a path change.
+
+    It reads no node, so its cost does not grow with the fleet. The weakest policy can lose its versions, because no
+    other version takes their place.
+    """
+    old, new = _ladder(before), _ladder(after)
+    weakest = next((rung for rung in old if not rung.enforced), None)
+    if weakest is None or [rung.policy for rung in old].count(weakest.policy) > 1:
+        return new != old
+    return new not in (old, [rung for rung in old if rung is not weakest])
+
+
+def _ladder(along: Sequence[PolicyAt]) -> list[_Rung]:
+    """Returns the policies that have versions, and those that hide one of these by their id, in order."""
+    rungs: list[_Rung] = []
+    for at in along:
+        releases = releases_in(at.spec)
+        if releases or any(rung.policy == at.policy for rung in rungs):
+            tags = frozenset(at.spec.tags)
+            rungs.append(_Rung(at.domain, at.policy, releases, tags, at.spec.enforced))
+    return rungs

@@ -1,0 +1,221 @@
+"""An approval needs a second person, and covers the whole rollout."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.fleet.facts import timestamp
+from controller.fleet.rollout.demands import declaration_of
+from controller.fleet.rollout.orders import approved, declared, next_revision
+from federation.errors import WrongState
+from federation.identifiers import Key
+from federation.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2, rollout_pb2
+from tests.unit.controller.api.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zone
+from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.api.two_people import (
+    ADMIN,
+    ALICE,
+    BOB,
+    NAME,
+    V2,
+    add_node,
+    approve,
+    control,
+    edit,
+    serving_people,
+    set_domain,
+    shown,
+    start,
+    until_shown,
+    version_of,
+    write,
+)
+from tests.unit.controller.reconcilers.test_lifecycle import until
+
+SPEC = Key("zone", "rollouts/r1", "rollout")
+ORDER = SPEC._replace(aspect="rollout_order")
+DENIED, REFUSED = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.FAILED_PRECONDITION
+
+
+@pytest.fixture
+async def served(tmp_path: Path) -> AsyncIterator[Served]:
+    async with serving_people(tmp_path) as controller:
+        await add_node(controller, "n1")
+        await add_node(controller, "n2")
+        yield controller
+
+
+def waits(rollout: rollout_pb2.Rollout) -> bool:
+    return rollout.state == rollout_pb2.ROLLOUT_STATE_WAITING
+
+
+async def approved_for_one_node(served: Served) -> None:
+    await start(served, target=V2, needs_approval=True, node_filter="id = n1")
+    await approve(served)
+    await until(lambda: version_of(served, "n1") == "2.0")
+
+
+async def test_nobody_clears_the_need_for_an_approval(served: Served) -> None:
+    await start(served, target=V2, needs_approval=True)
+    for person in (ALICE, BOB):
+        assert (await refusal(edit(served, person, needs_approval=False)))[0] is REFUSED
+
+
+async def test_nobody_who_has_written_a_rollout_approves_it(served: Served) -> None:
+    await start(served, target=V2, needs_approval=True)
+    await edit(served, BOB, max_failures=3)
+    for author in (ALICE, BOB):
+        assert (await refusal(approve(served, author)))[0] is DENIED
+    await approve(served, ADMIN)
+    assert (await shown(served)).approver == "user:admin"
+    await edit(served, BOB, max_failures=4)
+    await approve(served, ALICE)
+
+
+async def test_a_widened_rollout_waits_for_a_new_approval(served: Served) -> None:
+    await approved_for_one_node(served)
+    await edit(served, node_filter="")
+    await until_shown(served, waits)
+    await control(served, rollout_pb2.ROLLOUT_ACTION_PAUSE, ALICE)
+    await until_shown(served, lambda each: each.state == rollout_pb2.ROLLOUT_STATE_PAUSED)
+    await control(served, rollout_pb2.ROLLOUT_ACTION_RESUME, ALICE)
+    await until_shown(served, waits)
+    assert not version_of(served, "n2")
+    await approve(served)
+    await until(lambda: version_of(served, "n2") == "2.0")
+
+
+async def test_each_edit_ends_the_approval_and_so_does_taking_it_back(served: Served) -> None:
+    await approved_for_one_node(served)
+    edits: list[dict[str, Any]] = [
+        {"max_unavailable": 1000},
+        {"waves": [rollout_pb2.RolloutWave(percent=1)]},
+        {"override_constraints": "mine"},
+        {"condition": "battery >= 1"},
+        {"target": node_pb2.DesiredState(target_version="3.0")},
+    ]
+    for fields in edits:
+        await edit(served, **fields)
+        assert (await shown(served)).awaits_approval, fields
+        await approve(served)
+        assert not (await shown(served)).awaits_approval
+    await edit(served, max_unavailable=1)
+    await edit(served, max_unavailable=1000)
+    assert (await shown(served)).awaits_approval
+
+
+async def test_an_approval_is_not_for_an_edit_after_the_reading(served: Served) -> None:
+    await start(served, target=V2, needs_approval=True, node_filter="id = n1")
+    read = await shown(served)
+    await edit(served, node_filter="")
+    assert (await refusal(approve(served, etag=read.etag)))[0] is grpc.StatusCode.ABORTED
+
+
+async def test_an_approval_is_not_for_a_concurrent_edit(served: Served) -> None:
+    await approved_for_one_node(served)
+    await write(served, SPEC, rollout_pb2.RolloutSpec(target=V2, needs_approval=True))
+    await until_shown(served, waits)
+    assert not version_of(served, "n2")
+    assert (await refusal(approve(served, ALICE)))[0] is DENIED
+
+
+async def test_a_conflict_brings_back_neither_an_approval_nor_the_lack_of_its_need(
+    tmp_path: Path,
+) -> None:
+    key, order_key = SPEC._replace(domain=ZONE), ORDER._replace(domain=ZONE)
+    narrow = rollout_pb2.RolloutSpec(target=V2, needs_approval=True, node_filter="id = n1")
+    wide = rollout_pb2.RolloutSpec(target=V2, needs_approval=True)
+    revision = approved(
+        next_revision(facts_pb2.RolloutRevision(), narrow, "user:alice", ""), "user:bob"
+    )
+    async with cut_off_zone(tmp_path) as zone:
+        restore = zone.here.federation.restore_conflict_value
+        await zone.declare(key, narrow)
+        # An order without a revision would be read as one of an earlier release.
+        earlier, order = facts_pb2.RolloutOrder(), facts_pb2.RolloutOrder(revision=revision)
+        with pytest.raises(WrongState, match="another revision"):
+            await restore(await zone.lose(order_key, earlier, order), FLEET_ADMIN)
+        assert declaration_of(zone.here.state, *key[:2]).revision.is_approved
+        await restore(await zone.lose(key, wide, narrow), FLEET_ADMIN)
+        assert not declaration_of(zone.here.state, *key[:2]).revision.is_approved
+        free = rollout_pb2.RolloutSpec(target=V2)
+        with pytest.raises(WrongState, match="cannot be cleared"):
+            await restore(await zone.lose(key, free, wide), FLEET_ADMIN)
+
+
+async def test_an_approval_of_an_earlier_release_holds_until_the_next_edit(served: Served) -> None:
+    spec = rollout_pb2.RolloutSpec(target=V2, needs_approval=True, node_filter="id = n1")
+    order = facts_pb2.RolloutOrder(
+        action=rollout_pb2.ROLLOUT_ACTION_APPROVE,
+        number=1,
+        target_time=timestamp(1000),
+        target_principal="user:alice",
+    )
+    order.approved_target = declared(spec, order)
+
+    def draft(proposal: Proposal) -> None:
+        there = facts_pb2.Existence(exists=True)
+        for aspect, body in (("existence", there), ("rollout", spec), ("rollout_order", order)):
+            proposal.write(*SPEC[:2], aspect, body, principal="user:alice")
+
+    await served.replica.journal().submit(draft)
+    await until(lambda: version_of(served, "n1") == "2.0")
+    await control(served, rollout_pb2.ROLLOUT_ACTION_RESUME, ALICE)
+    assert not (await shown(served)).awaits_approval
+    await edit(served, node_filter="")
+    await until_shown(served, waits)
+    assert not version_of(served, "n2")
+
+
+async def test_an_upgrade_stops_no_rollout_that_got_the_need_after_its_start(
+    served: Served,
+) -> None:
+    spec = rollout_pb2.RolloutSpec(target=V2, node_filter="id = n1")
+    await write(served, SPEC, spec)
+    await write(served, SPEC._replace(aspect="existence"), facts_pb2.Existence(exists=True))
+    await write(served, ORDER, facts_pb2.RolloutOrder(target_principal="user:alice"))
+    await until(lambda: version_of(served, "n1") == "2.0")
+    await write(served, SPEC, rollout_pb2.RolloutSpec(target=V2, needs_approval=True))
+    await until(lambda: version_of(served, "n2") == "2.0")
+
+
+async def test_a_demand_above_holds_rollouts_of_software_and_their_undo(served: Served) -> None:
+    await set_domain(served, "region", requires_approval=True)
+    await set_domain(served, "zone", ALICE, requires_approval=False)
+    await start(served, target=V2)
+    assert "domains/region demands" in (await until_shown(served, waits)).reason
+    assert not version_of(served, "n1")
+    await approve(served)
+    await until(lambda: version_of(served, "n1") == "2.0")
+    values = node_pb2.DesiredState(configuration={"x": 1})
+    specs: list[tuple[dict[str, Any], bool]] = [
+        ({"undoes": NAME}, True),
+        ({"target": node_pb2.DesiredState(policy="p1")}, True),
+        ({"target": {"components": {"modem": {"target_version": "2"}}}}, True),
+        ({"target": values}, False),
+    ]
+    for number, (spec, is_software) in enumerate(specs):
+        await start(served, name=f"{NAME}-{number}", **spec)
+        assert (await shown(served, f"{NAME}-{number}")).awaits_approval is is_software
+
+
+async def test_a_demand_below_holds_back_only_its_own_nodes(served: Served) -> None:
+    name = "domains/global/rollouts/r1"
+    await add_node(served, "free", "other")
+    await set_domain(served, "zone", requires_approval=True)
+    await start(served, ADMIN, name, target=V2)
+    await until(lambda: version_of(served, "free", "other") == "2.0")
+    found = await until_shown(served, lambda each: each.waves and each.waves[0].deferred == 2, name)
+    assert found.awaits_approval
+    told = await served.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=name), **ADMIN)
+    assert "domains/zone demands" in told.nodes[-1].reason
+    assert not version_of(served, "n1")
+    await set_domain(served, "zone", requires_approval=False)
+    await until(lambda: version_of(served, "n1") == "2.0")
