@@ -19,6 +19,12 @@ FILES, LOG, BLOBS, PAYLOADS = "files/", "log/", "blobs/", "payloads/"
 #: The member with the replica's configuration file.
 CONFIGURATION = f"{FILES}configuration"
 
+#: The member that says which domains own the blobs and payloads. Backups of earlier releases have none.
+OWNERS = "owners"
+
+#: Largest size of that member, in bytes: some two million records.
+MAX_OWNERS_BYTES = 256 * 1024 * 1024
+
 #: Members that are named by the SHA-256 of their content.
 NAMED_BY_CONTENT = (BLOBS, PAYLOADS)
 

@@ -65,6 +65,7 @@ from controller.reconcilers.attention import MarkEnding
 from controller.reconcilers.attention_feed import AttentionFeed
 from controller.reconcilers.bootstrap import bootstrap
 from controller.reconcilers.certificates import CertificateReloader
+from controller.reconcilers.content_owners import ContentOwners
 from controller.reconcilers.decommissioning import DecommissionReconciler
 from controller.reconcilers.federation import FederationReconciler
 from controller.reconcilers.gauges import Gauges
@@ -90,6 +91,7 @@ from controller.replica.retention import Retention
 from controller.scheduling.tasks import end
 from controller.sync.dialer import Dialer
 from controller.sync.links import Links
+from controller.sync.payload_rights import PayloadRights
 from controller.sync.payloads import PayloadsOfParent
 from controller.sync.service import SyncService
 from federation.bounds import KnownInvalidations
@@ -235,12 +237,15 @@ class Application:
         self.values = ValueStore(config.blob_directory)
         links.attach(replica, self.values, self._local)
         data_dir = config.controller.data_dir
-        source = None
+        source, ask_parent = None, None
         if config.parent is not None:
             parent = PayloadsOfParent(replica, links, config.parent)
             source = limited(parent.fetch, config.uplink, data_dir)
+            ask_parent = parent.owners
         store = PayloadStore(data_dir / "payloads", int(config.payloads.max_gib * 1024**3))
         self.payloads = Payloads(store, source)
+        self.payload_rights = PayloadRights(replica, self.values.owners.uploaded, ask_parent)
+        self._content_owners = ContentOwners(replica, self.values, store)
         self._new_backup = partial(BackupMaker, BackupSources(replica, self.values, store, file))
         self.sboms = LiveSboms(replica, self.values, data_dir / "sboms.sqlite")
         replica.add_duty(self.sboms.lineage.run)
@@ -325,6 +330,7 @@ class Application:
         """Starts to serve once the log is replayed: before that, answers would be incomplete. Raises `OSError`."""
         await self._checks.open()
         await self._replica.replayed()
+        await self._content_owners.start()
         at = self._config.listen
         credentials = ListenerTls(self._held).credentials() if self._held else None
         await listen(self._server, "listen.address", at.address, credentials)
@@ -347,6 +353,7 @@ class Application:
         self._nodes.stop()
         await self.membership.stop(STOP_GRACE_S)
         await self.payloads.stop()
+        await self.payload_rights.stop()
         await asyncio.gather(*(server.stop(STOP_GRACE_S) for server in self._servers))
         if self._admin is not None:
             await self._admin.stop(STOP_GRACE_S)
@@ -372,7 +379,7 @@ class Application:
         counts = NodeCountRecorder(replica)
         replica.add_duty(counts.run, patient=True)
         add(domain_pb2, DomainMethods(replica, peers, lags, counts), DomainLags(replica, lags))
-        add(payload_pb2, PayloadMethods(replica, self.payloads))
+        add(payload_pb2, PayloadMethods(replica, self.payloads, self.payload_rights))
         add(backup_pb2, BackupMethods(replica, self._new_backup))
         add(policy_pb2, PolicyMethods(replica))
         add(rollout_pb2, RolloutMethods(replica), RolloutReports(replica))
@@ -383,7 +390,12 @@ class Application:
         add(availability_pb2, AvailabilityReports(replica))
         add(graph_pb2, GraphService(replica, peers))
         supply = SupplyQueries(replica, self.sboms), SupplyPolicyMethods(replica)
-        add(artifact_pb2, *supply, ArtifactMethods(replica, verifier), SbomUploads(self.values))
+        add(
+            artifact_pb2,
+            *supply,
+            ArtifactMethods(replica, verifier, self.values.owners.uploaded),
+            SbomUploads(replica, self.values),
+        )
         add(attestation_pb2, AttestationService(replica))
         add(access_pb2, RoleBindingMethods(replica), AccessChecks(replica))
         add(enrollment_pb2, *self.membership.enrollment)

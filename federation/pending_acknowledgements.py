@@ -6,7 +6,7 @@ acknowledgement is delayed: the events are durable and in effect, and their cred
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 
 from federation.identifiers import Lane, StreamId
 
@@ -24,31 +24,31 @@ class PendingAcknowledgements:
     def __init__(self, *, known: bool) -> None:
         self.known = known
         #: chunk -> events that wait for it.
-        self._waiting: dict[str, set[tuple[StreamId, int]]] = {}
+        self._waiting: dict[Hashable, set[tuple[StreamId, int]]] = {}
         #: stream -> event number -> number of missing chunks.
         self._events: dict[StreamId, dict[int, int]] = {}
         #: stream -> first event beyond the limit. From this event on, nothing is acknowledged in this session.
         self._overflow: dict[StreamId, int] = {}
 
-    def hold(self, stream: StreamId, sequence: int, digests: Iterable[str]) -> None:
+    def hold(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
         """Delays the acknowledgement of an event, and of all later ones, until these chunks are settled."""
-        for digest in digests:
-            events = self._waiting.get(digest)
+        for chunk in chunks:
+            events = self._waiting.get(chunk)
             if events is None:
                 if len(self._waiting) >= MAX_CHUNKS:
                     first = self._overflow.get(stream, sequence)
                     self._overflow[stream] = min(first, sequence)
                     return
-                events = self._waiting[digest] = set()
+                events = self._waiting[chunk] = set()
             if (stream, sequence) not in events:
                 events.add((stream, sequence))
                 held = self._events.setdefault(stream, {})
                 held[sequence] = held.get(sequence, 0) + 1
 
-    def settle(self, digest: str) -> set[StreamId]:
+    def settle(self, chunk: Hashable) -> set[StreamId]:
         """Settles a chunk that arrived or is lost. Returns the streams that can be acknowledged further."""
         gained = set()
-        for stream, sequence in self._waiting.pop(digest, ()):
+        for stream, sequence in self._waiting.pop(chunk, ()):
             held = self._events[stream]
             held[sequence] -= 1
             if held[sequence] == 0:

@@ -15,7 +15,7 @@ can continue where another one stopped.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 
 from federation.acknowledgement import Acknowledgements
 from federation.backlog import SyncDebt
@@ -199,13 +199,17 @@ class Session:
         """Ends the session once this key of this controller is known, so that the peer sends again what it signed."""
         self._awaited_keys.add(key_id)
 
-    def hold(self, stream: StreamId, sequence: int, digests: Iterable[str]) -> None:
-        """Delays the acknowledgement of a telemetry event until the missing chunks that it names are settled."""
-        self._acknowledgements.withheld.hold(stream, sequence, digests)
+    def shares(self, domain: str) -> bool:
+        """Tells whether the data of a domain travels on this link."""
+        return self._scope.is_shared(domain)
 
-    def value_settled(self, digest: str, now_ms: int) -> list[Effect]:
+    def hold(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
+        """Delays the acknowledgement of a telemetry event until the missing chunks that it names are settled."""
+        self._acknowledgements.withheld.hold(stream, sequence, chunks)
+
+    def value_settled(self, chunk: Hashable, now_ms: int) -> list[Effect]:
         """Handles a chunk that is now stored here, or that the peer has lost."""
-        streams = self._acknowledgements.withheld.settle(digest)
+        streams = self._acknowledgements.withheld.settle(chunk)
         if not streams or self.phase is not Phase.SYNCING:
             return []
         return self._out(sends(self._acknowledgements.frames(sorted(streams))), now_ms)

@@ -150,7 +150,7 @@ class PayloadStore:
     """The payloads in one directory. Those that are kept stay until they are deleted; others make room for new ones."""
 
     def __init__(self, directory: Path, max_bytes: int) -> None:
-        self._directory = directory
+        self.directory = directory
         self._max_bytes = max_bytes
 
     def draft(self, digest: str) -> Draft:
@@ -187,12 +187,12 @@ class PayloadStore:
 
     def complete(self) -> list[str]:
         """Returns the digests of all payloads that are complete."""
-        places = (self._directory / place for place in (CACHED, KEPT))
+        places = (self.directory / place for place in (CACHED, KEPT))
         return sorted(f"sha256:{path.name}" for place in places for path in place.glob("*"))
 
     def kept(self) -> dict[str, int]:
         """Returns the payloads that are kept until they are deleted, with their sizes in bytes."""
-        files = sorted((self._directory / KEPT).glob("*"))
+        files = sorted((self.directory / KEPT).glob("*"))
         found = {f"sha256:{path.name}": path for path in files}
         return {digest: path.stat().st_size for digest, path in found.items() if is_digest(digest)}
 
@@ -209,10 +209,10 @@ class PayloadStore:
 
         Raises `NoRoom`.
         """
-        _make_directory(self._directory)
-        files = [(path, path.stat()) for path in self._directory.glob("*/*")]
+        _make_directory(self.directory)
+        files = [(path, path.stat()) for path in self.directory.glob("*/*")]
         excess_bytes = sum(status.st_size for _, status in files) + size_bytes - self._max_bytes
-        free_bytes = _free_bytes(self._directory)
+        free_bytes = _free_bytes(self.directory)
         excess_bytes = max(excess_bytes, size_bytes + RESERVED_BYTES - free_bytes)
         removable = sorted(
             (status.st_mtime_ns, path, status.st_size)
@@ -221,7 +221,7 @@ class PayloadStore:
         )
         if excess_bytes > sum(size for _, _, size in removable):
             raise NoRoom(
-                f"{_too_large(size_bytes, free_bytes, self._directory)}; payloads may take {self._max_bytes}"
+                f"{_too_large(size_bytes, free_bytes, self.directory)}; payloads may take {self._max_bytes}"
             )
         for _, path, size in removable:
             if excess_bytes <= 0:
@@ -230,4 +230,4 @@ class PayloadStore:
             excess_bytes -= size
 
     def _path(self, place: str, digest: str) -> Path:
-        return self._directory / place / name_of(digest)
+        return self.directory / place / name_of(digest)

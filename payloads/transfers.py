@@ -291,7 +291,7 @@ class Payloads:
             del self._arrivals[digest]
             self._fetches.pop(digest, None)
             arrival.end(error)
-            self._remember(digest, error)
+            self.remember(digest, error)
 
     async def _receive(
         self, digest: str, arrival: _Arrival, source: Source | None, place: str
@@ -313,7 +313,8 @@ class Payloads:
         finally:
             del self._lacking[digest]
 
-    def _remember(self, digest: str, error: PayloadError | None) -> None:
+    def remember(self, digest: str, error: PayloadError | None) -> None:
+        """Notes why somebody did not get a payload, for `missing` and `look`. None: it has arrived."""
         self._failures.pop(digest, None)
         if error is not None:
             self._failures[digest] = (str(error), time.monotonic())

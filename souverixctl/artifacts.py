@@ -268,12 +268,12 @@ def create_artifact(
     if measurements.ByteSize():
         spec.measurements.CopyFrom(measurements)
     if sbom_file:
-        spec.sbom.CopyFrom(upload(session, sbom_file).sbom)
+        spec.sbom.CopyFrom(upload(session, sbom_file, domain).sbom)
     if payload and (no_upload or given["validate_only"]):
         spec.digest = digest_of(payload)
     elif payload:
-        spec.digest = upload_file(session, payload).digest
-        session.output.note(f"{payload} is uploaded, for the nodes of this controller and below")
+        spec.digest = upload_file(session, payload, domain).digest
+        session.output.note(f"{payload} is uploaded, for the nodes of {domain} and below")
     _present_judged(session, send(session, request, given), f"artifact {domain}/{id} created")
 
 
@@ -356,13 +356,13 @@ def write_summary(session: Session, name: str, path: str) -> None:
 ARTIFACTS.add_change(group, "delete", "Delete", "Nodes that run it are not changed.")
 
 
-def upload(session: Session, path: str) -> artifact_pb2.UploadSbomResponse:
+def upload(session: Session, path: str, domain: str) -> artifact_pb2.UploadSbomResponse:
     """Uploads an SBOM to the controller, which validates it. Raises Refused."""
     content = read_file(path)
 
     def pieces() -> Iterator[artifact_pb2.UploadSbomRequest]:
         for at in range(0, len(content), PIECE_BYTES):
-            yield artifact_pb2.UploadSbomRequest(data=content[at : at + PIECE_BYTES])
+            yield artifact_pb2.UploadSbomRequest(data=content[at : at + PIECE_BYTES], domain=domain)
 
     return session.connection.call(pieces)
 

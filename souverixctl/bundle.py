@@ -207,7 +207,8 @@ def _show_export(
             session.output.note(f"payload {payload.digest}, {decimal(payload.size_bytes)}")
         else:
             session.output.warn(
-                f"payload {payload.digest} is needed there, but is not here: upload it to the master, and export again"
+                f"payload {payload.digest} is needed there, but is not here for that domain: upload it to the master "
+                "with --domain, and export again"
             )
     until = show_exact(summary.expire_time)
     session.output.note(

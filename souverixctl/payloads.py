@@ -36,13 +36,18 @@ group = Verbs(
 
 @group.command("upload")
 @click.argument("path", metavar="FILE")
-def upload(session: Session, path: str) -> None:
+@option(
+    "--domain DOMAIN",
+    "The domain that may have the payload: that of its artifact. Default: the controller's.",
+    default="",
+)
+def upload(session: Session, path: str, domain: str) -> None:
     """Upload a file to the controller. If it was interrupted, run it again: it continues where it stopped.
 
     \b
     souverixctl payload upload rempart-1.4.7.deb
     """
-    reply = payload_pb2.UploadPayloadResponse(payload=upload_file(session, path))
+    reply = payload_pb2.UploadPayloadResponse(payload=upload_file(session, path, domain))
     present(session, reply, lambda: session.output.line(f"{reply.payload.digest} is uploaded"))
 
 
@@ -52,15 +57,15 @@ def digest_of(path: str) -> str:
         return f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
 
 
-def upload_file(session: Session, path: str) -> payload_pb2.Payload:
-    """Uploads what the controller lacks of a payload, and shows the progress. Raises OSError and Refused."""
+def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload:
+    """Uploads what the controller lacks of a domain's payload, and shows the progress. Raises OSError and Refused."""
     digest = digest_of(path)
     with Path(path).open("rb") as file, session.output.progress() as progress:
-        return _upload(session, digest, file, progress)
+        return _upload(session, digest, domain, file, progress)
 
 
 def _upload(
-    session: Session, digest: str, file: BinaryIO, progress: Progress
+    session: Session, digest: str, domain: str, file: BinaryIO, progress: Progress
 ) -> payload_pb2.Payload:
     """Sends what the controller lacks of a file. Raises Refused."""
     size_bytes = Path(file.name).stat().st_size
@@ -72,7 +77,7 @@ def _upload(
 
         def pieces(offset: int = held_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
             yield payload_pb2.UploadPayloadRequest(
-                digest=digest, size_bytes=size_bytes, offset=offset
+                digest=digest, size_bytes=size_bytes, offset=offset, domain=domain
             )
             file.seek(offset)
             while data := file.read(PIECE_BYTES):

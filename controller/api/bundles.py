@@ -21,6 +21,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import DataKept, JournalError, ServiceError
 from controller.eventlog.errors import LogError
 from controller.replica.blobs import ValueStore
+from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -31,12 +32,13 @@ from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.payloads import ALL, PayloadChoice, choose, needed_in
 from controller.sync.bundle.peers import AUDITING, BundlePeer, peer_of
 from controller.sync.links import Links
+from controller.sync.payload_rights import PayloadRights
 from federation.data_policy import PAYLOADS, keeper_of
 from federation.errors import InvalidWrite
 from federation.identifiers import StreamId
 from payloads.transfers import Payloads
 from souverix.internal.v1 import bundle_pb2
-from souverix.v1 import audit_pb2, controller_pb2
+from souverix.v1 import audit_pb2, controller_pb2, payload_pb2
 
 _log = logging.getLogger(__name__)
 
@@ -248,12 +250,27 @@ class BundleMethods(Part):
                 f"payloads are kept in {keeper} by its data policy: a bundle for {peer.controller} contains none",
                 domain=keeper,
             )
-        needed = set[str]()
-        if not (request.for_auditors or peer.is_parent or ALL in request.without_payloads):
-            needed = await needed_in(self._replica, peer.domain)
-            if not request.full:
-                needed -= self.ledger.held_payloads(peer.controller)
-        return await choose(self._payloads, needed, request.payloads, request.without_payloads)
+        if request.for_auditors or peer.is_parent:
+            return await choose(self._payloads, (), request.payloads, request.without_payloads)
+        rights = PayloadRights(self._replica, self._values.owners.uploaded)
+        readers = set(self._state.authority.subtree_of(peer.domain))
+        desired = await needed_in(self._replica, peer.domain)
+        needed = (
+            set() if ALL in request.without_payloads else desired - set(request.without_payloads)
+        )
+        if not request.full:
+            needed -= self.ledger.held_payloads(peer.controller)
+        # An artifact of the recipient may name any digest.
+        allowed = {digest for digest in needed if await rights.allows(readers, digest)}
+        choice = await choose(self._payloads, allowed, request.payloads, request.without_payloads)
+        choice.lacking.extend(
+            payload_pb2.Payload(digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT)
+            for digest in sorted(needed - allowed - set(request.payloads))
+        )
+        for digest in sorted({*desired, *request.payloads}):
+            owners = await rights.owners_within(peer.domain, digest)
+            choice.owners.extend(Owned(domain, digest) for domain in owners)
+        return choice
 
     def _held(self, controller: str) -> dict[StreamId, int]:
         """Returns the last event of each stream that a peer is known to hold, from its bundles and its sessions."""

@@ -12,13 +12,18 @@ import grpc
 from controller.api.blobs import check_digest
 from controller.api.kept_data import check_reader
 from controller.api.services import Part
+from controller.api.uploads import give, owner_of_upload
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_of
 from controller.errors.exceptions import AccessDenied, ServiceError
+from controller.fleet.command.targets import delivered_domains, delivering_controller
+from controller.fleet.facts import home_of
 from controller.replica.replica import Replica
+from controller.sync.payload_rights import PayloadRights
 from federation.data_policy import PAYLOADS
 from federation.errors import InvalidField, NotFound
 from payloads.download import Piece, Pieces
+from payloads.errors import PayloadError
 from payloads.files import PIECE_BYTES
 from payloads.transfers import MAX_RECENT, Payloads
 from souverix.v1 import payload_pb2
@@ -26,22 +31,29 @@ from souverix.v1 import payload_pb2
 #: Time in seconds after which a silent upload ends. Its user may begin again, and would be refused until then.
 UPLOAD_SILENCE_S = 30.0
 
+_MACHINES = METHODS[method_of(payload_pb2.DownloadPayloadRequest())].machines
+
 
 class PayloadMethods(Part):
     """The payloads of one replica."""
 
-    def __init__(self, replica: Replica, payloads: Payloads) -> None:
+    def __init__(self, replica: Replica, payloads: Payloads, rights: PayloadRights) -> None:
         super().__init__(replica)
         self._payloads = payloads
+        self._rights = rights
 
     async def upload_payload(
         self, requests: AsyncIterator[payload_pb2.UploadPayloadRequest], caller: Caller
     ) -> payload_pb2.UploadPayloadResponse:
-        """Takes a payload, from the position on at which an earlier upload ended."""
+        """Takes a payload, from the position on at which an earlier upload ended.
+
+        What is here already need not be sent. The caller may download it: its role is in this controller's domain.
+        """
         first = await _next(requests)
         if first is None:
             raise InvalidField("digest", "is missing: the stream is empty")
         check_digest(first.digest, "digest")
+        owner = owner_of_upload(self._replica, first.domain)
 
         async def pieces(digest: str, held_bytes: int) -> Pieces:
             if first.offset != held_bytes:
@@ -58,6 +70,7 @@ class PayloadMethods(Part):
                 request = await _next(requests)
 
         await self._payloads.take(first.digest, pieces)
+        await give(self._rights.owners, owner, [first.digest])
         return payload_pb2.UploadPayloadResponse(payload=await self._payloads.look(first.digest))
 
     async def download_payload(
@@ -65,18 +78,55 @@ class PayloadMethods(Part):
     ) -> AsyncGenerator[bytes]:
         """Yields a payload in encoded pieces. It may be arriving from the parent at the same time."""
         check_digest(request.digest, "digest")
-        self._check_machine(request, caller)
+        readers = self._readers(caller)
         check_reader(self._replica, caller, PAYLOADS)
+        if readers:
+            try:
+                await self._rights.check(readers, request.digest)
+            except PayloadError as error:
+                self._payloads.remember(request.digest, error)
+                raise
         asked = (request.digest, request.offset, request.piece_bytes)
         async with aclosing(self._payloads.read(*asked)) as pieces:
             async for piece in pieces:
                 yield _encoded(piece)
 
-    def _check_machine(self, request: payload_pb2.DownloadPayloadRequest, caller: Caller) -> None:
-        """Raises `AccessDenied` for a machine of another part of the tree. Users have a role here instead."""
+    async def get_payload_owners(
+        self, request: payload_pb2.GetPayloadOwnersRequest, caller: Caller
+    ) -> payload_pb2.GetPayloadOwnersResponse:
+        """Tells a child controller which domains of its subtree own a payload."""
+        check_digest(request.digest, "digest")
+        self._check_below(caller)
+        problem = await self._rights.learn(request.digest)
+        below = caller.issued_by or self._own_domain
+        return payload_pb2.GetPayloadOwnersResponse(
+            domains=await self._rights.owners_within(below, request.digest), problem=problem
+        )
+
+    def _readers(self, caller: Caller) -> set[str]:
+        """Returns the domains for which a machine downloads. Raises `AccessDenied`.
+
+        Empty for users, who have a role in this controller's domain, and without TLS, where nobody is identified.
+        """
+        table, domain = self._state.authority, caller.issued_by
+        kind, _, name = caller.principal.partition(":")
+        if not domain or kind not in _MACHINES:
+            return set()
+        self._check_below(caller)
+        if kind == "controller":
+            return {domain, *table.subtree_of(domain)}
+        # The certificates of a domain without a controller are those of the domain above.
+        if kind == "relay":
+            served = set(delivered_domains(table, delivering_controller(table, domain) or ""))
+        else:
+            home = home_of(self._state, f"nodes/{name}")
+            served = {home.domain} if home is not None else set()
+        return {domain, *(each for each in served if table.is_within(each, domain))}
+
+    def _check_below(self, caller: Caller) -> None:
+        """Raises `AccessDenied` for a machine of another part of the tree."""
         domain = caller.issued_by
-        is_machine = caller.principal.partition(":")[0] in METHODS[method_of(request)].machines
-        if is_machine and domain and not self._state.authority.is_within(domain, self._own_domain):
+        if domain and not self._state.authority.is_within(domain, self._own_domain):
             raise AccessDenied(
                 f"{caller.principal} belongs to {domain}, which is not below {self._own_domain}: it gets payloads from "
                 "the controller of its own domain",

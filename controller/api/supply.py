@@ -30,6 +30,7 @@ from controller.fleet.supply.purls import (
 from controller.fleet.supply.sbom import Named, Reference, Sbom
 from controller.fleet.supply.version_ranges import BadRange, VersionRange
 from controller.fleet.twin.fields import check_id, check_text
+from controller.fleet.twin.node import NodeAt
 from controller.readmodel.sboms.exposure import INVALID, NEVER, Judged
 from controller.readmodel.sboms.store import Found
 from controller.reconcilers.sbom_index import LiveSboms
@@ -140,8 +141,8 @@ class SupplyQueries(Part):
                 field="compare_with",
                 subject=subject,
             )
-        new = await _document(self._sboms, subject, versions[0].digest)
-        old = await _document(self._sboms, subject, digest)
+        new = await _document(self._sboms, at, versions[0].digest)
+        old = await _document(self._sboms, at, digest)
         if new is not None and old is not None:
             reply.compared = True
             reply.changes.extend(_changes(old, new))
@@ -247,12 +248,12 @@ def _word(judged: Judged, row: int) -> artifact_pb2.Exposure:
     return artifact_pb2.EXPOSURE_NOT_AFFECTED
 
 
-async def _document(sboms: LiveSboms, subject: str, digest: str) -> Sbom | None:
+async def _document(sboms: LiveSboms, at: NodeAt, digest: str) -> Sbom | None:
     """Returns a document of a node's lineage, or None. An older one is found only if it is a single chunk."""
-    named = sboms.sbom_of(subject)
+    named = sboms.sbom_of(at.subject)
     if named is None or named.digest != digest:
         named = Named(Reference(digest, (digest,)), NEVER)
-    return await sboms.document(named)
+    return await sboms.document(at.home.domain, named)
 
 
 def _changes(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:

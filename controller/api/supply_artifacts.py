@@ -16,11 +16,16 @@ from controller.api.supply_fields import (
     check_envelopes,
     check_supply_policy,
 )
+from controller.api.uploads import give, owner_of_upload
 from controller.auth.caller import Caller
+from controller.auth.methods import method_of
+from controller.auth.roles import Role
 from controller.errors.exceptions import ServiceError
-from controller.fleet.facts import Facts
+from controller.fleet.command.targets import delivering_controller
+from controller.fleet.facts import Facts, body_of
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.supply.admission_policy import is_stale, standing_verdict
+from controller.fleet.supply.content_rights import digests_in
 from controller.fleet.supply.documents import BadDocument
 from controller.fleet.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
 from controller.fleet.supply.trust import effective_policy, trust_digest
@@ -28,10 +33,12 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.reconcilers.artifact_verifier import ArtifactVerifier
 from controller.replica.blobs import MAX_CHUNK_BYTES, StoreFull, ValueStore
+from controller.replica.owners import Owners
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidWrite
+from federation.identifiers import Key
 from souverix.v1 import artifact_pb2, observation_pb2
 from trust.documents import sha256_digest
 
@@ -45,6 +52,8 @@ UPLOAD_TIMEOUT_S: Final = 120.0
 #: Size of the chunks in which a document is stored, in bytes.
 CHUNK_BYTES: Final = 128 * 1024
 
+_UPLOAD: Final = method_of(artifact_pb2.UploadSbomRequest())
+
 
 class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     """The artifacts of one replica. Each write is followed by a verdict."""
@@ -54,9 +63,10 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     )
     check = staticmethod(check_artifact_spec)
 
-    def __init__(self, replica: Replica, judge: ArtifactVerifier) -> None:
+    def __init__(self, replica: Replica, judge: ArtifactVerifier, owners: Owners) -> None:
         super().__init__(replica)
         self._judge = judge
+        self._owners = owners
 
     def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
         """Adds the verdict."""
@@ -76,10 +86,17 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Declares an artifact, and verifies it."""
+        await self._hand_down(request, caller, request.domain, digests_in(request.spec))
         return await self._verified(await super().create(request, caller))
 
     async def update(self, request: Any, caller: Caller) -> Any:
         """Changes an artifact, and verifies it."""
+        domain, subject = self.kind.named(request.artifact.name)
+        held = body_of(self._state, Key(domain, subject, self.kind.aspect))
+        if held is not None:
+            # Somebody else may have named the digests that stay. Changing a label must not give their content away.
+            fresh = digests_in(request.artifact.spec) - digests_in(held)
+            await self._hand_down(request, caller, domain, fresh)
         return await self._verified(await super().update(request, caller))
 
     async def attach_envelope(
@@ -116,6 +133,19 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         standing = artifact.verdict if artifact.HasField("verdict") else None
         return artifact_pb2.VerifyArtifactResponse(verdict=verdict, standing=standing)
 
+    async def _hand_down(
+        self, request: Any, caller: Caller, domain: str, digests: set[str]
+    ) -> None:
+        """Gives content to a domain below, if the caller who declares it there has all that this controller holds.
+
+        This comes before the write, because nodes and the verifier follow the write at once. Raises `ServiceError`.
+        """
+        own = self._own_domain
+        is_below = domain != own and self._state.authority.is_within(domain, own)
+        has_it = self._replica.gate.allows(Role.OPERATOR, caller, own)
+        if is_below and has_it and not request.validate_only:
+            await give(self._owners, domain, digests)
+
     async def _verified(self, reply: Any) -> Any:
         """Adds the verdict to the response of a write. The master-of-record has done so for a forwarded write."""
         artifact = reply.artifact
@@ -146,14 +176,15 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
 class SbomUploads(Part):
     """Receives uploads of SBOMs and stores the documents."""
 
-    def __init__(self, values: ValueStore) -> None:
+    def __init__(self, replica: Replica, values: ValueStore) -> None:
+        super().__init__(replica)
         self._values = values
         self._in_progress = 0
 
     async def upload_sbom(
         self, requests: AsyncIterator[Any], caller: Caller
     ) -> artifact_pb2.UploadSbomResponse:
-        """Stores an SBOM. Raises `InvalidWrite`, `ServiceError`."""
+        """Stores an SBOM. Raises `AccessDenied`, `InvalidWrite`, `NotFound`, `ServiceError`."""
         if self._in_progress >= MAX_UPLOADS:
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -163,7 +194,7 @@ class SbomUploads(Part):
         self._in_progress += 1
         try:
             async with asyncio.timeout(UPLOAD_TIMEOUT_S):
-                return await self._take(requests)
+                return await self._take(requests, caller)
         except TimeoutError as error:
             raise ServiceError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -173,9 +204,12 @@ class SbomUploads(Part):
         finally:
             self._in_progress -= 1
 
-    async def _take(self, requests: AsyncIterator[Any]) -> artifact_pb2.UploadSbomResponse:
-        document = bytearray()
+    async def _take(
+        self, requests: AsyncIterator[Any], caller: Caller
+    ) -> artifact_pb2.UploadSbomResponse:
+        document, owner = bytearray(), ""
         async for request in requests:
+            owner = owner or self._owner(request.domain, caller)
             if len(request.data) > MAX_CHUNK_BYTES:
                 raise InvalidWrite(
                     f"a piece is {len(request.data)} bytes; at most {MAX_CHUNK_BYTES} are allowed",
@@ -191,12 +225,32 @@ class SbomUploads(Part):
             raise InvalidWrite(
                 f"the SBOM is refused: {error}", field="data", document_reason=error.reason
             ) from error
+        reference = await self._keep(content)
+        await give(self._values.owners.uploaded, owner, [reference.digest])
         return artifact_pb2.UploadSbomResponse(
-            sbom=await self._keep(content),
+            sbom=reference,
             spec_version=sbom.spec_version,
             component_count=sbom.component_count,
             unidentified_count=sbom.unidentified_count,
         )
+
+    def _owner(self, domain: str, caller: Caller) -> str:
+        """Returns the domain that will own a document. Raises `AccessDenied`, `InvalidWrite`, `NotFound`.
+
+        Operators of a domain below may store here only if this controller needs the document to verify their artifacts.
+        """
+        table, me = self._state.authority, self._replica.config.controller.id
+        record = table.records.get(domain)
+        is_needed = record is not None and (
+            me in (record.master_of_record, delivering_controller(table, domain))
+        )
+        gate = self._replica.gate
+        if not (is_needed and gate.allows(Role.OPERATOR, caller, domain)):
+            action = (
+                "storing an SBOM here, and not at the master-of-record of the artifact's domain,"
+            )
+            gate.require(Role.OPERATOR, f"{_UPLOAD} for {action}", caller, self._own_domain)
+        return owner_of_upload(self._replica, domain)
 
     async def _keep(self, content: bytes) -> observation_pb2.BlobRef:
         pieces = [content[at : at + CHUNK_BYTES] for at in range(0, len(content), CHUNK_BYTES)]

@@ -64,6 +64,8 @@ def place_of(method: MethodDescriptor, scope: int) -> Place:
     """Returns where the role for a method is needed: as its option `scope` says, or by the fields of its request."""
     if scope:
         return _DECLARED[scope]
+    if method.client_streaming:  # The call is admitted before its first request has come.
+        return Place.OWN
     fields = method.input_type.fields_by_name
     first = method.input_type.fields_by_number.get(1)
     if method.name.startswith("Update") and first is not None and first.message_type is not None:

@@ -19,7 +19,7 @@ from typing import BinaryIO
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 
-from backups.layout import BLOBS, FILES, LOG, PAYLOADS
+from backups.layout import BLOBS, FILES, LOG, OWNERS, PAYLOADS
 from backups.writer import BackupWriter
 from controller.config.named_files import NamedFile, named_files
 from controller.eventlog.archive.archived_log import ArchivedLog, gather
@@ -120,6 +120,7 @@ class BackupMaker:
             at = Head(segment.end, segment.hash_after, at.nonce)
         if at != self._head:
             raise LogCorrupt(f"the log does not come to its hash at {at.next_offset}")
+        yield writer.member(OWNERS, await sources.values.owners.dump())
         for digest in self._blobs:
             # A damaged blob is as good as none: the controller requests it again.
             with suppress(ChunkMissing):

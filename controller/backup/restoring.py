@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from backups.layout import BLOBS, CONFIGURATION, FILES, LOG, PAYLOADS
+from backups.layout import BLOBS, CONFIGURATION, FILES, LOG, MAX_OWNERS_BYTES, OWNERS, PAYLOADS
 from backups.reader import BackupReader, Member
 from controller.backup.making import MAX_FILE_BYTES
 from controller.config.named_files import NamedFile, named_files
@@ -26,6 +26,7 @@ from controller.readmodel.store.connections import Connections, StoreInUse
 from controller.replica.blobs import MAX_CHUNK_BYTES, ValueStore
 from controller.replica.configured_log import open_log
 from controller.replica.files_beside_log import IncarnationFile, witness_in
+from controller.replica.owners import set_adopted
 from payloads.files import ARRIVING, KEPT, PayloadStore, on_disk
 from souverix.v1.backup_pb2 import Backup
 from trust.durable_files import write_durably
@@ -124,6 +125,8 @@ class _Restore:
         self._restored = Restored()
 
     async def run(self, reader: BackupReader, progress: Progress) -> Restored:
+        # Content of a backup without owners is adopted at the next start.
+        await asyncio.to_thread(self._set_adopted, False)
         for member in reader.members():
             await self._put(member)
             progress(member.size)
@@ -138,6 +141,9 @@ class _Restore:
         name = member.name
         if name.startswith(LOG):
             await asyncio.to_thread(self._log.directory.add, member.content(MAX_SEGMENT_BYTES))
+        elif name == OWNERS:
+            await self._values.owners.load(member.content(MAX_OWNERS_BYTES))
+            await asyncio.to_thread(self._set_adopted, True)
         elif name.startswith(BLOBS):
             data = member.content(MAX_CHUNK_BYTES)
             await self._values.put(f"sha256:{name.removeprefix(BLOBS)}", data)
@@ -147,6 +153,10 @@ class _Restore:
             named = self._named.get(name.removeprefix(FILES))
             if named is not None:
                 self._put_file(named, member.content(MAX_FILE_BYTES))
+
+    def _set_adopted(self, adopted: bool) -> None:
+        for store in (self._values, self._payloads):
+            set_adopted(store.directory, adopted)
 
     def _put_payload(self, digest: str, member: Member) -> None:
         held = self._payloads.look(digest)

@@ -21,6 +21,7 @@ from controller.nodelink.reports import (
 from controller.nodelink.staging import Staging, Violation, evidence_of
 from controller.replica.blobs import ValueStoreError
 from controller.replica.journal import Journal
+from controller.replica.owners import Owned
 from controller.replica.patient_commits import commit, room_for_reports, submissions
 from federation.errors import InvalidWrite
 from federation.identifiers import Key
@@ -120,8 +121,8 @@ class Deposits:
         try:
             for raw in staging.reports[highest + 1 - staging.first :]:
                 report = nodelink_pb2.Report.FromString(raw)
-                named = chunks_of(report.inventory)
-                if named and await self._desk.values.missing(named):
+                named = (Owned(home.domain, digest) for digest in chunks_of(report.inventory))
+                if await self._desk.values.lacking(named):
                     ack.problem = (
                         f"report {report.sequence} names blobs that only the node can bring"
                     )

@@ -18,6 +18,7 @@ from controller.fleet.facts import Facts, home_of, timestamp
 from controller.nodelink.link import Link
 from controller.replica.blobs import DIGEST_PATTERN, StoreFull, ValueStore
 from controller.replica.journal import Journal
+from controller.replica.owners import Owned
 from controller.replica.patient_commits import (
     MAX_SUBMISSION_BYTES,
     MAX_SUBMISSION_FACTS,
@@ -60,7 +61,7 @@ class NodeMoved(Exception):
 class _Waiting:
     report: nodelink_pb2.Report
     size: int
-    #: Chunks that are not stored here yet. None: not looked up yet.
+    #: Chunks that the node's domain has not sent yet. None: not looked up yet.
     missing: set[str] | None
 
 
@@ -131,7 +132,7 @@ class ReportIntake:
         if chunk.digest not in self._wanted:
             return
         try:
-            await self._values.put(chunk.digest, chunk.data)
+            await self._values.put(chunk.digest, chunk.data, self._link.domain)
         except StoreFull as error:
             if not self._refused:
                 facts = {"node": self._link.node, "error": str(error)}
@@ -173,7 +174,8 @@ class ReportIntake:
             named = chunks_of(waiting.report.inventory)
             if len(self._wanted) + len(named) > MAX_CHUNKS_WANTED and self._wanted:
                 return
-            missing = await self._values.missing(named)
+            lacking = await self._values.lacking(Owned(self._link.domain, d) for d in named)
+            missing = [each.digest for each in lacking]
             waiting.missing = set(missing)
             fresh = [digest for digest in missing if digest not in self._wanted]
             if fresh:

@@ -24,11 +24,12 @@ from controller.fleet.supply.admission_policy import (
     verdict_of,
 )
 from controller.fleet.supply.artifact_verdict import judge
+from controller.fleet.supply.content_rights import may_have
 from controller.fleet.supply.envelopes import sign_summary
 from controller.fleet.supply.sbom import MAX_SBOM_BYTES
 from controller.fleet.supply.trust import trust_of
 from controller.reconcilers.reconciler import Outcome, Reconciler
-from controller.replica.blobs import ValueStore, ValueStoreError
+from controller.replica.blobs import ValueStore, ValueStoreError, chunks_in
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.identifiers import Key
@@ -87,7 +88,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         """Returns the unsigned verdict by the trust settings of `domain`, or of `of_domain`, which is below it."""
         believer = of_domain or domain
         trust = trust_of(self.state, believer)
-        sbom = await self._document(spec.sbom) if spec.HasField("sbom") else None
+        sbom = await self._document(domain, spec.sbom) if spec.HasField("sbom") else None
         above = trust_above(self.state, believer)
         found = await asyncio.to_thread(judge, spec, trust, sbom, now_ms, *above)
         return verdict_of(found, spec, trust.digest, self.me, now_ms)
@@ -117,11 +118,15 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             key = Key(domain, subject, "artifact_verdict")
             proposal.write(*key, verdict, principal=self.principal)
 
-    async def _document(self, reference: observation_pb2.BlobRef) -> bytes | None:
-        """Returns the SBOM that a reference names, or None if it is not stored here."""
-        chunks = [chunk.digest for chunk in reference.chunks] or [reference.digest]
+    async def _document(self, domain: str, reference: observation_pb2.BlobRef) -> bytes | None:
+        """Returns the SBOM that an artifact names, or None if it is not stored here for the artifact's domain."""
+        table, own = self.state.authority, self.replica.config.controller.domain
+        if not table.is_within(own, domain):
+            owners = await self._values.owners.uploaded.of(reference.digest)
+            if not may_have(self.state, own, table.subtree_of(domain), reference.digest, owners):
+                return None
         with contextlib.suppress(ValueStoreError):
-            return await self._values.whole(chunks, MAX_SBOM_BYTES)
+            return await self._values.whole(chunks_in(reference), MAX_SBOM_BYTES)
         return None
 
 

@@ -2,13 +2,13 @@
 
 A node's inventory names its SBOM document. A document that is not in the index is read once from the blobs, in a
 worker thread. Until its chunks have arrived, its nodes count as not read. The indexed documents are kept across
-restarts. Which node has which document is read again from the state at each start.
+restarts. A document that others have sent counts for a node only once the node's domain has sent it, too.
+Which node has which document is read again from the state at each start.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import threading
 from collections import OrderedDict
@@ -31,6 +31,7 @@ from controller.readmodel.sboms.exposure import INVALID, NO_SBOM, NOT_READ, Node
 from controller.readmodel.sboms.store import Document, SbomStore
 from controller.reconcilers.sbom_lineage import Lineage
 from controller.replica.blobs import ValueStore, ValueStoreError
+from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
@@ -56,8 +57,12 @@ TRIED_AT_ONCE: Final = 256
 #: inventory arrives.
 MAX_WAITING: Final = 100_000
 
-#: Documents kept in memory, by digest. Most nodes share a few documents.
+#: Documents kept in memory, by domain and digest. Most nodes share a few documents.
 KNOWN_KEPT: Final = 65_536
+
+
+#: A domain, and a document that one of its nodes names.
+_Claim = tuple[str, Reference]
 
 
 class LiveSboms:
@@ -74,9 +79,9 @@ class LiveSboms:
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         #: Nodes to look at, and `DOCUMENTS` to read missing documents.
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
-        self._known: OrderedDict[str, Document] = OrderedDict()
+        self._known: OrderedDict[Owned, Document] = OrderedDict()
         #: Missing documents, and the nodes that have them.
-        self._waiting: dict[Reference, set[str]] = {}
+        self._waiting: dict[_Claim, set[str]] = {}
 
     @property
     def store(self) -> SbomStore:
@@ -110,22 +115,23 @@ class LiveSboms:
 
     def sbom_of(self, subject: str) -> Named | None:
         """Returns the SBOM that a node's inventory names, or None. A cold node stays cold."""
+        return self._claim_of(subject)[1]
+
+    async def document(self, domain: str, named: Named) -> Sbom | None:
+        """Returns a document's contents, or None if it is not stored here for this domain, or is invalid."""
+        content = await self._content((domain, named.reference))
+        found = await asyncio.to_thread(read_named, content, named.digest) if content else None
+        return found if isinstance(found, Sbom) else None
+
+    def _claim_of(self, subject: str) -> tuple[str, Named | None]:
+        """Returns the domain of a node, and the SBOM that its inventory names."""
         state = self._replica.state
         if not any(may_be(state, at, subject, NAMES_VALUES) for at in domains_of(state, subject)):
-            return None
+            return "", None
         facts = Scan(state)
         home = home_of(facts, subject)
         winner = facts.winner(Key(home.domain, subject, "inventory")) if home else None
-        return named_by(winner.body()) if winner is not None else None
-
-    async def document(self, named: Named) -> Sbom | None:
-        """Returns a document's contents, or None if it is not stored here or is invalid."""
-        with contextlib.suppress(ValueStoreError, OSError):
-            content = await self._values.whole(named.reference.chunks, MAX_SBOM_BYTES)
-            if content is not None:
-                found = await asyncio.to_thread(read_named, content, named.digest)
-                return found if isinstance(found, Sbom) else None
-        return None
+        return (home.domain, named_by(winner.body())) if home and winner is not None else ("", None)
 
     def _look_at_all(self) -> None:
         self._queue.scan(self._subjects)
@@ -142,8 +148,8 @@ class LiveSboms:
         return row if row is not None else self._replica.nodes.read_now(subject)
 
     async def _look(self, subject: str) -> None:
-        named = self.sbom_of(subject)
-        document = await self._indexed(named.digest) if named is not None else None
+        domain, named = self._claim_of(subject)
+        document = await self._indexed(Owned(domain, named.digest)) if named is not None else None
         row = self._row_of(subject)
         if row is None:
             return
@@ -155,64 +161,69 @@ class LiveSboms:
             self.lineage.saw(subject, named.digest, named.observed_ms, document)
         else:
             self.nodes.put(row, NOT_READ, named.observed_ms)
-            if named.reference in self._waiting or len(self._waiting) < MAX_WAITING:
-                self._waiting.setdefault(named.reference, set()).add(subject)
+            claim = (domain, named.reference)
+            if claim in self._waiting or len(self._waiting) < MAX_WAITING:
+                self._waiting.setdefault(claim, set()).add(subject)
                 self._queue.add(DOCUMENTS)
 
-    async def _indexed(self, digest: str) -> Document | None:
-        """Returns a document of the index, or None if it is not there."""
-        if digest not in self._known:
-            self._remember(await asyncio.to_thread(self.store.known, {digest}))
-        return self._known.get(digest)
+    async def _indexed(self, owned: Owned) -> Document | None:
+        """Returns a document of the index, or None if it is not there, or the domain has not sent it."""
+        if owned not in self._known and not await self._values.owners.reported.unproven([owned]):
+            found = await asyncio.to_thread(self.store.known, {owned.digest})
+            if owned.digest in found:
+                self._remember(owned, found[owned.digest])
+        return self._known.get(owned)
 
-    def _remember(self, documents: dict[str, Document]) -> None:
-        self._known.update(documents)
-        while len(self._known) > KNOWN_KEPT:
+    def _remember(self, owned: Owned, document: Document) -> None:
+        self._known[owned] = document
+        if len(self._known) > KNOWN_KEPT:
             self._known.popitem(last=False)
 
     async def _read_some(self) -> None:
         """Reads those missing documents that have arrived."""
-        lot: dict[Reference, Sbom | str] = {}
-        for reference in list(islice(self._waiting, TRIED_AT_ONCE)):
-            content = await self._content(reference)
+        lot: dict[_Claim, Sbom | str] = {}
+        for claim in list(islice(self._waiting, TRIED_AT_ONCE)):
+            content = await self._content(claim)
             if content is None:
                 # Moved to the end, so that the others are tried first.
-                self._waiting[reference] = self._waiting.pop(reference)
+                self._waiting[claim] = self._waiting.pop(claim)
                 continue
-            found = await asyncio.to_thread(read_named, content, reference.digest)
+            found = await asyncio.to_thread(read_named, content, claim[1].digest)
             if found is None:
-                self._refuse(reference)
+                self._refuse(claim)
                 continue
-            lot[reference] = found
+            lot[claim] = found
             if len(lot) >= LOT:
                 await self._index(lot)
                 lot = {}
         if lot:
             await self._index(lot)
 
-    async def _content(self, reference: Reference) -> bytes | None:
-        """Returns a document's bytes, or None while chunks are missing. Returns b"" if they cannot be read."""
-        if await self._values.missing(reference.chunks):
-            return None
+    async def _content(self, claim: _Claim) -> bytes | None:
+        """Returns a document's bytes, or None while the domain lacks chunks. Returns b"" if they cannot be read."""
+        domain, reference = claim
         try:
+            if await self._values.lacking(Owned(domain, chunk) for chunk in reference.chunks):
+                return None
             return await self._values.whole(reference.chunks, MAX_SBOM_BYTES)
         except (ValueStoreError, OSError):
             return b""
 
-    def _refuse(self, reference: Reference) -> None:
+    def _refuse(self, claim: _Claim) -> None:
         """Marks the nodes' SBOM as invalid: its chunks do not match the digest. The real document may be valid."""
-        for subject in self._waiting.pop(reference, ()):
+        for subject in self._waiting.pop(claim, ()):
             row = self._row_of(subject)
             if row is not None:
                 self.nodes.put(row, INVALID, 0)
 
-    async def _index(self, lot: dict[Reference, Sbom | str]) -> None:
-        documents = [(reference.digest, found) for reference, found in lot.items()]
+    async def _index(self, lot: dict[_Claim, Sbom | str]) -> None:
+        proven = {claim: Owned(claim[0], claim[1].digest) for claim in lot}
+        await self._values.owners.reported.add(proven.values())
+        documents = [(proven[claim].digest, found) for claim, found in lot.items()]
         added = await asyncio.to_thread(self.store.add, documents)
-        self._remember(added)
-        for reference in lot:
-            if reference.digest in added:
-                for subject in self._waiting.pop(reference, ()):
-                    self._queue.add(subject)
+        for claim, owned in proven.items():
+            if owned.digest in added:
+                self._remember(owned, added[owned.digest])
+                self._queue.add_all(self._waiting.pop(claim, ()))
         if len(added) < len({digest for digest, _ in documents}):
             _log.error("the index of SBOMs is full", extra={"path": str(self._path)})

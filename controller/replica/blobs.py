@@ -4,6 +4,8 @@ content.
 A chunk is written to a temporary file, flushed, and renamed; then its directory is flushed. So a chunk that exists is
 complete. The replicas of a controller may share a directory, because two writers of the same name write the same bytes.
 Every read verifies the digest, so damaged data is never passed on.
+
+A chunk is stored once, but each domain must send it before it may have it (`owners.py`).
 """
 
 from __future__ import annotations
@@ -14,6 +16,8 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from controller.replica.owners import Owned, Ownership
+from souverix.v1 import observation_pb2
 from trust.documents import sha256_digest
 from trust.durable_files import sync_directory, write_durably
 
@@ -42,11 +46,17 @@ class StoreFull(ValueStoreError):
     """The store or its disk is full. An operator must free space, or nodes must report less."""
 
 
+def chunks_in(blob: observation_pb2.BlobRef) -> list[str]:
+    """Returns the digests of a blob's chunks. A blob without a list of chunks is itself one chunk."""
+    return [chunk.digest for chunk in blob.chunks] or [blob.digest]
+
+
 class ValueStore:
     """The chunks below one directory. Disk operations run in worker threads."""
 
     def __init__(self, directory: Path, max_bytes: int = MAX_STORE_BYTES) -> None:
-        self._directory = directory
+        self.owners = Ownership(directory / "owners")
+        self.directory = directory
         self._max_bytes = max_bytes
         self._size_bytes: int | None = None
         self._writing = asyncio.Lock()
@@ -54,6 +64,12 @@ class ValueStore:
     async def get(self, digest: str) -> bytes:
         """Returns a chunk. Raises `ChunkMissing`, `InvalidChunk`, `OSError`."""
         return await asyncio.to_thread(self._read, self._path(digest), digest)
+
+    async def get_owned(self, chunk: Owned) -> bytes:
+        """Returns a chunk that a domain has reported. Raises like `get`, also if only others have reported it."""
+        if await self.owners.reported.unproven([chunk]):
+            raise ChunkMissing(f"chunk {chunk.digest} is not here")
+        return await self.get(chunk.digest)
 
     async def whole(self, chunks: Iterable[str], max_bytes: int) -> bytes | None:
         """Returns the value that consists of these chunks, in order; None when a chunk is missing.
@@ -78,8 +94,20 @@ class ValueStore:
             lambda: [d for d, path in paths.items() if not path.exists()]
         )
 
-    async def put(self, digest: str, data: bytes) -> None:
-        """Stores a chunk durably, unless it is here already. Raises `InvalidChunk`, `StoreFull`."""
+    async def lacking(self, claimed: Iterable[Owned]) -> list[Owned]:
+        """Returns those chunks that their domains must still send, each once, in order. Leaves out invalid ones."""
+        claims = [each for each in dict.fromkeys(claimed) if each.is_valid]
+        if not claims:
+            return []
+        unproven = await self.owners.reported.unproven(claims)
+        missing = set(await self.missing(each.digest for each in claims))
+        return [each for each in claims if each in unproven or each.digest in missing]
+
+    async def put(self, digest: str, data: bytes, reported_by: str = "") -> None:
+        """Stores a chunk durably, unless it is here already. The domain `reported_by` then owns it.
+
+        Raises `InvalidChunk`, `StoreFull`.
+        """
         path = self._path(digest)
         if len(data) > MAX_CHUNK_BYTES:
             raise InvalidChunk(
@@ -90,25 +118,27 @@ class ValueStore:
         async with self._writing:
             try:
                 await asyncio.to_thread(self._write, path, data)
+                if reported_by:
+                    await self.owners.reported.add([Owned(reported_by, digest)])
             except OSError as error:
                 raise StoreFull(
-                    f"{self._directory} takes no blobs ({error.strerror}); make room on its disk"
+                    f"{self.directory} takes no blobs ({error.strerror}); make room on its disk"
                 ) from error
 
     def digests(self) -> list[str]:
         """Returns the digests of all chunks. Blocks."""
-        found = (f"sha256:{path.name}" for path in self._directory.glob("??/*"))
+        found = (f"sha256:{path.name}" for path in self.directory.glob("??/*"))
         return sorted(filter(DIGEST_PATTERN.fullmatch, found))
 
     def size_bytes(self) -> int:
         """Returns the total size, with the few files that interrupted writes left behind. Blocks."""
-        return sum(path.stat().st_size for path in self._directory.glob("??/*"))
+        return sum(path.stat().st_size for path in self.directory.glob("??/*"))
 
     def _path(self, digest: str) -> Path:
         if not DIGEST_PATTERN.fullmatch(digest):
             raise InvalidChunk(f"{digest[:80]!r} is no digest (sha256: and 64 hexadecimal digits)")
         name = digest.partition(":")[2]
-        return self._directory / name[:2] / name
+        return self.directory / name[:2] / name
 
     def _read(self, path: Path, digest: str) -> bytes:
         try:
@@ -132,5 +162,5 @@ class ValueStore:
             )
         path.parent.mkdir(parents=True, exist_ok=True)
         write_durably(path, data, private=True)
-        sync_directory(self._directory)
+        sync_directory(self.directory)
         self._size_bytes += len(data)

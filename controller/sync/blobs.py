@@ -4,22 +4,28 @@ A chunk is requested when an event that names it arrives. When a session begins,
 inventories are requested again. The event is acknowledged only when its chunks are here
 (`federation/pending_acknowledgements.py`). A parent may request a chunk that a child has not delivered yet. It gets the
 answer when the chunk arrives.
+
+A chunk is always requested and sent for one domain, and only if that domain owns it. So an event that names the chunk
+of another domain gives no right to it, at any level.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import groupby, islice
+from operator import attrgetter
 from typing import Any
 
 from google.protobuf.message import DecodeError
 
 from controller.errors.exceptions import DataKept
 from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
-from controller.replica.blobs import DIGEST_PATTERN, ValueStore, ValueStoreError
+from controller.replica.blobs import ValueStore, ValueStoreError, chunks_in
+from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms
@@ -55,10 +61,10 @@ NODES_COMPARED_AT_ONCE = 500
 class _Asked:
     """The chunks that are requested from one session's peer. Dictionaries keep the order."""
 
-    under_way: set[str] = field(default_factory=set)
-    to_ask: dict[str, None] = field(default_factory=dict)
+    under_way: set[Owned] = field(default_factory=set)
+    to_ask: dict[Owned, None] = field(default_factory=dict)
     #: All chunks that this peer may deliver: being looked up, to be requested, or requested.
-    expected: set[str] = field(default_factory=set)
+    expected: set[Owned] = field(default_factory=set)
     #: True once all events received before this session were checked for missing chunks.
     compared: bool = False
     #: True while nothing is requested, because the peer has used up its limit.
@@ -80,7 +86,7 @@ class Blobs:
         self._budgets = budgets
         self._note_refusal = note_refusal
         self._asked: dict[SessionDriver, _Asked] = {}
-        self._owed: dict[str, set[SessionDriver]] = {}
+        self._owed: dict[Owned, set[SessionDriver]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def live(self, driver: SessionDriver) -> None:
@@ -91,33 +97,35 @@ class Blobs:
     def ended(self, driver: SessionDriver) -> None:
         """Ends the exchange on a session. Chunks that are still missing are requested in the next one."""
         self._asked.pop(driver, None)
-        for digest in list(self._owed):
-            self._settle(driver, digest)
+        for owned in list(self._owed):
+            self._settle(driver, owned)
 
     def arriving(self, driver: SessionDriver, runs: Iterable[event_pb2.Run]) -> None:
         """Delays the acknowledgement of arriving events until the chunks that they name are here."""
-        named: dict[tuple[StreamId, int], list[str]] = {}
+        named: dict[tuple[StreamId, int], list[Owned]] = {}
         for run in runs:
-            if run.stream.lane == int(Lane.TELEMETRY) and not self._kept_from_here(
-                run.stream.domain
+            domain = run.stream.domain
+            if run.stream.lane == int(Lane.TELEMETRY) and not (
+                self._kept_from_here(domain) or self._is_foreign(driver, domain)
             ):
                 named.update(named_by(run))
         asked = self._asked.get(driver)
         if not named or asked is None:
             return
-        for (stream, sequence), digests in named.items():
-            driver.session.hold(stream, sequence, digests)
-            asked.expected.update(digests)
-        self._spawn(self._look_up(driver, asked, [d for each in named.values() for d in each]))
+        for (stream, sequence), chunks in named.items():
+            driver.session.hold(stream, sequence, chunks)
+            asked.expected.update(chunks)
+        self._spawn(self._look_up(driver, asked, [c for each in named.values() for c in each]))
 
     def take_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
         """Answers a peer's request for chunks."""
-        self._spawn(self._answer(driver, list(want.digests[:ASKED_AT_ONCE])))
+        wanted = [Owned(want.domain, digest) for digest in want.digests[:ASKED_AT_ONCE]]
+        self._spawn(self._answer(driver, want.domain, wanted))
 
     def take_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
         """Handles a chunk from a peer, or the peer's message that it has lost the chunk."""
         asked = self._asked.get(driver)
-        if asked is not None and chunk.digest in asked.under_way:
+        if asked is not None and Owned(chunk.domain, chunk.digest) in asked.under_way:
             self._spawn(self._keep(driver, asked, chunk))
 
     async def _compare(self, driver: SessionDriver) -> None:
@@ -136,30 +144,31 @@ class Blobs:
                         continue
                     for write in scan.siblings(Key(domain, subject, "inventory")):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)
-                        named[stream, write.sequence] = digests_of(write.body())
-                missing = await self._values.missing(d for each in named.values() for d in each)
+                        named[stream, write.sequence] = _chunks_of(domain, write.body())
+                missing = await self._values.lacking(c for each in named.values() for c in each)
                 lacking = set(missing)
-                for (stream, sequence), digests in named.items():
-                    driver.session.hold(stream, sequence, [d for d in digests if d in lacking])
+                for (stream, sequence), chunks in named.items():
+                    driver.session.hold(stream, sequence, [c for c in chunks if c in lacking])
                 asked.expected.update(missing)
                 self._ask(driver, asked, missing)
+                await asyncio.sleep(0)
         asked.compared = True
         driver.values_compared()
-        for digest in [d for d in self._owed if not self._may_still_come(d)]:
-            self._pay(sync_pb2.Chunk(digest=digest, missing=True))
+        for owned in [each for each in self._owed if not self._may_still_come(each)]:
+            self._pay(sync_pb2.Chunk(**owned._asdict(), missing=True))
 
-    async def _look_up(self, driver: SessionDriver, asked: _Asked, digests: Sequence[str]) -> None:
-        missing = await self._values.missing(digests)
-        for digest in set(digests).difference(missing):
-            asked.expected.discard(digest)
-            driver.value_settled(digest)
+    async def _look_up(self, driver: SessionDriver, asked: _Asked, chunks: Sequence[Owned]) -> None:
+        missing = await self._values.lacking(chunks)
+        for owned in set(chunks).difference(missing):
+            asked.expected.discard(owned)
+            driver.value_settled(owned)
         self._ask(driver, asked, missing)
 
-    def _ask(self, driver: SessionDriver, asked: _Asked, digests: Iterable[str] = ()) -> None:
+    def _ask(self, driver: SessionDriver, asked: _Asked, chunks: Iterable[Owned] = ()) -> None:
         """Requests these chunks too, as far as the limit on requested chunks allows."""
-        for digest in digests:
-            if digest not in asked.under_way and len(asked.to_ask) < MAX_TO_ASK:
-                asked.to_ask[digest] = None
+        for owned in chunks:
+            if owned not in asked.under_way and len(asked.to_ask) < MAX_TO_ASK:
+                asked.to_ask[owned] = None
         if asked.waits or not asked.to_ask:
             return
         if driver in self._asked and driver.is_child and self._has_used_limit(driver):
@@ -167,11 +176,13 @@ class Blobs:
             self._spawn(self._ask_later(driver, asked))
             return
         fresh = list(islice(asked.to_ask, ASKED_AT_ONCE - len(asked.under_way)))
-        for digest in fresh:
-            del asked.to_ask[digest]
+        for owned in fresh:
+            del asked.to_ask[owned]
         asked.under_way.update(fresh)
-        if fresh and driver in self._asked:
-            driver.send(sync_pb2.Frame(want_chunks=sync_pb2.WantChunks(digests=fresh)))
+        if driver in self._asked:
+            for domain, same in groupby(fresh, attrgetter("domain")):
+                want = sync_pb2.WantChunks(domain=domain, digests=[each.digest for each in same])
+                driver.send(sync_pb2.Frame(want_chunks=want))
 
     def _has_used_limit(self, driver: SessionDriver) -> bool:
         waits = self._budgets.of(driver.session.peer).waits(monotonic_ms())
@@ -183,18 +194,18 @@ class Blobs:
         self._ask(driver, asked)
 
     async def _keep(self, driver: SessionDriver, asked: _Asked, chunk: sync_pb2.Chunk) -> None:
-        digest = chunk.digest
+        owned = Owned(chunk.domain, chunk.digest)
         stored = await self._store(driver, chunk)
-        asked.under_way.discard(digest)
+        asked.under_way.discard(owned)
         self._ask(driver, asked)
         if not stored and not chunk.missing:
             await asyncio.sleep(ASK_AGAIN_S)
-            self._ask(driver, asked, [digest])
+            self._ask(driver, asked, [owned])
             return
-        asked.expected.discard(digest)
+        asked.expected.discard(owned)
         for waiting in list(self._asked):
-            waiting.value_settled(digest)
-        if stored or not self._may_still_come(digest):
+            waiting.value_settled(owned)
+        if stored or not self._may_still_come(owned):
             self._pay(chunk)
 
     async def _store(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> bool:
@@ -209,76 +220,82 @@ class Blobs:
         if driver.is_child:
             self._budgets.of(driver.session.peer).take(Limited.BLOBS, 0, len(chunk.data))
         try:
-            await self._values.put(chunk.digest, chunk.data)
+            await self._values.put(chunk.digest, chunk.data, chunk.domain)
         except ValueStoreError as error:
             _log.warning("a chunk was not stored", extra={**facts, "error": str(error)})
             return False
         return True
 
-    async def _answer(self, driver: SessionDriver, digests: Sequence[str]) -> None:
-        if digests and (keeper := self._keeper_from(driver)):
-            await self._refuse(driver, digests, keeper)
+    async def _answer(self, driver: SessionDriver, domain: str, chunks: Sequence[Owned]) -> None:
+        if chunks and (keeper := self._keeper_from(driver, domain)):
+            await self._refuse(driver, chunks, keeper)
             return
-        for digest in digests:
+        is_foreign = self._is_foreign(driver, domain)
+        for owned in chunks:
             # Do this before reading the store: a chunk that arrives meanwhile is then sent to the waiting parent.
-            waits = not driver.is_child and self._owe(driver, digest)
-            try:
-                chunk = sync_pb2.Chunk(digest=digest, data=await self._values.get(digest))
-            except (ValueStoreError, OSError):
-                if waits:
-                    continue
-                chunk = sync_pb2.Chunk(digest=digest, missing=True)
-            if not waits or self._settle(driver, digest):
+            waits = not driver.is_child and self._owe(driver, owned)
+            chunk = sync_pb2.Chunk(**owned._asdict(), missing=True)
+            if not is_foreign:
+                with contextlib.suppress(ValueStoreError, OSError):
+                    chunk.data, chunk.missing = await self._values.get_owned(owned), False
+            if not waits or (not chunk.missing and self._settle(driver, owned)):
                 driver.send(sync_pb2.Frame(chunk=chunk))
 
-    def _keeper_from(self, driver: SessionDriver) -> str:
-        """Returns the domain that keeps the blobs of this controller from the parent, or an empty string."""
+    def _is_foreign(self, driver: SessionDriver, domain: str) -> bool:
+        """Tells whether the peer is a child, and a domain is known to be neither in its subtree nor above it."""
+        is_known = self._replica.state.authority.path_of(domain) is not None
+        return driver.is_child and is_known and not driver.session.shares(domain)
+
+    def _keeper_from(self, driver: SessionDriver, domain: str) -> str:
+        """Returns the domain that keeps the blobs of a domain from the parent, or an empty string."""
         if driver.is_child:
             return ""
-        state, own = self._replica.state, self._replica.config.controller.domain
-        return keeper_of(state, BLOBS, own, driver.session.peer_domain)
+        state, reader = self._replica.state, driver.session.peer_domain
+        own = self._replica.config.controller.domain
+        return keeper_of(state, BLOBS, own, reader) or keeper_of(state, BLOBS, domain, reader)
 
     def _kept_from_here(self, domain: str) -> bool:
         """Returns whether the blobs of a domain are kept from this controller, so that it must not request them."""
         own = self._replica.config.controller.domain
         return bool(keeper_of(self._replica.state, BLOBS, domain, own))
 
-    async def _refuse(self, driver: SessionDriver, digests: Sequence[str], keeper: str) -> None:
+    async def _refuse(self, driver: SessionDriver, chunks: Sequence[Owned], keeper: str) -> None:
         """Refuses chunks. The parent requested them before it knew the policy, or in spite of it."""
-        for digest in digests:
-            kept = sync_pb2.Chunk(digest=digest, missing=True, kept_by=keeper)
+        for owned in chunks:
+            kept = sync_pb2.Chunk(**owned._asdict(), missing=True, kept_by=keeper)
             driver.send(sync_pb2.Frame(chunk=kept))
-        words = f"blobs are kept in {keeper} by its data policy: {len(digests)} requested chunks"
+        words = f"blobs are kept in {keeper} by its data policy: {len(chunks)} requested chunks"
         await self._note_refusal(driver, "WantChunks", DataKept(words, domain=keeper))
 
-    def _owe(self, driver: SessionDriver, digest: str) -> bool:
+    def _owe(self, driver: SessionDriver, owned: Owned) -> bool:
         """Records that a parent waits for a chunk, unless it will not come, or too many are waited for."""
-        room = digest in self._owed or len(self._owed) < MAX_OWED
-        if driver not in self._asked or not room or not self._may_still_come(digest):
+        room = owned in self._owed or len(self._owed) < MAX_OWED
+        if driver not in self._asked or not room or not self._may_still_come(owned):
             return False
-        self._owed.setdefault(digest, set()).add(driver)
+        self._owed.setdefault(owned, set()).add(driver)
         return True
 
-    def _settle(self, driver: SessionDriver, digest: str) -> bool:
+    def _settle(self, driver: SessionDriver, owned: Owned) -> bool:
         """Removes this record. Returns False if it is already gone."""
-        waiting = self._owed.get(digest, set())
+        waiting = self._owed.get(owned, set())
         if driver not in waiting:
             return False
         waiting.discard(driver)
         if not waiting:
-            del self._owed[digest]
+            del self._owed[owned]
         return True
 
     def _pay(self, chunk: sync_pb2.Chunk) -> None:
-        for waiting in self._owed.pop(chunk.digest, ()):
-            if keeper := self._keeper_from(waiting):
-                self._spawn(self._refuse(waiting, [chunk.digest], keeper))
+        owned = Owned(chunk.domain, chunk.digest)
+        for waiting in self._owed.pop(owned, ()):
+            if keeper := self._keeper_from(waiting, chunk.domain):
+                self._spawn(self._refuse(waiting, [owned], keeper))
             else:
                 waiting.send(sync_pb2.Frame(chunk=chunk))
 
-    def _may_still_come(self, digest: str) -> bool:
+    def _may_still_come(self, owned: Owned) -> bool:
         """Returns whether a child may still deliver a chunk, now or after it has reconnected."""
-        if any(digest in asked.expected for asked in self._asked.values()):
+        if any(owned in asked.expected for asked in self._asked.values()):
             return True
         compared = {driver.session.peer for driver, asked in self._asked.items() if asked.compared}
         return any(child.controller not in compared for child in self._replica.config.children)
@@ -289,8 +306,8 @@ class Blobs:
         task.add_done_callback(self._tasks.discard)
 
 
-def named_by(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[str]]:
-    """Returns the digests of the chunks that the events of a run name. Malformed events name none; they are handled
+def named_by(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[Owned]]:
+    """Returns the chunks that the events of a run name. Malformed events name none; they are handled
     when the run is accepted.
     """
     named = {}
@@ -299,17 +316,13 @@ def named_by(run: event_pb2.Run) -> dict[tuple[StreamId, int], list[str]]:
         for sequence, raw in enumerate(run.events, run.first_sequence):
             event = event_pb2.Event.FromString(raw)
             if event.HasField("inventory") and event.inventory.blobs:
-                named[stream, sequence] = digests_of(event.inventory)
+                named[stream, sequence] = _chunks_of(stream.domain, event.inventory)
     except (DecodeError, InvalidWrite):
         return {}
     return named
 
 
-def digests_of(inventory: observation_pb2.Inventory) -> list[str]:
-    """Returns the digests of the chunks that an inventory names. A value without a list of chunks is itself one chunk.
-    Invalid digests are left out.
-    """
-    digests = []
-    for value in inventory.blobs:
-        digests += [chunk.digest for chunk in value.chunks] or [value.digest]
-    return [digest for digest in digests if DIGEST_PATTERN.fullmatch(digest)]
+def _chunks_of(domain: str, inventory: observation_pb2.Inventory) -> list[Owned]:
+    """Returns the chunks that an inventory of a domain names. Invalid digests are left out."""
+    named = (Owned(domain, digest) for blob in inventory.blobs for digest in chunks_in(blob))
+    return [each for each in named if each.is_valid]

@@ -19,6 +19,7 @@ from controller.eventlog.errors import LogError, LogUnavailable
 from controller.fleet.connectivity.peer_links import LevelSpan
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.replica.journal import Committed, Journal
+from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
 from controller.sync.comparing import StreamComparison
@@ -203,9 +204,9 @@ class SessionDriver:
         """Passes on an acknowledgement from a higher level."""
         self._carry_out(self.session.durable_above(domain, positions, monotonic_ms()))
 
-    def value_settled(self, digest: str) -> None:
+    def value_settled(self, chunk: Owned) -> None:
         """Tells the session that a chunk has arrived, or is lost. Events that name it may now be acknowledged."""
-        self._carry_out(self.session.value_settled(digest, monotonic_ms()))
+        self._carry_out(self.session.value_settled(chunk, monotonic_ms()))
 
     def values_compared(self) -> None:
         """Tells the session that all telemetry received earlier was checked for missing chunks."""

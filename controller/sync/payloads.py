@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import aclosing
+
+import grpc
 
 from controller.config.sections import ParentSection
 from controller.replica.replica import Replica
 from controller.sync.dialer import strategy_of
 from controller.sync.links import Links
-from payloads.download import Pieces, download
+from payloads.download import OPTIONS, Pieces, download
 from payloads.errors import PayloadUnavailable
 from payloads.link_limits import NO_LIMITS, LinkLimits
-from souverix.v1 import authority_pb2
-from trust.channels import ClientTls
+from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc
+from trust.channels import ClientTls, open_channel
+
+#: Longest wait for the owners of a payload, in seconds: new connections over a few satellite links, one after another.
+ASK_TIMEOUT_S = 20.0
 
 
 class PayloadsOfParent:
@@ -25,14 +31,41 @@ class PayloadsOfParent:
 
     async def fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
         """Yields a payload from an offset on. `limits` are those of the link. Raises `PayloadError`."""
-        if strategy_of(self._replica).mode == authority_pb2.SYNC_MODE_MANUAL:
-            raise PayloadUnavailable(
-                "this controller connects to its parent only when told to: upload the payload here"
-            )
+        self._check_may_connect()
         pieces = download(self._addresses(), self._tls, digest, offset, limits)
         async with aclosing(pieces):
             async for piece in pieces:
                 yield piece
+
+    async def owners(self, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
+        """Asks which domains of this subtree own a payload. Raises `PayloadUnavailable`.
+
+        All replicas are asked: each knows the uploads that it has taken.
+        """
+        self._check_may_connect()
+        answers = await asyncio.gather(*(self._ask(at, digest) for at in self._addresses()))
+        return payload_pb2.GetPayloadOwnersResponse(
+            domains=sorted({domain for answer in answers for domain in answer.domains}),
+            problem=next((answer.problem for answer in answers if answer.problem), ""),
+        )
+
+    async def _ask(self, address: str, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
+        request = payload_pb2.GetPayloadOwnersRequest(digest=digest)
+        try:
+            async with open_channel(address, OPTIONS, self._tls()) as channel:
+                stub = payload_pb2_grpc.PayloadServiceStub(channel)
+                reply: payload_pb2.GetPayloadOwnersResponse = await stub.GetPayloadOwners(
+                    request, timeout=ASK_TIMEOUT_S
+                )
+        except grpc.aio.AioRpcError as error:
+            return payload_pb2.GetPayloadOwnersResponse(problem=f"{address}: {error.details()}")
+        return reply
+
+    def _check_may_connect(self) -> None:
+        if strategy_of(self._replica).mode == authority_pb2.SYNC_MODE_MANUAL:
+            raise PayloadUnavailable(
+                "this controller connects to its parent only when told to: upload the payload here"
+            )
 
     def _addresses(self) -> list[str]:
         """The replica of the open session first: if all children ask the same one, it fetches a payload only once."""

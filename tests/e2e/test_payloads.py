@@ -47,12 +47,14 @@ class Tree:
     zone: Clients
 
     def upload(self) -> str:
-        """Uploads a new payload at the top. Returns its digest."""
+        """Uploads a new payload for the zone at the top. Returns its digest."""
         content = os.urandom(SIZE_BYTES)
         digest = sha256_digest(content)
 
         def pieces() -> Iterator[payload_pb2.UploadPayloadRequest]:
-            yield payload_pb2.UploadPayloadRequest(digest=digest, size_bytes=SIZE_BYTES)
+            yield payload_pb2.UploadPayloadRequest(
+                digest=digest, size_bytes=SIZE_BYTES, domain=ZONE
+            )
             for at in range(0, SIZE_BYTES, PIECE_BYTES):
                 yield payload_pb2.UploadPayloadRequest(data=content[at : at + PIECE_BYTES])
 

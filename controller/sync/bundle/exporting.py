@@ -15,6 +15,7 @@ from pathlib import Path
 
 from airgap.writer import BundleWriter
 from controller.replica.blobs import ValueStore, ValueStoreError
+from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
 from controller.sync.blobs import named_by
@@ -74,7 +75,7 @@ class Exporter:
         self._writer = BundleWriter(
             directory, self.manifest, signer, order.volume_bytes, order.recipient_public_key
         )
-        self._told_values: set[str] = set()
+        self._told_values: set[Owned] = set()
         scope = order.peer.scope
         self.events_total = sum(
             max(0, held.received - order.held.get(stream, 0))
@@ -131,8 +132,8 @@ class Exporter:
             self._writer.put_run(run)
 
     async def _put_values(self, runs: Iterable[event_pb2.Run]) -> None:
-        """Adds the blobs that runs name, each once. Values that are missing here are left out; the recipient
-        requests them from others later. Blobs that a data policy keeps from the recipient are left out, too.
+        """Adds the blobs that runs name, once for each domain. Those that the domain does not own here are left out;
+        the recipient requests them later. Blobs that a data policy keeps from the recipient are left out, too.
         """
         state, reader = self._replica.state, self._order.peer.domain
         for run in runs:
@@ -140,15 +141,15 @@ class Exporter:
                 state, BLOBS, run.stream.domain, reader
             ):
                 continue
-            for digest in (d for digests in named_by(run).values() for d in digests):
-                if digest in self._told_values:
+            for owned in (each for chunks in named_by(run).values() for each in chunks):
+                if owned in self._told_values:
                     continue
-                self._told_values.add(digest)
+                self._told_values.add(owned)
                 try:
-                    data = await self._values.get(digest)
+                    data = await self._values.get_owned(owned)
                 except (ValueStoreError, OSError):
                     continue
-                chunk = sync_pb2.Chunk(digest=digest, data=data)
+                chunk = sync_pb2.Chunk(**owned._asdict(), data=data)
                 await asyncio.to_thread(self._writer.put_value, chunk)
 
 
@@ -183,6 +184,7 @@ def _head(replica: Replica, order: ExportOrder) -> bundle_pb2.Manifest:
         incarnation=replica.incarnation,
         held=positions(state, scope.may_bring),
         root_chain=state.keys.roots.successions,
+        payload_owners=[bundle_pb2.PayloadOwner(**o._asdict()) for o in order.payloads.owners],
     )
     manifest.create_time.FromMilliseconds(order.create_ms)
     manifest.expire_time.FromMilliseconds(order.expire_ms)

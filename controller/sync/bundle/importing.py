@@ -24,6 +24,7 @@ from airgap.reader import BundleReader
 from controller.errors.exceptions import ServiceError
 from controller.replica.blobs import ValueStore, ValueStoreError
 from controller.replica.journal import Committed
+from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import finish
 from controller.sync.bundle.ledger import Ledger
@@ -149,6 +150,9 @@ class Importer:
             result = self.imported = await self._judge(reader, peer, follower, own)
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
+            if peer.is_parent:
+                owners = (Owned(each.domain, each.digest) for each in manifest.payload_owners)
+                await self._values.owners.uploaded.add(owners)
             if result.outcome == controller_pb2.IMPORT_OUTCOME_GOOD:
                 self.phase, self.done = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
@@ -308,7 +312,7 @@ class Importer:
         under_way: deque[_Proposed] = deque()
         try:
             while (content := await asyncio.to_thread(next, contents, None)) is not None:
-                await self._keep_values(content)
+                await self._keep_values(content, peer)
                 for runs in _portions(content.runs):
                     if len(under_way) >= PROPOSALS_UNDER_WAY:
                         await self._settle_first(under_way, result)
@@ -361,11 +365,11 @@ class Importer:
                 "unapplied batches, and import the volume again when they are dealt with",
             )
 
-    async def _keep_values(self, content: bundle_pb2.Content) -> None:
+    async def _keep_values(self, content: bundle_pb2.Content, peer: BundlePeer) -> None:
         """Stores blobs before the events that name them."""
         for chunk in content.values:
             try:
-                await self._values.put(chunk.digest, chunk.data)
+                await self._values.put(chunk.digest, chunk.data, chunk.domain or peer.domain)
             except ValueStoreError as error:
                 raise ServiceError(
                     grpc.StatusCode.FAILED_PRECONDITION,

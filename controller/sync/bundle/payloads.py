@@ -9,6 +9,7 @@ import numpy as np
 
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.effective import effective_state_of_all, policies_along
+from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from federation.errors import NotFound
 from payloads.transfers import Payloads
@@ -24,6 +25,8 @@ class PayloadChoice:
 
     included: list[payload_pb2.Payload] = field(default_factory=list)
     lacking: list[payload_pb2.Payload] = field(default_factory=list)
+    #: The owners in the recipient's subtree, also of payloads that it has already.
+    owners: list[Owned] = field(default_factory=list)
 
     @property
     def size_bytes(self) -> int:

@@ -58,6 +58,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
 from controller.sync.links import PeerView
+from controller.sync.payload_rights import PayloadRights
 from federation.proposal import Proposal
 from federation.receipt import Receipt
 from payloads.files import PayloadStore
@@ -173,7 +174,11 @@ async def served(
             DomainLags(replica, lags),
         ],
         payload_pb2: [
-            PayloadMethods(replica, Payloads(PayloadStore(directory / "payloads", 2**30), None))
+            PayloadMethods(
+                replica,
+                Payloads(PayloadStore(directory / "payloads", 2**30), None),
+                PayloadRights(replica, values.owners.uploaded),
+            )
         ],
         command_pb2: [CommandService(replica)],
         policy_pb2: [PolicyMethods(replica)],
@@ -182,9 +187,9 @@ async def served(
         attention_pb2: [AttentionService(replica, feed)],
         artifact_pb2: [
             SupplyQueries(replica, sboms),
-            ArtifactMethods(replica, judge),
+            ArtifactMethods(replica, judge, values.owners.uploaded),
             SupplyPolicyMethods(replica),
-            SbomUploads(values),
+            SbomUploads(replica, values),
         ],
         access_pb2: [RoleBindingMethods(replica), AccessChecks(replica)],
         attestation_pb2: [AttestationService(replica)],

@@ -13,6 +13,7 @@ from controller.api.payloads import PayloadMethods
 from controller.auth.caller import Caller
 from controller.config.sections import AccessSection
 from controller.errors.exceptions import AccessDenied
+from controller.sync.payload_rights import PayloadRights
 from payloads.errors import PayloadAbsent
 from payloads.files import PIECE_BYTES, PayloadStore
 from payloads.transfers import Payloads
@@ -110,7 +111,8 @@ async def test_machines_may_read_and_operators_may_upload(
 async def test_machines_of_other_parts_of_the_tree_get_nothing(
     root: Served, tmp_path: Path
 ) -> None:
-    methods = PayloadMethods(root.replica, Payloads(PayloadStore(tmp_path, 2**30), None))
+    rights = PayloadRights(root.replica, root.values.owners.uploaded)
+    methods = PayloadMethods(root.replica, Payloads(PayloadStore(tmp_path, 2**30), None), rights)
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     with pytest.raises(AccessDenied, match="is not below global"):
         await anext(methods.download_payload(request, Caller("node:n1", "", issued_by="other")))

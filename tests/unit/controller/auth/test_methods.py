@@ -28,5 +28,7 @@ def test_a_request_that_names_a_domain_needs_the_role_there() -> None:
     there = (Place.DOMAIN, Place.LISTED, Place.NAME_AND_DOMAIN, Place.PARENT, Place.UPDATED)
     for name, method in SERVED.items():
         rule = METHODS[name]
-        if "domain" in method.input_type.fields_by_name and rule.role is not Role.ANYBODY:
+        # An upload is admitted before its first request has come. Its handler checks the domain.
+        names_domain = "domain" in method.input_type.fields_by_name and not method.client_streaming
+        if names_domain and rule.role is not Role.ANYBODY:
             assert rule.place in there, name

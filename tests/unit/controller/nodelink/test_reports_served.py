@@ -239,9 +239,20 @@ async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
 
 
+async def test_a_chunk_that_only_another_domain_has_sent_is_wanted(served: Served) -> None:
+    digest = sha256_digest(CHUNKS[0])
+    await served.service.desk.values.put(digest, CHUNKS[0], "other")
+    agent, _ = await linked(served)
+    await agent.report(1, inventory=inventory(CHUNKS[0]))
+    assert list((await agent.hear()).want_values.digests) == [digest]
+    await agent.say(chunk=nodelink_pb2.ValueChunk(digest=digest, data=CHUNKS[0]))
+    assert (await agent.hear("report_ack")).report_ack.sequence == 1
+    assert await served.service.desk.values.owners.reported.of(digest) == {"other", ROOT}
+
+
 async def test_chunks_that_are_here_are_not_wanted_again(served: Served) -> None:
     for chunk in CHUNKS:
-        await served.service.desk.values.put(sha256_digest(chunk), chunk)
+        await served.service.desk.values.put(sha256_digest(chunk), chunk, ROOT)
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
     frame = await agent.hear()

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from controller.replica.blobs import ChunkMissing, ValueStore
+from controller.replica.owners import Owned
 from controller.sync import blobs
 from federation.identifiers import Key, Lane, Origin, StreamId
 from souverix.v1 import child_limit_pb2, domain_pb2, observation_pb2
@@ -32,7 +33,7 @@ async def observe(place: Place, node: str, *chunks: bytes, stored: bool = True) 
     for data in chunks:
         value.chunks.add(digest=sha256_digest(data), size_bytes=len(data))
         if stored:
-            await store_of(place).put(sha256_digest(data), data)
+            await store_of(place).put(sha256_digest(data), data, place.domain)
     inventory = observation_pb2.Inventory(blobs=[value])
     await place.replica.journal().submit(
         lambda p: p.write(
@@ -123,28 +124,28 @@ async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
     await tree.start()
     zone, region = tree["zone"], tree["region"]
     stream = StreamId("zone", Origin(zone.controller, zone.replica.incarnation), Lane.TELEMETRY)
-    digest, get, put = sha256_digest(b"just in time"), ValueStore.get, ValueStore.put
-    await put(store_of(zone), digest, b"just in time")
+    digest, get, put = sha256_digest(b"just in time"), ValueStore.get_owned, ValueStore.put
+    await put(store_of(zone), digest, b"just in time", "zone")
     looked = []
 
-    async def get_late(store: ValueStore, wanted: str) -> bytes:
+    async def get_late(store: ValueStore, wanted: Owned) -> bytes:
         try:
             return await get(store, wanted)
         except ChunkMissing:
-            looked.append(wanted)
+            looked.append(wanted.digest)
             await until(lambda: acknowledged(zone, stream) == 1, "the chunk at the region")
             raise
 
-    async def put_late(store: ValueStore, wanted: str, data: bytes) -> None:
+    async def put_late(store: ValueStore, wanted: str, data: bytes, domain: str) -> None:
         await until(lambda: looked, "the question from above")
-        await put(store, wanted, data)
+        await put(store, wanted, data, domain)
 
-    monkeypatch.setattr(ValueStore, "get", get_late)
+    monkeypatch.setattr(ValueStore, "get_owned", get_late)
     monkeypatch.setattr(ValueStore, "put", put_late)
     await observe(zone, "n1", b"just in time", stored=False)
     await until(lambda: acknowledged(region, stream) == 1, "the top's acknowledgement")
     assert looked == [digest]
-    assert await get(store_of(tree["global"]), digest) == b"just in time"
+    assert await store_of(tree["global"]).get(digest) == b"just in time"
 
 
 async def describe(place: Place, spec: domain_pb2.DomainSpec) -> None:

@@ -1,0 +1,36 @@
+"""For which domain an upload is made, and the record that this domain owns the content."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import grpc
+
+from controller.errors.exceptions import ServiceError
+from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.fields import check_id
+from controller.replica.owners import Owned, Owners
+from controller.replica.replica import Replica
+
+
+def owner_of_upload(replica: Replica, domain: str) -> str:
+    """Returns the domain that will own an upload for `domain`: at most the controller's own. Raises `InvalidWrite`,
+    `NotFound`.
+    """
+    own_domain = replica.config.controller.domain
+    if not domain or replica.state.authority.is_within(own_domain, check_id(domain, "domain")):
+        return own_domain
+    check_domain(replica.state, domain)
+    return domain
+
+
+async def give(owners: Owners, domain: str, digests: Iterable[str]) -> None:
+    """Records that a domain owns some content. Raises `ServiceError`."""
+    try:
+        await owners.add(Owned(domain, digest) for digest in digests)
+    except OSError as error:
+        raise ServiceError(
+            grpc.StatusCode.RESOURCE_EXHAUSTED,
+            "VALUES_FULL",
+            f"the owner of the content cannot be recorded ({error.strerror}); make room on the disk of the blobs",
+        ) from error

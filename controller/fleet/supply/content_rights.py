@@ -1,0 +1,47 @@
+"""Decides who may have the payload or the SBOM of an artifact.
+
+A digest gives no right, also not in an artifact of one's own. The owners of content have it. A domain below gets it by
+an artifact in a domain that has it: one that contains an owner, or the controller that holds the content.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from controller.fleet.facts import exists
+from federation.identifiers import Key
+from federation.state import State
+from souverix.v1 import artifact_pb2
+
+
+def digests_in(spec: artifact_pb2.ArtifactSpec) -> set[str]:
+    """Returns the digests of the content that an artifact names."""
+    return {spec.digest, spec.sbom.digest} - {""}
+
+
+def may_have(
+    state: State, own_domain: str, readers: Collection[str], digest: str, owners: Collection[str]
+) -> bool:
+    """Tells whether one of the domains `readers` may have content from the controller of `own_domain`."""
+    if any(owner in readers for owner in owners):
+        return True
+    table = state.authority
+    above = {at for reader in readers for at in table.path_of(reader) or (reader,)}
+    return any(
+        any(table.is_within(holder, domain) for holder in (own_domain, *owners))
+        and _declares(state, domain, digest)
+        for domain in above
+    )
+
+
+def _declares(state: State, domain: str, digest: str) -> bool:
+    wanted = digest.encode()
+    for subject in state.subjects_of(domain, "artifacts"):
+        winner = state.winner(Key(domain, subject, "artifact"))
+        # The digest appears literally in the event, so only events that contain it need decoding.
+        is_named = (
+            winner is not None and wanted in winner.raw and digest in digests_in(winner.body())
+        )
+        if is_named and exists(state, domain, subject):
+            return True
+    return False

@@ -1,0 +1,145 @@
+"""Records which domains own stored content: those that have proven that they have it.
+
+The records are beside the content and not in the log, so that nothing that a child writes can make one. Each is an
+empty file, named by digest and domain. So replicas can share the directory, and a record is never half written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from federation.identifiers import is_valid_id
+from payloads.files import is_digest
+from trust.durable_files import sync_directory, write_durably
+
+T = TypeVar("T")
+
+#: One thread: a question sees every record that was begun before it.
+_THREAD = ThreadPoolExecutor(1, "owners")
+
+_ADOPTED = "adopted"
+
+
+class Owned(NamedTuple):
+    """Content, as one domain has it."""
+
+    domain: str
+    digest: str
+
+    @property
+    def is_valid(self) -> bool:
+        """Tells whether both parts are well-formed. Others are never recorded."""
+        return is_valid_id(self.domain) and is_digest(self.digest)
+
+
+class Owners:
+    """The records of one kind of content. Questions wait for `complete`. All methods raise `OSError`."""
+
+    def __init__(self, directory: Path, complete: asyncio.Event) -> None:
+        self._directory = directory
+        self._complete = complete
+
+    async def add(self, owned: Iterable[Owned]) -> None:
+        """Records owners durably."""
+        await asyncio.wrap_future(_THREAD.submit(self._add, list(owned)))
+
+    def share(self, owned: Iterable[Owned], domain: str) -> Future[None]:
+        """Begins to record one more owner of what is really owned so. Later questions see the result."""
+        claimed = list(owned)
+        return _THREAD.submit(
+            lambda: self._add(Owned(domain, each.digest) for each in claimed if self._has(each))
+        )
+
+    async def of(self, digest: str) -> frozenset[str]:
+        """Returns the owners of some content."""
+        if not is_digest(digest):
+            return frozenset()
+        name = digest.partition(":")[2]
+        return frozenset(each.domain for each in await self._find(f"{name[:2]}/{name}.*"))
+
+    async def unproven(self, claimed: Iterable[Owned]) -> set[Owned]:
+        """Returns the claims for which there is no record."""
+        claims = list(claimed)
+        return await self._ask(lambda: {each for each in claims if not self._has(each)})
+
+    async def all(self) -> list[Owned]:
+        """Returns all records."""
+        return await self._find("??/*")
+
+    async def _find(self, pattern: str) -> list[Owned]:
+        names = await self._ask(lambda: [path.name for path in self._directory.glob(pattern)])
+        parts = (name.partition(".") for name in sorted(names))
+        return [Owned(domain, f"sha256:{digits}") for digits, _, domain in parts]
+
+    async def _ask(self, question: Callable[[], T]) -> T:
+        await self._complete.wait()
+        return await asyncio.wrap_future(_THREAD.submit(question))
+
+    def _has(self, owned: Owned) -> bool:
+        return owned.is_valid and self._path(owned).exists()
+
+    def _add(self, owned: Iterable[Owned]) -> None:
+        changed = set[Path]()
+        for each in owned:
+            if each.is_valid and not (path := self._path(each)).exists():
+                for above in reversed([at for at in path.parents if not at.exists()]):
+                    above.mkdir(mode=0o700, exist_ok=True)
+                    changed.add(above.parent)
+                path.touch(mode=0o600)
+                changed.add(path.parent)
+        for directory in changed:
+            sync_directory(directory)
+
+    def _path(self, owned: Owned) -> Path:
+        name = owned.digest.partition(":")[2]
+        return self._directory / name[:2] / f"{name}.{owned.domain}"
+
+
+class Ownership:
+    """The owners of all content of one replica. All methods raise `OSError`."""
+
+    def __init__(self, directory: Path) -> None:
+        #: Not set while the content of a release without owners is adopted.
+        self.complete = asyncio.Event()
+        self.complete.set()
+        #: Blobs and their chunks, by the domains whose nodes have sent them.
+        self.reported = Owners(directory / "reported", self.complete)
+        #: Payloads and SBOMs of artifacts, by the domains for which they were uploaded or declared.
+        self.uploaded = Owners(directory / "uploaded", self.complete)
+        self._kinds = {"reported": self.reported, "uploaded": self.uploaded}
+
+    async def dump(self) -> bytes:
+        """Returns all records for a backup, one in each line: kind, domain, digest."""
+        lines = [
+            f"{kind} {domain} {digest}\n"
+            for kind, owners in self._kinds.items()
+            for domain, digest in await owners.all()
+        ]
+        return "".join(lines).encode()
+
+    async def load(self, dumped: bytes) -> None:
+        """Adds the records of a backup. Leaves out lines that are none."""
+        rows = [line.split() for line in dumped.decode(errors="replace").splitlines()]
+        for kind, owners in self._kinds.items():
+            await owners.add(Owned(*row[1:]) for row in rows if len(row) == 3 and row[0] == kind)
+
+
+def is_adopted(directory: Path) -> bool:
+    """Tells whether the content in a directory has been given its owners, if it is from before they were recorded.
+
+    Each directory has its own mark: replicas may share their blobs, but not their payloads. Blocks. Raises `OSError`.
+    """
+    return (directory / _ADOPTED).exists()
+
+
+def set_adopted(directory: Path, adopted: bool) -> None:
+    """Sets what `is_adopted` tells. Blocks. Raises `OSError`."""
+    if adopted:
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        write_durably(directory / _ADOPTED, b"", private=True)
+    else:
+        (directory / _ADOPTED).unlink(missing_ok=True)
