@@ -96,7 +96,7 @@ def check_move(change: FactChange) -> None:
     """A node is moved by an operator of the domain in which it lives and of the one that it is placed in. Raises
     `AccessDenied`, `NotFound`.
     """
-    home = home_of(change.before, change.key.subject)
+    home = home_of(change.before, change.key.subject) if change.old is not None else None
     for domain in (home.domain, change.new.domain) if home is not None else ():
         if domain != change.key.domain:
             change.authorizer.check_domain(method_of(change.request), change.caller, domain)
@@ -107,14 +107,16 @@ def check_lifecycle(change: FactChange) -> None:
     """Only a domain-admin ends a quarantine that waits for an attestation, or takes a decommissioning back. Raises
     `AccessDenied`.
     """
+    if change.old is None:
+        return
     domain, subject, _ = change.key
     old, before, after = change.old, stage_of(change.old), stage_of(change.new)
     reachable = {before, *(TRANSITIONS[before, each].to for each in legal_from(before))}
     if before in _OUT_OF_SERVICE and after not in reachable:
         change.require(Role.DOMAIN_ADMIN, domain, "taking a decommissioning back")
-    if old is None or not old.requires_attestation:
-        return
-    if not (change.new.requires_attestation or after in _OUT_OF_SERVICE):
+    if old.requires_attestation and not (
+        change.new.requires_attestation or after in _OUT_OF_SERVICE
+    ):
         attested = body_of(change.after, Key(domain, subject, "attestation"))
         attested_ms = verified_ms(attested, change.after.wall_ms)
         if attested_ms is None or attested_ms <= old.last_transition_time.ToMilliseconds():

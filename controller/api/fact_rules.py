@@ -216,15 +216,22 @@ def _changed(proposal: Proposal, before: FactsAtMark) -> Iterator[Key]:
         if key.aspect == "placement" and (target := body_of(proposal, key).domain) != key.domain
     }
     for key in before.replaced:
-        if (key.domain, key.subject) not in arrivals:
-            yield from (Key(key.domain, key.subject, aspect) for aspect in ruled_aspects(key))
+        if key[:2] not in arrivals:
+            for aspect in ruled_aspects(key):
+                yield key if aspect == key.aspect else Key(key.domain, key.subject, aspect)
 
 
 def _value(facts: Facts, key: Key, rule: FactRule) -> Any:
     """Returns the value of a key, or None if it has none or its resource is deleted."""
-    is_deleted = (
+    winner = facts.winner(key)
+    if winner is None:
+        return None
+    domain, subject, _ = key
+    # The root domain has no existence, and that of another resource may not have arrived yet.
+    if (
         rule.collection
-        and facts.siblings(Key(key.domain, key.subject, "existence"))
-        and not exists(facts, key.domain, key.subject)
-    )
-    return None if is_deleted else body_of(facts, key)
+        and not exists(facts, domain, subject)
+        and facts.siblings(Key(domain, subject, "existence"))
+    ):
+        return None
+    return winner.body()

@@ -16,6 +16,7 @@ from typing import Any
 from controller.api.fact_change import FactChange
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts, body_of, home_of
+from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.twin.domain import live_subtree, nodes_in
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import (
@@ -51,7 +52,7 @@ def check_node_spec(change: FactChange) -> None:
 def check_desired_state(change: FactChange) -> None:
     """A desired state can name a policy, or the node's own component."""
     new, domain = change.new, change.key.domain
-    if new is None:
+    if new is None or not _concerns(change, domain):
         return
     old = change.old or type(new)()
     if (old.policy, set(old.components)) != (new.policy, set(new.components)):
@@ -61,7 +62,7 @@ def check_desired_state(change: FactChange) -> None:
 
 def check_move(change: FactChange) -> None:
     """Other domains have other policies."""
-    home = home_of(change.before, change.key.subject)
+    home = home_of(change.before, change.key.subject) if change.old is not None else None
     if home is not None and home.domain != change.new.domain:
         _check_node(change, home.domain, change.new.domain)
 
@@ -99,6 +100,8 @@ def check_rollout(change: FactChange) -> None:
             change, _nodes_below(change), partial(_contradicts, new.action.apply_config)
         )
     _check_components(change, set(new.target.components) - set(old.target.components))
+    if new.undoes not in ("", old.undoes):
+        _check_undoing(change, new.undoes)
     if new.target.policy in ("", old.target.policy):
         return
     for policy in (each for each in _along(change, change.key.domain) if each.spec.tags):
@@ -108,9 +111,23 @@ def check_rollout(change: FactChange) -> None:
             _require_operator(change, policy)
 
 
+def _check_undoing(change: FactChange, rollout: str) -> None:
+    """Undoing a rollout gives nodes their earlier desired state, which may name another policy."""
+    along = _along(change, change.key.domain)
+    guarded = {each.policy: each for each in along if each.spec.tags and _is_guarded(change, each)}
+    facts = Scan(change.after.state)
+    for domain, subject in _nodes_below(change) if guarded else ():
+        attempt = body_of(facts, attempt_key(domain, subject))
+        desired = body_of(facts, Key(domain, subject, "desired_state"))
+        if attempt is None or attempt.rollout != rollout or desired is None:
+            continue
+        if desired.policy in guarded and desired.policy != attempt.before.policy:
+            _require_operator(change, guarded[desired.policy])
+
+
 def _check_node(change: FactChange, source: str | None, target: str | None) -> None:
     """`source` and `target` are the node's domain before and after the change. None: it does not exist."""
-    if not change.authorizer.enforced:
+    if not any(_concerns(change, domain) for domain in (source, target) if domain):
         return
     subject = change.key.subject
     held = (
@@ -181,7 +198,7 @@ def _check_overrides(
     change: FactChange, nodes: Iterable[_Node], overrides: Callable[[PolicyAt, str], bool]
 ) -> None:
     """`overrides` tells whether the change overrides a policy for a node with this own component."""
-    if not change.authorizer.enforced:
+    if not _concerns(change, change.key.domain):
         return
     guarded = {each.name for each in _along(change, change.key.domain) if _is_guarded(change, each)}
     facts = Scan(change.after.state)
@@ -194,15 +211,13 @@ def _check_overrides(
 
 
 def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own: str) -> bool:
-    """Tells whether a command sets a version or a configuration that a policy declares otherwise."""
+    """Tells whether a command sets a version, its content or a configuration in place of those of a policy."""
     parts: list[tuple[str, Any]] = [(own, apply), *apply.components.items()]
     for declared in declared_in(policy.spec):
         wanted = declared.holder_in(policy.spec)
         for part in (part for component, part in parts if component == (declared.component or own)):
-            if declared.name == VERSION_FIELD and part.target_version not in (
-                "",
-                wanted.target_version,
-            ):
+            is_other = part.payload_digest or part.target_version not in ("", wanted.target_version)
+            if declared.name == VERSION_FIELD and is_other:
                 return True
             has_document = declared.name == CONFIGURATION_FIELD and part.HasField("document")
             if has_document and part.document != wanted.configuration:
@@ -221,6 +236,16 @@ def _nodes_below(change: FactChange) -> Iterator[_Node]:
     state = change.after.state
     for domain in live_subtree(state, change.key.domain):
         yield from ((domain, at.subject) for at in nodes_in(state, domain))
+
+
+def _concerns(change: FactChange, domain: str) -> bool:
+    """Tells whether a policy on the path of a domain is one of a domain in which the caller is no operator."""
+    return change.authorizer.enforced and change.once(
+        (_concerns, domain),
+        lambda: (
+            not all(change.has_role(Role.OPERATOR, each.domain) for each in _along(change, domain))
+        ),
+    )
 
 
 def _along(change: FactChange, domain: str) -> list[PolicyAt]:

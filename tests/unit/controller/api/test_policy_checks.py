@@ -16,7 +16,9 @@ from controller.api.rollouts import RolloutMethods
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
+from controller.fleet.rollout.attempts import attempt_key
 from federation.identifiers import Key
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.cut_off_zone import (
@@ -117,6 +119,13 @@ WAYS_OUT: dict[str, Way] = {
     "deletion": delete,
     "command with a configuration": lambda z, c: command(z, c, document={}),
     "command with a version": lambda z, c: command(z, c, components={"gateway": MINE}),
+    "command with a content": lambda z, c: command(
+        z,
+        c,
+        components={
+            "gateway": {"target_version": "pinned", "payload_digest": "sha256:" + "6" * 64}
+        },
+    ),
     "policy": lambda z, c: policy(z, c, "local", components={"gateway": MINE}),
     "rollout": lambda z, c: rollout(z, c, target={"components": {"gateway": MINE}}),
     "rollout of a command": lambda z, c: rollout(z, c, action={"apply_config": {"document": {}}}),
@@ -159,10 +168,13 @@ async def test_a_restored_value_is_no_way_out(
 
 async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:
     await create(zone, FLEET_ADMIN, "n2", desired_state={"policy": "pin"})
+    naming = facts_pb2.RolloutAttempt(rollout="domains/global/rollouts/naming")
+    await zone.here.write(attempt_key(ZONE, "nodes/n2"), naming)
     for way in (
         update(zone, ADMIN, "desired_state.policy", "nodes/n2", desired_state={}),
         policy(zone, ADMIN, "pin", **MINE),
         rollout(zone, ADMIN, target={"policy": "local"}),
+        rollout(zone, ADMIN, undoes=naming.rollout),
     ):
         with pytest.raises(AccessDenied, match=LEAVING):
             await way
