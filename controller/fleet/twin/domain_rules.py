@@ -26,8 +26,7 @@ def quarantine_rules_in(facts: Facts, domain: str) -> domain_pb2.QuarantineRules
 
 def demanding_approval(facts: Facts, domains: Iterable[str]) -> list[str]:
     """Returns those of some domains that themselves demand approval for changes of software, in the same order."""
-    specs = ((at, body_of(facts, Key(at, f"domains/{at}", "domain_spec"))) for at in domains)
-    return [at for at, spec in specs if spec is not None and spec.requires_approval]
+    return [at for at in domains if _demands_approval(facts, at)]
 
 
 def approval_domain_of(facts: Facts, domain: str) -> str:
@@ -38,6 +37,14 @@ def approval_domain_of(facts: Facts, domain: str) -> str:
 def path_to(facts: Facts, domain: str) -> Sequence[str]:
     """Returns the domains from the root down to a domain; only the domain itself if its path is not known."""
     return authority_in(facts).path_of(domain) or (domain,)
+
+
+def _demands_approval(facts: Facts, domain: str) -> bool:
+    spec = body_of(facts, Key(domain, f"domains/{domain}", "domain_spec"))
+    if spec is None or not spec.requires_approval:
+        return False
+    existence = body_of(facts, Key(domain, f"domains/{domain}", "existence"))
+    return existence is None or bool(existence.exists)
 
 
 def _specs_upwards(facts: Facts, domain: str) -> Iterator[domain_pb2.DomainSpec]:

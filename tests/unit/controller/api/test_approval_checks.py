@@ -166,6 +166,16 @@ async def test_a_demand_takes_no_node_out_of_an_enforced_policy_above(served: Se
     await create_policy(served, "global", "fix", target_version="3.0", enforced=True)
 
 
+async def test_a_demand_ends_with_its_domain(served: Served) -> None:
+    spec = domain_pb2.DomainSpec(parent="other", requires_approval=True)
+    await served.stub.CreateDomain(
+        domain_pb2.CreateDomainRequest(domain_id="lab", spec=spec), **ALICE
+    )
+    await assert_needs_approval(create_policy(served, "other", "new", target_version="3.0"))
+    await served.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/lab"), **ALICE)
+    await create_policy(served, "other", "new", target_version="3.0")
+
+
 async def test_a_move_neither_changes_the_version_nor_leaves_the_demand(served: Served) -> None:
     assert (await refusal(move(served, "n1", "other")))[0] is grpc.StatusCode.PERMISSION_DENIED
     await add_node(served, "n2", "other")
