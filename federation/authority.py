@@ -6,7 +6,8 @@ in.
 A domain's term is the path of terms from the root to the domain. Terms are compared lexicographically, and only within
 one domain. A record's `since` is the term in which the unbroken mastership of its master began. The master's events
 from then on rank at the current term. So a change of authority higher in the tree does not demote a domain whose master
-stayed the same.
+stayed the same. Under the strategy last-write-wins this holds for the events of every writer, because otherwise such a
+change would lift the master's value above a later one.
 """
 
 from __future__ import annotations
@@ -147,15 +148,14 @@ class AuthorityTable:
         return known
 
     def rank_term(self, domain: str, write: Write) -> Term:
-        """Returns the term at which a write ranks: its own, or the current one if its writer made it as
-        master-of-record, and has been that without a break since then.
+        """Returns the term at which a write ranks: its own, or the current one if it was made during the present
+        mastership, by the master-of-record or under the strategy last-write-wins.
         """
         record = self.records.get(domain)
-        if (
-            record is None
-            or write.unconfirmed
-            or write.origin.controller != record.master_of_record
-        ):
+        if record is None:
+            return write.term
+        by_master = not write.unconfirmed and write.origin.controller == record.master_of_record
+        if not (by_master or write.last_write_wins):
             return write.term
         since = tuple(record.since)
         # The domain's own term must be compared, too: a write from before the transfer may have known a newer term of

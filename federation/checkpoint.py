@@ -64,6 +64,7 @@ class CheckpointRecorder:
         self._open: dict[Key, str] = {}
         self._confirmations = 0
         self._lost_changes: set[tuple[str, str]] = set()
+        self._dropped = 0
         self._requests = 0
         self._requests_dropped = 0
         self._audits = 0
@@ -99,6 +100,7 @@ class CheckpointRecorder:
         self._open = dict(state.conflicts.open_keys)
         self._confirmations = state.confirmations.changes
         self._lost_changes = set(state.lost_changes)
+        self._dropped = state.dropped.changes
         self._requests = state.requests.seen
         self._requests_dropped = state.requests.forgotten // REQUESTS_A_PART
         self._audits = state.audits_seen
@@ -137,6 +139,9 @@ class CheckpointRecorder:
                 for domain, subject in sorted(self._lost_changes)
             ]
             parts.put["lost"] = snapshot_pb2.LostChanges(subjects=subjects).SerializeToString()
+        if state.dropped.changes != self._dropped:
+            self._dropped = state.dropped.changes
+            parts.put["dropped"] = state.dropped.stored()
         self._put_requests(parts)
         self._put_audits(parts)
         return parts

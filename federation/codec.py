@@ -76,6 +76,7 @@ ASPECTS: Final[dict[str, AspectRule]] = {
     "relationship": AspectRule(Lane.STATE, True, "config"),
     "peer_link": AspectRule(Lane.STATE, False, "message"),
     "log_set_back": AspectRule(Lane.STATE, False, "message"),
+    "dropped_events": AspectRule(Lane.STATE, False, "message"),
     "controller_outage": AspectRule(Lane.STATE, False, "message"),
     "confirmation": AspectRule(Lane.STATE, False, "message"),
     "inventory": AspectRule(Lane.TELEMETRY, False, "message"),
@@ -99,6 +100,11 @@ ASPECTS: Final[dict[str, AspectRule]] = {
     "rollout_attempt": AspectRule(Lane.CONTROL, False, "message"),
     **{name: AspectRule(lane, False, "message") for lane, name in UNKNOWN_ASPECTS.items()},
 }
+
+#: Aspects whose conflicts follow the domain's conflict strategy. Authority records rank by their terms.
+STRATEGY_ASPECTS: Final = frozenset(
+    aspect for aspect, rule in ASPECTS.items() if rule.contested and aspect != "authority"
+)
 
 BACKLOG_KINDS: Final = ("message", "config", "policy", "version")
 
@@ -125,6 +131,11 @@ class Write(NamedTuple):
     def dot(self) -> Dot:
         """The id of the write among the writes of its key."""
         return Dot(self.origin, self.sequence)
+
+    @property
+    def last_write_wins(self) -> bool:
+        """Whether its writer marked it with that strategy. Only ranks need this, so it is decoded on demand."""
+        return self.aspect in STRATEGY_ASPECTS and self.event().last_write_wins
 
     def event(self) -> event_pb2.Event:
         """Returns the whole event."""
@@ -305,9 +316,13 @@ def encode_event(
     report: tuple[str, int] | None,
     moved_from: event_pb2.MovedFrom | None,
     request_digest: bytes = b"",
-    deletes: Context = EMPTY,
+    deletes: Context | None = None,
+    last_write_wins: bool = False,
 ) -> bytes:
-    """Returns the bytes of a new event. The body is serialised separately and appended, which saves a copy."""
+    """Returns the bytes of a new event. `deletes` is given for a deletion only.
+
+    The body is serialised separately and appended, which saves a copy.
+    """
     head = event_pb2.Event(stamp=stamp, subject=subject, term=term, principal=principal)
     _put_context(head, origin, context)
     if request_id:
@@ -317,7 +332,10 @@ def encode_event(
         head.unconfirmed = True
     if resolves:
         head.resolves.extend(dot_to_message(dot) for dot in resolves)
-    if deletes:
+    if last_write_wins:
+        head.last_write_wins = True
+    if deletes is not None:
+        head.deletes_cover_all = True
         head.deletes.extend(dot_to_message(dot) for dot in deletes)
     if report is not None:
         head.report_source, head.report_sequence = report

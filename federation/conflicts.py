@@ -11,14 +11,15 @@ other controllers may first have seen any two.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from federation.codec import Write
 from federation.identifiers import Dot, Key
-from federation.merge import Rank, Siblings, conflict_id_of
+from federation.merge import Precedence, Rank, Siblings, Weight, conflict_id_of, weight_of, why_wins
 from souverix.internal.v1 import facts_pb2
+from souverix.v1 import conflict_pb2
 
 if TYPE_CHECKING:
     from federation.state import State
@@ -156,6 +157,41 @@ def conflicts_due(state: State, controller: str) -> list[DueConflict]:
     return [d for d in state.conflicts.records_due() if decided_by(controller, d.key.domain)]
 
 
+def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts_pb2.RecordedValue]:
+    """Returns concurrent writes as a record lists them, winner first."""
+    ranked = sorted(((rank(key, write), write) for write in writes), reverse=True)
+    return [
+        facts_pb2.RecordedValue(
+            controller=write.origin.controller,
+            incarnation=write.origin.incarnation,
+            sequence=write.sequence,
+            principal=write.principal,
+            request_id=write.request_id,
+            effective_stamp=precedence.effective_stamp,
+            term=precedence.term,
+            unconfirmed=write.unconfirmed,
+            weight=precedence.weight,
+            event=write.raw,
+            winner=place == 0,
+        )
+        for place, (precedence, write) in enumerate(ranked)
+    ]
+
+
+def win_reason_of(values: Sequence[facts_pb2.RecordedValue]) -> conflict_pb2.WinReason:
+    """Returns why the first value of a record wins against the second. UNSPECIFIED if that is listed without a rank."""
+    if len(values) < 2 or not values[1].effective_stamp:
+        return conflict_pb2.WIN_REASON_UNSPECIFIED
+    return why_wins(_precedence(values[0]), _precedence(values[1]))
+
+
+def _precedence(value: facts_pb2.RecordedValue) -> Precedence:
+    weight = weight_of(unconfirmed=value.unconfirmed, last_write_wins=False)
+    if value.HasField("weight"):
+        weight = Weight(min(value.weight, Weight.FIRST))
+    return Precedence(tuple(value.term), weight, value.effective_stamp)
+
+
 def conflict_record(due: DueConflict, rank: Rank, *, resolved: bool) -> facts_pb2.ConflictRecord:
     """Returns the record of a complete conflict, winner first.
 
@@ -165,30 +201,14 @@ def conflict_record(due: DueConflict, rank: Rank, *, resolved: bool) -> facts_pb
     They can still be found in their streams by controller, incarnation and event number.
     """
     key = due.key
-    ordered = sorted(
-        due.siblings.values(), key=lambda w: (*rank(key, w), w.origin, w.sequence), reverse=True
-    )
     record = facts_pb2.ConflictRecord(
         conflict_id=due.conflict_id,
         domain=key.domain,
         subject=key.subject,
         aspect=key.aspect,
+        siblings=conflict_values(key, due.siblings.values(), rank),
         resolved_when_recorded=resolved,
     )
-    for write in ordered:
-        precedence = rank(key, write)
-        record.siblings.add(
-            controller=write.origin.controller,
-            incarnation=write.origin.incarnation,
-            sequence=write.sequence,
-            principal=write.principal,
-            request_id=write.request_id,
-            effective_stamp=precedence.effective_stamp,
-            term=precedence.term,
-            unconfirmed=write.unconfirmed,
-            event=write.raw,
-            winner=write is ordered[0],
-        )
     for dot in due.dots:
         if dot not in due.siblings:
             record.siblings.add(

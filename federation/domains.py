@@ -1,6 +1,6 @@
-"""The first events of a new domain.
+"""The first events of a new domain, and its conflict strategy.
 
-The parent's master writes them into the new domain's control lane.
+The parent's master writes these events into the new domain's control lane.
 
 The authority record comes first, because no event of a domain takes effect elsewhere before the domain has a place in
 the tree. The key of its controller follows. The description and the existence come last, because they depend on both.
@@ -10,18 +10,47 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from federation.chain import key_id_of
-from federation.codec import Term
+from federation.codec import STRATEGY_ASPECTS, Term
+from federation.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2
+
+if TYPE_CHECKING:
+    from federation.state import State
 
 #: Drafts one event from its domain, subject, aspect and body, as `Proposal.write` does for a certain principal.
 WriteEvent = Callable[[str, str, str, Any], object]
 
 #: Term of a domain's first authority record.
 FIRST_TERM = 1
+
+#: Conflict strategy of a new domain that names none.
+DEFAULT_STRATEGY = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+
+
+def strategy_of(spec: domain_pb2.DomainSpec) -> domain_pb2.ConflictStrategy:
+    """Returns the conflict strategy of an existing domain. One without a strategy is older than strategies."""
+    return spec.conflict_strategy or domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
+
+
+class KnownStrategies:
+    """The conflict strategies in a state. Each is decoded once, so use an instance for one commit only."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._known: dict[str, domain_pb2.ConflictStrategy] = {}
+
+    def is_last_write_wins(self, domain: str, aspect: str) -> bool:
+        """Tells whether last-write-wins is known to decide the conflicts of an aspect in a domain."""
+        if aspect not in STRATEGY_ASPECTS:
+            return False
+        if domain not in self._known:
+            spec = self._state.winner(Key(domain, f"domains/{domain}", "domain_spec"))
+            self._known[domain] = strategy_of(spec.body() if spec else domain_pb2.DomainSpec())
+        return self._known[domain] == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +105,9 @@ def declare_domain(
                 public_key=declaration.public_key,
             ),
         )
-    write(domain, subject, "domain_spec", declaration.spec)
+    spec = domain_pb2.DomainSpec(conflict_strategy=DEFAULT_STRATEGY)
+    spec.MergeFrom(declaration.spec)
+    write(domain, subject, "domain_spec", spec)
     created = facts_pb2.Existence(exists=True, reason=declaration.reason)
     created.time.FromMilliseconds(wall_ms)
     write(domain, subject, "existence", created)

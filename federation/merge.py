@@ -7,6 +7,7 @@ arrive does not matter, and no concurrent write is lost silently.
 
 from __future__ import annotations
 
+import enum
 import hashlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -14,8 +15,33 @@ from typing import Any, NamedTuple
 from federation.causality import Context, has_seen, join
 from federation.codec import ASPECTS, Term, Write
 from federation.identifiers import Dot, Key, as_dot
+from souverix.v1 import conflict_pb2
 
 Siblings = tuple[Write, ...]
+
+
+class Weight(enum.IntEnum):
+    """Orders the concurrent values of one term before their times do.
+
+    It follows from the marks of one event alone. So the order is total, also across a change of the domain's conflict
+    strategy, and such a change turns no earlier winner.
+    """
+
+    #: Stands for the change of a role binding that was deleted at the same time. It ranks without a term, too.
+    YIELDS = 0
+    #: Written under autonomy with the strategy master-wins, or demoted by a move.
+    LAST = 1
+    #: Written with the strategy last-write-wins, by any controller.
+    EQUAL = 2
+    #: Written by the master-of-record with the strategy master-wins.
+    FIRST = 3
+
+
+def weight_of(*, unconfirmed: bool, last_write_wins: bool) -> Weight:
+    """Returns the weight of a write with these marks."""
+    if last_write_wins:
+        return Weight.EQUAL
+    return Weight.LAST if unconfirmed else Weight.FIRST
 
 
 class Precedence(NamedTuple):
@@ -23,12 +49,23 @@ class Precedence(NamedTuple):
 
     #: Authority term.
     term: Term
-    #: True if the master-of-record made the write, False if another controller made it in its place.
-    by_master: bool
+    weight: Weight
     effective_stamp: int
 
 
 Rank = Callable[[Key, Write], Precedence]
+
+#: The results of `why_wins` for people. "It" is the winner.
+WIN_EXPLANATIONS = {
+    conflict_pb2.WIN_REASON_LATER_TERM: "its authority term is later",
+    conflict_pb2.WIN_REASON_MASTER_WINS: "the master-of-record wrote it, under the strategy master-wins",
+    conflict_pb2.WIN_REASON_OTHER_RANKS_LAST: (
+        "the other value was written under autonomy with the strategy master-wins, or demoted by a move"
+    ),
+    conflict_pb2.WIN_REASON_LATER_WRITE: "it was written later",
+    conflict_pb2.WIN_REASON_TIE_BREAK: "it was written at the same time, and its controller sorts last",
+    conflict_pb2.WIN_REASON_REVOCATION: "it revokes rights, and no concurrent change gives them back",
+}
 
 
 def merge(held: Siblings, write: Write) -> Siblings:
@@ -78,6 +115,21 @@ def winner_of(key: Key, siblings: Siblings, rank: Rank) -> Write:
     if len(siblings) == 1:
         return siblings[0]
     return max(siblings, key=lambda s: (*rank(key, s), s.origin, s.sequence))
+
+
+def why_wins(winner: Precedence, loser: Precedence) -> conflict_pb2.WinReason:
+    """Returns the first criterion in which the winner ranks above the loser."""
+    if loser.weight is Weight.YIELDS and winner.weight is not Weight.YIELDS:
+        return conflict_pb2.WIN_REASON_REVOCATION
+    if winner.term != loser.term:
+        return conflict_pb2.WIN_REASON_LATER_TERM
+    if winner.weight != loser.weight:
+        if winner.weight is Weight.FIRST:
+            return conflict_pb2.WIN_REASON_MASTER_WINS
+        return conflict_pb2.WIN_REASON_OTHER_RANKS_LAST
+    if winner.effective_stamp != loser.effective_stamp:
+        return conflict_pb2.WIN_REASON_LATER_WRITE
+    return conflict_pb2.WIN_REASON_TIE_BREAK
 
 
 def concurrent_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:

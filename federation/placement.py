@@ -6,13 +6,14 @@ principal. Its context has none of the old domain's event numbers, and `moved_fr
 domains get the new placement with the next epoch.
 
 All events written to the new domain have the same term. Values that ranked lower in the old domain because of their
-term are therefore marked unconfirmed, so that they do not win in the new domain either.
+term or weight are therefore demoted, so that they do not win in the new domain either: they are marked unconfirmed, and
+not as last-write-wins. The others keep their marks.
 
 Late writes: a controller that has not seen the move may continue to write under the old key. The controller that moved
 the node finds such writes by their offset. Events that its log received at or after its own placement event were not
 moved. It copies a late write to the new domain with a context of what the writer had seen. So the write is concurrent
 with the other values there. In the same commit it writes the old domain's placement again, so that nothing is copied
-twice. The new domain's master-of-record was not involved, so the copy is marked unconfirmed.
+twice. The new domain's master-of-record was not involved, so the copy is demoted.
 """
 
 from __future__ import annotations
@@ -99,10 +100,11 @@ def move_node(
             # Values in the new domain from an earlier stay of the node are outdated. The moved values replace them.
             seen = context_of(proposal.siblings(Key(new_domain, subject, aspect)))
             rank = proposal.state.rank
-            highest = max(rank(old_key, sibling).term for sibling in siblings)
+            best = max(rank(old_key, sibling) for sibling in siblings)
             for sibling in siblings:
-                by_master = rank(old_key, sibling).term == highest and not sibling.unconfirmed
-                _carry(proposal, old_key, sibling, new_domain, seen, unconfirmed=not by_master)
+                term, weight, _ = rank(old_key, sibling)
+                demoted = (term, weight) != (best.term, best.weight)
+                _carry(proposal, old_key, sibling, new_domain, seen, demoted=demoted)
     placement = facts_pb2.Placement(
         domain=new_domain,
         epoch=present.body().epoch + 1,
@@ -168,7 +170,7 @@ def carry_late_writes(proposal: Proposal, subject: str) -> int:
     for key, write in late:
         target = closing[key.domain].body().domain
         seen = _seen_in(proposal, key, write, target)
-        _carry(proposal, key, write, target, seen, unconfirmed=True)
+        _carry(proposal, key, write, target, seen, demoted=True)
     for domain in {key.domain for key, _ in late}:
         placement = closing[domain]
         proposal.write(
@@ -193,7 +195,7 @@ def _carry(
     new_domain: str,
     seen: Context,
     *,
-    unconfirmed: bool,
+    demoted: bool,
 ) -> None:
     event = write.event()
     proposal.write(
@@ -204,7 +206,8 @@ def _carry(
         principal=write.principal,
         request_id=write.request_id,
         request_digest=write.request_digest,
-        unconfirmed=unconfirmed,
+        unconfirmed=demoted or write.unconfirmed,
+        last_write_wins=not demoted and write.last_write_wins,
         report=(event.report_source, event.report_sequence) if event.report_source else None,
         # A timestamp cap applies only to streams of the old domain. So use the capped timestamp here.
         stamp=proposal.state.admissions.effective_stamp(

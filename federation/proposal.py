@@ -19,15 +19,9 @@ from federation.acceptance import GRANTING_ASPECTS
 from federation.causality import Context, covers
 from federation.chain import Signer, key_id_of, sealed_runs
 from federation.clock import HybridClock
-from federation.codec import (
-    Term,
-    Write,
-    as_write,
-    encode_event,
-    stream_from_message,
-    with_context,
-)
+from federation.codec import Term, Write, as_write, encode_event, stream_from_message, with_context
 from federation.deletions import seen_values
+from federation.domains import KnownStrategies
 from federation.errors import InvalidWrite, WrongState
 from federation.identifiers import Identity, Key, Lane, StreamId, as_dot, as_key
 from federation.merge import Siblings, concurrent_writes, context_of, merge, winner_of
@@ -132,6 +126,7 @@ class Proposal:
         self.barred = why_barred(state, identity.origin, identity.domain, signer.key_id)
         #: Terms that begin with authority records of this commit. Later writes of the commit have seen them.
         self._terms: dict[str, Term] = {}
+        self._strategies = KnownStrategies(state)
 
     # Reading through the overlay.
 
@@ -194,11 +189,13 @@ class Proposal:
         moved_from: event_pb2.MovedFrom | None = None,
         stamp: int | None = None,
         context: Context | None = None,
+        last_write_wins: bool | None = None,
     ) -> Write:
         """Drafts one event, which replaces all current values of its key, and returns the write.
 
         `report` is (source, number) of a node's report. An event moved from another domain keeps its `stamp`. It has
-        seen nothing of the old domain; `context` says what it has seen in the new one.
+        seen nothing of the old domain; `context` says what it has seen in the new one. `last_write_wins` is given for
+        an event that stands for an earlier one; others are marked by the domain's committed conflict strategy.
 
         Raises `KeyNotInForce` if this controller may sign nothing now, `WrongState` if the signing key changes with
         this commit, and `InvalidWrite` if the event is larger than `MAX_EVENT_BYTES`.
@@ -218,6 +215,8 @@ class Proposal:
         term = self._terms.get(domain) or self.state.authority.term_of(domain)
         if stamp is None:
             stamp = self._clock.tick(self._clock_ms)
+        if last_write_wins is None:
+            last_write_wins = self._strategies.is_last_write_wins(domain, aspect)
         is_deletion = aspect == "existence" and not body.exists
         raw = encode_event(
             self._origin,
@@ -234,7 +233,8 @@ class Proposal:
             report=report,
             moved_from=moved_from,
             request_digest=request_digest,
-            deletes=seen_values(self, domain, subject) if is_deletion else (),
+            deletes=seen_values(self, domain, subject) if is_deletion else None,
+            last_write_wins=last_write_wins,
         )
         if len(raw) > MAX_EVENT_BYTES:
             raise InvalidWrite(

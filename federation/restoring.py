@@ -60,6 +60,8 @@ class _Restoring:
         self._confirmations()
         for lost in self._each("lost", snapshot_pb2.LostChanges):
             state.lost_changes.update((each.domain, each.subject) for each in lost.subjects)
+        for dropped in self._each("dropped", snapshot_pb2.AllDroppedEvents):
+            state.dropped.restore(dropped)
         self._requests()
         self._audits()
         return numbers

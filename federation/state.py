@@ -21,11 +21,20 @@ from federation.codec import ASPECTS, EventDecoder, Write, stream_from_message
 from federation.confirmations import Confirmations
 from federation.conflicts import ConflictLedger
 from federation.deletions import lost_values
+from federation.dropped_events import DroppedEvents
 from federation.errors import CorruptLog
 from federation.evidence import Evidence
 from federation.identifiers import Dot, Key, Lane, Origin, StreamId, as_key
 from federation.keys import KeyRing
-from federation.merge import Precedence, Siblings, concurrent_writes, merge, winner_of
+from federation.merge import (
+    Precedence,
+    Siblings,
+    Weight,
+    concurrent_writes,
+    merge,
+    weight_of,
+    winner_of,
+)
 from federation.plain_writes import merge_plain
 from federation.progress import Merges, Progress
 from federation.requests import RememberedRequests
@@ -91,6 +100,7 @@ class State:
         self.evidence = Evidence()
         #: Own events that only this log held, in streams that were truncated. They must be appended again.
         self.reappending = Reappending()
+        self.dropped = DroppedEvents()
         #: domain -> timestamp of the authority record with which the unbroken mastership of the current master began.
         self.mastery_began: dict[str, int] = {}
         #: True if a control fact took effect that blocked streams may have waited for.
@@ -114,13 +124,16 @@ class State:
 
     def rank(self, key: Key, write: Write) -> Precedence:
         """Returns the precedence of a write among the concurrent values of its key."""
+        if write.aspect == "existence" and write.body().yields:
+            return Precedence((), Weight.YIELDS, self.effective_stamp(key, write))
         if write.aspect == "authority":
             # Two authority records can follow the same record. The one with the later term wins, because others may
             # have seen it.
             term = (*write.term, write.body().term)
         else:
             term = self.authority.rank_term(key.domain, write)
-        return Precedence(term, not write.unconfirmed, self.effective_stamp(key, write))
+        weight = weight_of(unconfirmed=write.unconfirmed, last_write_wins=write.last_write_wins)
+        return Precedence(term, weight, self.effective_stamp(key, write))
 
     def effective_stamp(self, key: Key, write: Write) -> int:
         """Returns the write's timestamp, limited by the timestamp caps that cover it."""
@@ -226,6 +239,8 @@ class State:
             if dropped_by is not None:
                 if stream.origin.controller == self.controller:
                     self.reappending.dropped(offset, dropped_by)
+                else:
+                    self.dropped.add(stream.domain, decode_run(self.decoder, stream, run).writes)
                 continue
             ready = prepared.get((stream, run.first_sequence)) if prepared else None
             if ready is None:
@@ -279,6 +294,7 @@ class State:
             self.admissions.note_ahead(
                 stream, run.seal.chain_hash, ready.writes, commit.time_ms, commit.clock
             )
+            self.dropped.came(stream.domain, ready.writes)
         applied.streams.add(stream)
         control = self.control_offsets
         if stream.lane is Lane.CONTROL and not (control and control[-1] == offset):

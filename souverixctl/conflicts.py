@@ -24,14 +24,15 @@ COLUMNS: Columns = {
     **columns_of("domain", "resource", "aspect"),
     "VALUES": lambda conflict: str(len(conflict.values)),
     "WINNER": _winner,
+    "WHY": "win_reason",
     "STATE": "state",
     "RECORDED": "record_time",
 }
 
 group = Verbs(
     "conflicts",
-    help="Concurrent writes of the same key. All values are kept. A write by the master-of-record wins over others,"
-    " then the latest.\n\n"
+    help="Concurrent writes of the same key. All values are kept. The domain's conflict strategy decides which"
+    " one wins: the latest, or that of the master-of-record.\n\n"
     "\b\n"
     "souverixctl conflicts list --open",
 )
@@ -56,7 +57,7 @@ def list_conflicts(session: Session, **given: Any) -> None:
 @group.command("show")
 @_conflict
 def show_conflict(session: Session, name: str) -> None:
-    """Show one conflict: who wrote what, where and when, and which value won.
+    """Show one conflict: who wrote what, where and when, and why a value won.
 
     \b
     souverixctl conflicts show 51ab…

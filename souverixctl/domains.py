@@ -123,6 +123,12 @@ DOMAINS = Resource(
             "Whether drift of nodes is only reported, or corrected without a command. Default: as in the domain above.",
             type=options.EnumChoice(domain_pb2.DriftCorrection),
         ),
+        option(
+            "--conflict-strategy",
+            "Which of two concurrent writes wins from now on: the later one, or that of the master-of-record. Default"
+            " for a new domain: last-write-wins.",
+            type=options.EnumChoice(domain_pb2.ConflictStrategy),
+        ),
         _quarantine_options,
         options.constraint_options,
         option(

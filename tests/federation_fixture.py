@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, TypeVar
 
+from controller.fleet.facts import body_of
 from controller.pki.signing import Ed25519Signer
 from federation.bounds import KnownInvalidations
 from federation.clock import HybridClock
 from federation.codec import Write
 from federation.domains import DomainDeclaration, declare_domain
-from federation.identifiers import Identity, StreamId
+from federation.identifiers import Identity, Key, StreamId
 from federation.proposal import Proposal
 from federation.receipt import Receipt
 from federation.repair import reappend
@@ -131,6 +132,13 @@ class MemoryController:
         while due := self.state.reappending.next(2):
             commits = [self.commits[offset] for offset in due]
             self.submit(lambda proposal, commits=commits: reappend(proposal, commits))  # type: ignore[misc]
+
+    def set_strategy(self, domain: str, strategy: domain_pb2.ConflictStrategy) -> None:
+        """Writes the conflict strategy of a domain. UNSPECIFIED is what a release without strategies wrote."""
+        key = Key(domain, f"domains/{domain}", "domain_spec")
+        spec = body_of(self.state, key) or domain_pb2.DomainSpec()
+        spec.conflict_strategy = strategy
+        self.submit(lambda p: p.write(*key, spec, principal="user:test"))
 
     def receive_from(self, other: MemoryController) -> None:
         """Receives all runs of the other controller's log that are missing here, in one commit each."""

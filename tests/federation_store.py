@@ -115,6 +115,7 @@ def contents(state: State) -> dict[str, object]:
         "recorded": state.conflicts.recorded,
         "open": state.conflicts.open_keys,
         "confirmed": (state.confirmations.reached, state.confirmations.waiting),
+        "dropped": state.dropped.missing,
         "lost changes": state.lost_changes,
         "requests": [
             (digest, state.requests.unpacked(packed))

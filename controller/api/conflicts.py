@@ -26,9 +26,17 @@ from controller.replica.node_rules import (
 from controller.replica.writes import WriteContext
 from federation.clock import wall_ms_of
 from federation.codec import Write
+from federation.conflicts import conflict_values, win_reason_of
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
 from federation.identifiers import Key
-from federation.merge import Siblings, concurrent_writes, conflict_id_of, etag_of, winner_of
+from federation.merge import (
+    WIN_EXPLANATIONS,
+    Siblings,
+    concurrent_writes,
+    conflict_id_of,
+    etag_of,
+    winner_of,
+)
 from federation.state import Applied, State
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import conflict_pb2
@@ -206,15 +214,23 @@ def _state(facts: Facts, conflict_id: str) -> conflict_pb2.ConflictState:
 def _show(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
     key, write = conflicts_in(facts).recorded[conflict_id]
     has_own_name = key.subject.startswith(("nodes/", "domains/"))
-    return conflict_pb2.Conflict(
+    conflict = conflict_pb2.Conflict(
         name=f"conflicts/{conflict_id}",
         domain=key.domain,
         resource=key.subject if has_own_name else f"domains/{key.domain}/{key.subject}",
         aspect=key.aspect,
         state=_state(facts, conflict_id),
         record_time=timestamp(wall_ms_of(write.stamp)),
-        values=[_value(facts, key, recorded) for recorded in write.body().siblings],
     )
+    values = write.body().siblings
+    if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
+        # A timestamp cap or a transfer may have turned the winner since the record was written.
+        rank = state_of(facts).rank
+        values = conflict_values(key, concurrent_writes(key, facts.siblings(key), rank), rank)
+    conflict.values.extend(_value(facts, key, each) for each in values)
+    if reason := win_reason_of(values):
+        conflict.win_reason, conflict.win_explanation = reason, WIN_EXPLANATIONS[reason]
+    return conflict
 
 
 def _value(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> conflict_pb2.ConflictValue:

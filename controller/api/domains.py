@@ -306,6 +306,7 @@ class DomainMethods(Part):
                     "spec.parent",
                     f"of domain {domain} is {old.parent} for good; a domain cannot be moved",
                 )
+            spec.conflict_strategy = spec.conflict_strategy or old.conflict_strategy
             check_domain_spec(spec)
             # The limit of a child that was deleted since must not prevent other changes.
             limited = (each.domain for each in old.child_limits)

@@ -36,7 +36,7 @@ from controller.replica.replica import Replica
 from federation.codec import Write
 from federation.errors import InvalidField, InvalidWrite
 from federation.identifiers import Key
-from federation.merge import Precedence
+from federation.merge import WIN_EXPLANATIONS, Precedence, why_wins
 from souverix.v1 import history_pb2, node_pb2
 
 #: Aspects that state each part of a node, if they have other names than the part.
@@ -240,14 +240,8 @@ def _why(decides: PolicyAt | None, other: PolicyAt | None) -> str:
 
 
 def _why_lost(winner: Precedence, loser: Precedence) -> str:
-    """Returns why a concurrent value lost: the first criterion in which it ranks lower."""
-    if loser.term != winner.term:
-        return "its authority term is lower"
-    if loser.by_master != winner.by_master:
-        return "it was written in the master-of-record's place, whose own value stands"
-    if loser.effective_stamp != winner.effective_stamp:
-        return "it was written earlier"
-    return "it was written at the same time, by a controller that sorts before"
+    """Returns why a concurrent value lost."""
+    return f"a concurrent value wins: {WIN_EXPLANATIONS[why_wins(winner, loser)]}"
 
 
 def _told(write: Write) -> str:

@@ -235,6 +235,9 @@ class ChildSection:
     certificate_authority: str = ""
     #: Id of the controller that is master-of-record for the domain. Empty: the child's controller.
     master_of_record: str = ""
+    #: Which of two concurrent writes in the domain wins: the later one, or that of the master-of-record. It is read
+    #: when the domain is declared; later, change it with `souverixctl set domain --conflict-strategy`.
+    conflict_strategy: Annotated[str, one_of("last-write-wins", "master-wins")] = "last-write-wins"
     autonomy: AutonomySection = field(default_factory=AutonomySection)
     sync: SyncSection = field(default_factory=SyncSection)
 

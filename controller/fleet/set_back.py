@@ -6,6 +6,10 @@ again. So the record counts repeats, and the controller waits longer after each 
 
 from __future__ import annotations
 
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from federation.clock import wall_ms_of
+from federation.dropped_events import MAX_REMEMBERED
 from federation.identifiers import Identity, Key
 from federation.state import State
 from souverix.internal.v1 import facts_pb2
@@ -22,6 +26,9 @@ REPEATS_OF_A_REPAIR = 4
 #: Longest pause before a controller continues under a new incarnation. Each incarnation creates new streams at all
 #: peers.
 MAX_PAUSE_S = 60.0
+
+#: The end of the year 9999. A wrong clock can give an event a later time, which cannot be printed.
+_LAST_SECOND = 253_402_300_799
 
 
 def key_of(domain: str, controller: str) -> Key:
@@ -55,3 +62,17 @@ def pause_s(state: State, key: Key) -> float:
     before = state.winner(key)
     beyond = before.body().repeats - REPEATS_OF_A_REPAIR if before is not None else 0
     return min(MAX_PAUSE_S, 2.0**beyond) if beyond > 0 else 0.0
+
+
+def in_words(event: facts_pb2.DroppedEvent) -> str:
+    """Describes a dropped event, so that people can make the change again."""
+    written = Timestamp(seconds=min(wall_ms_of(event.stamp) // 1000, _LAST_SECOND))
+    return (
+        f"{event.aspect} of {event.subject}, by {event.principal} at {event.controller}, "
+        f"{written.ToJsonString()}"
+    )
+
+
+def count_in_words(dropped: facts_pb2.DroppedEvents) -> str:
+    """Returns the number of dropped events, for people."""
+    return f"{dropped.count} or more" if dropped.count >= MAX_REMEMBERED else str(dropped.count)

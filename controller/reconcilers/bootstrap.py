@@ -21,7 +21,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from federation.chain import key_id_of
-from federation.domains import DomainDeclaration, declare_domain
+from federation.domains import DEFAULT_STRATEGY, DomainDeclaration, declare_domain
 from federation.identifiers import Key
 from federation.proposal import Proposal
 from federation.stream_revocation import new_key
@@ -111,7 +111,9 @@ def _write_genesis(proposal: Proposal, genesis: facts_pb2.Genesis, principal: st
     domain = genesis.domain
     subject = f"domains/{domain}"
     proposal.write(domain, subject, "genesis", genesis, principal=principal)
-    spec = domain_pb2.DomainSpec(kind=domain_pb2.DOMAIN_KIND_GLOBAL, display_name=domain)
+    spec = domain_pb2.DomainSpec(
+        kind=domain_pb2.DOMAIN_KIND_GLOBAL, display_name=domain, conflict_strategy=DEFAULT_STRATEGY
+    )
     proposal.write(domain, subject, "domain_spec", spec, principal=principal)
     existence = facts_pb2.Existence(exists=True, reason="genesis")
     existence.time.FromMilliseconds(proposal.wall_ms)
@@ -161,6 +163,7 @@ def _declaration(child: ChildSection, parent: str, public_key: bytes) -> DomainD
             parent=parent,
             display_name=child.display_name or child.domain,
             kind=_constant("DOMAIN_KIND", child.kind),
+            conflict_strategy=_constant("CONFLICT_STRATEGY", child.conflict_strategy),
         ),
         master_of_record=child.master_of_record or child.controller,
         level=level,  # type: ignore[arg-type]

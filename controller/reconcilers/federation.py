@@ -16,9 +16,11 @@ from controller.reconcilers.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from federation.confirmations import confirm, confirmations_due
-from federation.conflicts import conflict_record, conflicts_due
+from federation.conflicts import conflict_record, conflicts_due, win_reason_of
 from federation.deletions import lost_changes_due, show_lost_changes
+from federation.dropped_events import drops_due
 from federation.identifiers import Identity, Key
+from federation.merge import WIN_EXPLANATIONS
 from federation.proposal import Proposal
 from federation.repair import reappend_overlooked
 from federation.state import Applied
@@ -54,10 +56,13 @@ class FederationReconciler(Reconciler[str]):
         self._pending_audit = PendingAudit(self.state)
         replica.store.keep("untold", self._pending_audit)
         self._next_observed_s = 0.0
+        #: `DroppedEvents.changes` when no record was due.
+        self._drops_told = 0
         self._listening = contextlib.ExitStack()
         self._listening.enter_context(replica.changes.listen(self._pending_audit.take_note))
         self._work: dict[str, Callable[[], Outcome]] = {
             "log set back": self._tell_set_back,
+            "dropped events": self._tell_drops,
             "transfers": self._transfer,
             "timestamp caps": self._cap_timestamps,
             "overlooked writes": self._reappend_overlooked,
@@ -79,6 +84,7 @@ class FederationReconciler(Reconciler[str]):
             or self._pending_audit.untold
             or self.state.conflicts.due
             or self.state.lost_changes
+            or self.state.dropped.changes != self._drops_told
             or self.state.confirmations.waiting
             or self.state.reappending.overlooked
             or admissions_due(self.state, self._own_domain)
@@ -146,6 +152,19 @@ class FederationReconciler(Reconciler[str]):
         )
         self.audit(proposal, identity.domain, record)
 
+    def _tell_drops(self) -> Outcome:
+        if any(drops_due(self.state, self._own_domain)):
+            return self._write_drops
+        self._drops_told = self.state.dropped.changes
+        return None
+
+    def _write_drops(self, proposal: Proposal) -> None:
+        for key, dropped in drops_due(self.state, self._own_domain):
+            proposal.write(*key, dropped, principal=self.principal)
+            self.audit(proposal, key.domain, _drops_audit(dropped))
+            if proposal.full:
+                return
+
     def _reappend_overlooked(self) -> Outcome:
         return reappend_overlooked if self.state.reappending.overlooked else None
 
@@ -192,6 +211,21 @@ def _named(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
     return {"master": record.master_of_record, "term": str(record.term), "reason": record.reason}
 
 
+def _drops_audit(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
+    resource = f"domains/{dropped.domain}"
+    if not dropped.count:
+        message = "all events that were dropped from the log have come back"
+        return audit_pb2.AuditRecord(action="events.returned", resource=resource, message=message)
+    named = {f"event.{n:02}": set_back.in_words(each) for n, each in enumerate(dropped.events, 1)}
+    return audit_pb2.AuditRecord(
+        action="events.dropped",
+        resource=resource,
+        reason="EVENTS_DROPPED",
+        message="events were dropped after a restore; they are lost unless their writer appends them again",
+        details={"count": set_back.count_in_words(dropped), **named},
+    )
+
+
 def _conflict_audit(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
     winner = next((f"{s.controller}:{s.sequence}" for s in record.siblings if s.winner), "")
     left_out = sum(1 for sibling in record.siblings if not sibling.event)
@@ -201,6 +235,8 @@ def _conflict_audit(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
         "siblings": str(len(record.siblings)),
         "winner": winner,
     }
+    if reason := win_reason_of(record.siblings):
+        details["why"] = WIN_EXPLANATIONS[reason]
     if left_out:
         details["values_left_out"] = str(left_out)
     return audit_pb2.AuditRecord(

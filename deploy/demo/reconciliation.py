@@ -47,6 +47,11 @@ async def heal_and_converge(stage: Stage) -> str:
         values[0].winner and values[0].controller == winner.last_controller,
         f"the record's winner is {values[0].controller}, the policy's {winner.last_controller}",
     )
+    expect(
+        conflict.win_reason == conflict_pb2.WIN_REASON_LATER_WRITE,
+        f"the later write must win, but the winner won because {conflict.win_explanation}",
+    )
+    stage.display.happened(f"channel {channel_of(winner)} won because {conflict.win_explanation}")
     unconfirmed = {s.controller: s.unconfirmed for s in values}
     region, zone = (stage.federation.plan(d).controller for d in (REGION_A, ZONE_A1))
     expect(unconfirmed == {region: True, zone: False}, f"unconfirmed are {unconfirmed}")

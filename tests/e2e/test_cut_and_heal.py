@@ -71,7 +71,9 @@ def test_writes_on_both_sides_of_a_cut_converge_with_the_conflict_kept_and_audit
         region.wait_for_policy(ZONE, "while-cut-off", "v1")
         recorded = wait_until(lambda: _conflicts(zone, only_open=True), "the conflict at the zone")
         wait_until(lambda: _conflicts(region, only_open=True), "the conflict at the region")
-        winner = "by-the-zone"  # It is the master-of-record, and wrote first.
+        winner = (
+            "by-the-region"  # It wrote last, and a new domain has the strategy last-write-wins.
+        )
         zone.wait_for_policy(ZONE, "p", winner)
         region.wait_for_policy(ZONE, "p", winner)
         _check_record(recorded[0], winner)
@@ -93,6 +95,7 @@ def _check_record(conflict: conflict_pb2.Conflict, winner: str) -> None:
     versions = [str(each.value["version"]) for each in conflict.values]
     assert sorted(versions) == ["by-the-region", "by-the-zone"]
     assert versions[0] == winner
+    assert conflict.win_reason == conflict_pb2.WIN_REASON_LATER_WRITE
     assert [s.winner for s in conflict.values] == [True, False]
 
 

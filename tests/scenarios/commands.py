@@ -26,7 +26,7 @@ from federation.stream_revocation import streams_below
 from federation.streams import own_stream
 from federation.transfers import authority_key, transfer
 from souverix.internal.v1 import event_pb2
-from souverix.v1 import audit_pb2, authority_pb2, controller_pb2
+from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, domain_pb2
 from tests.federation_fixture import MemoryController, genesis_of, read_on
 from tests.federation_store import MemoryStore, contents
 from tests.scenarios import words
@@ -143,6 +143,13 @@ class Commands:
         key = next(key for key in state.conflicts.open_keys if key[:2] == named)
         lost = next(write for write in state.siblings(key) if write.origin.controller == by)
         self._execute(at, key.domain, lambda context: context.write(*key, lost.body()), key.aspect)
+
+    def strategy(self, at: str, name: str) -> None:
+        """`strategy zone-a1 master-wins`: sets the conflict strategy of a controller's own domain."""
+        constant = f"CONFLICT_STRATEGY_{name.upper().replace('-', '_')}"
+        spec = domain_pb2.DomainSpec(parent=self._parents[at], conflict_strategy=constant)
+        written = (at, f"domains/{at}", "domain_spec", spec)
+        self._execute(at, at, lambda context: context.write(*written), "domain_spec")
 
     def move(self, at: str, node: str, old: str, new: str) -> None:
         """`move region-a nodes/n1 zone-a1 zone-a2`: moves a node to another domain."""

@@ -26,6 +26,7 @@ from tests.scenarios import words
 from tests.simulation.duties import (
     write_caps,
     write_conflicts,
+    write_drops,
     write_transfers,
 )
 from tests.unit.federation.session_wire import Side, exchange
@@ -130,6 +131,7 @@ class Controller(MemoryController):
             write_transfers,
             partial(write_caps, latest_ms=latest_ms),
             reappend_overlooked,
+            write_drops,
             write_conflicts,
             show_lost_changes,
             confirm,

@@ -8,7 +8,7 @@ from typing import Any
 from controller.api.unapplied_batches import unapplied_batches
 from federation.codec import Write, stream_from_message
 from federation.identifiers import Key, Origin, StreamId
-from federation.merge import Siblings, concurrent_writes, winner_of
+from federation.merge import WIN_EXPLANATIONS, Siblings, concurrent_writes, why_wins, winner_of
 from federation.state import State
 from souverix.internal.v1 import event_pb2
 
@@ -33,9 +33,6 @@ VALUES: dict[str, Callable[[Any], str]] = {
     "confirmation": lambda body: f"confirmed up to event {body.sequence}",
     "conflict": lambda body: f"conflict of {len(body.siblings)} values recorded",
 }
-
-#: Why one value wins over another, in the order of `federation.merge.Precedence`.
-REASONS = ("its term is later", "the master-of-record wrote it", "it is later")
 
 
 def events(stream: StreamId, first: int, last: int) -> str:
@@ -77,8 +74,7 @@ def values(state: State, key: Key, siblings: Siblings) -> str:
         is_confirmed = state.confirmations.is_confirmed(key.domain, winner)
         text += ", confirmed" if is_confirmed else ", unconfirmed"
     for loser in concurrent_writes(key, siblings, state.rank)[1:]:
-        ranks = zip(REASONS, state.rank(key, winner), state.rank(key, loser), strict=True)
-        reason = next((reason for reason, won, lost in ranks if won != lost), "its writer's name")
+        reason = WIN_EXPLANATIONS[why_wins(state.rank(key, winner), state.rank(key, loser))]
         text += f"; wins over {value(loser)}: {reason}"
     return text
 

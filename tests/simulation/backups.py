@@ -3,9 +3,9 @@ a disk or a virtual machine.
 
 Invariant I16: nothing is lost. An event that was in any log when the backup was restored, or was written later, is in
 the root's log at the end. All values of a key are kept, except those that the writer of a later value had seen; a
-value written after the repair replaces only what its writer had seen. Exceptions: if a log is restored twice, events
-that only controllers below have may become void, because they may have several versions. Writes between the two
-repairs may cause conflicts without a reason.
+value written after the repair replaces only what its writer had seen. Exceptions: if a log is restored twice, its
+events may be dropped, because they may have several versions. Then a controller must have told of each. Writes between
+the two repairs may cause conflicts without a reason.
 
 Invariant I17: a repair ends. Between two restores, a log replaces its version of a stream at most once because of the
 controllers below, and once because of each controller above.
@@ -23,7 +23,7 @@ from federation.codec import ASPECTS, EventDecoder, Write, stream_from_message
 from federation.identifiers import Key, Lane, Origin
 from federation.proposal import Proposal
 from federation.state import State
-from souverix.internal.v1 import event_pb2
+from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import node_pb2
 from tests.simulation.network import DOWN, SLOW_MS, UP
 from tests.simulation.world import InvariantViolated
@@ -80,6 +80,11 @@ class Backups:
         self._given_up: Counter[tuple[str, int, bytes]] = Counter()
         #: Events that must exist at the end.
         self.kept: set[Event] = set()
+        #: Events that only controllers below held at the second restore of their writer. They may be in the root's log
+        #: without an effect, because nobody can tell their version from the one that stands.
+        self._below_only: set[Event] = set()
+        #: The records of dropped events that any controller wrote.
+        self._told: list[facts_pb2.DroppedEvents] = []
         #: For each write of a key: the writes that its writer had seen.
         self.seen: dict[Event, set[Event]] = {}
         #: Writes after a repair of their controller's log.
@@ -166,14 +171,17 @@ class Backups:
         self._fleet.history.figures.restores += 1
         again = controller.name in self._restores
         self._restores[controller.name] += 1
-        held = {
-            event
-            for each in self._fleet.controllers
-            for event in self._events_in(each.log.commits)
-            if not (
-                again and event.controller == controller.name and self._is_below(each, controller)
-            )
-        }
+        held: set[Event] = set()
+        held_below: set[Event] = set()
+        for each in self._fleet.controllers:
+            is_below = again and self._is_below(each, controller)
+            for event in self._events_in(each.log.commits):
+                (held_below if is_below and event.controller == controller.name else held).add(
+                    event
+                )
+        self._below_only = (self._below_only & (held | held_below)) | (
+            self.kept & held_below - held
+        )
         self.kept &= held
         for replica in controller.replicas:
             self._world.after(self._world.between(20, 400), replica.come_back)
@@ -198,6 +206,8 @@ class Backups:
                 assert write is not None
                 event = _event(stream.domain, write)
                 self.kept.add(event)
+                if write.aspect == "dropped_events":
+                    self._told.append(write.body())
                 if stream.lane is Lane.AUDIT:
                     continue
                 key = Key(stream.domain, write.subject, write.aspect)
@@ -239,16 +249,29 @@ class Backups:
 
     # Checking.
 
+    def _is_excused(self, event: Event) -> bool:
+        """Returns whether a lost event's writer was restored twice, and a record names the event or counts it."""
+        name = (event.controller, event.stamp, event.subject, event.aspect)
+        return self._restores[event.controller] > 1 and any(
+            record.count > len(record.events)
+            or name in {(e.controller, e.stamp, e.subject, e.aspect) for e in record.events}
+            for record in self._told
+            if record.domain == event.domain
+        )
+
     def check(self) -> None:
         """Raises `InvariantViolated` if something was lost."""
         root = self._fleet.root
         # Replaced values may leave a log before they reach the root.
         removed = (c.log.complete for c in self._fleet.controllers)
         found = self._events_in(chain(root.log.commits, *removed))
-        missing = self.kept - set(found)
+        lost = (self.kept | self._below_only) - set(found)
+        missing = {event for event in lost if not self._is_excused(event)}
+        self._fleet.history.figures.dropped += len(lost)
+        self.kept -= lost
         if missing:
             raise InvariantViolated(
-                "I16", f"{len(missing)} events are lost, such as {min(missing)}"
+                "I16", f"{len(missing)} events are lost and nobody was told, such as {min(missing)}"
             )
         master = root.master
         assert master is not None

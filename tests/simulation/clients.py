@@ -17,8 +17,8 @@ from federation.identifiers import Key
 from federation.proposal import Proposal
 from federation.transfers import transfer
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import audit_pb2, node_pb2, policy_pb2
-from tests.simulation.fleet import Controller, Fleet
+from souverix.v1 import audit_pb2, domain_pb2, node_pb2, policy_pb2
+from tests.simulation.fleet import STRATEGIES, Controller, Fleet
 from tests.simulation.history import Mastership, Place
 from tests.simulation.passing import pass_on
 from tests.simulation.replica import Decision, Replica
@@ -81,6 +81,20 @@ class Clients:
         self._count += 1
         request = Request(
             f"r{self._count}", domain, subject, aspect, permission, self._body(aspect)
+        )
+        self._ask(request, self._near(domain))
+
+    def change_strategy(self) -> None:
+        """An operator sets the conflict strategy of a domain, at some controller."""
+        chance = self._world.chance
+        controller = chance.choice(self._fleet.contested)
+        domain = controller.domain
+        spec = domain_pb2.DomainSpec(
+            parent=controller.parent_domain, conflict_strategy=chance.choice(STRATEGIES)
+        )
+        self._count += 1
+        request = Request(
+            f"r{self._count}", domain, f"domains/{domain}", "domain_spec", Permission.OPERATE, spec
         )
         self._ask(request, self._near(domain))
 
@@ -287,8 +301,9 @@ class Clients:
         history.deleted[(*place, write.stamp)] = values
         assert record is not None
         history.masterships[(*place, write.stamp)] = Mastership(
-            tuple(record.since), not unconfirmed
+            tuple(record.since), not unconfirmed, _knows_last_write_wins(replica, request.domain)
         )
+        history.figures.strategy_changes += request.aspect == "domain_spec"
         history.ways[(*place, write.stamp)] = (*way, replica.process)
         history.figures.unconfirmed += unconfirmed
         return Decision(place=place)
@@ -353,3 +368,11 @@ class Clients:
         if aspect == "node_spec":
             return node_pb2.NodeSpec(display_name=version)
         return facts_pb2.Existence(exists=self._world.happens(0.7), reason=version)
+
+
+def _knows_last_write_wins(replica: Replica, domain: str) -> bool:
+    spec = replica.state.winner(Key(domain, f"domains/{domain}", "domain_spec"))
+    return (
+        spec is not None
+        and spec.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+    )

@@ -10,6 +10,7 @@ from federation.confirmations import confirm, confirmations_due
 from federation.conflicts import conflict_record, conflicts_due
 from federation.deletions import lost_changes_due, show_lost_changes
 from federation.domains import DomainDeclaration, declare_domain
+from federation.dropped_events import drops_due
 from federation.proposal import Proposal
 from federation.repair import reappend_overlooked
 from federation.state import Applied
@@ -38,6 +39,8 @@ def perform(replica: Replica, applied: Applied | None) -> None:
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
     if state.reappending.overlooked:
         replica.submit(reappend_overlooked, _ignore)
+    if any(drops_due(state, replica.controller.domain)):
+        replica.submit(write_drops, _ignore)
     if state.conflicts.due and conflicts_due(state, replica.controller.name):
         replica.submit(write_conflicts, _ignore)
     if lost_changes_due(state, replica.controller.name):
@@ -98,7 +101,9 @@ def _declare_child(replica: Replica, child: Any, proposal: Proposal) -> None:
         write,
         DomainDeclaration(
             domain=child.domain,
-            spec=domain_pb2.DomainSpec(parent=child.parent_domain),
+            spec=domain_pb2.DomainSpec(
+                parent=child.parent_domain, conflict_strategy=child.first_strategy
+            ),
             master_of_record=child.first_master,
             level=authority_pb2.AUTHORITY_LEVEL_LOCAL,
             controller=child.name,
@@ -123,6 +128,13 @@ def write_caps(proposal: Proposal, latest_ms: int | None) -> None:
     """Caps timestamps of clocks that were ahead; `latest_ms` as in `admissions_due`."""
     me = proposal.identity
     for key, record in admissions_due(proposal.state, me.domain, latest_ms):
+        proposal.write(*key, record, principal=f"controller:{me.controller}")
+
+
+def write_drops(proposal: Proposal) -> None:
+    """Records which dropped events have not come back."""
+    me = proposal.identity
+    for key, record in drops_due(proposal.state, me.domain):
         proposal.write(*key, record, principal=f"controller:{me.controller}")
 
 

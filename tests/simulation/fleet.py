@@ -15,7 +15,7 @@ from federation.session_settings import PeerRole
 from federation.signing_blocked import why_barred
 from federation.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2
-from souverix.v1 import authority_pb2, child_limit_pb2
+from souverix.v1 import authority_pb2, child_limit_pb2, domain_pb2
 from tests.simulation import duties
 from tests.simulation.backups import Backups
 from tests.simulation.endpoint import Endpoint
@@ -35,6 +35,12 @@ SIZES = (3, 3, 3, 4, 4, 4, 5, 5, 5, 5, 5, 6, 6, 7, 9, 15)
 
 #: Maximum number of domains in which clients write. It is small, so that writers conflict.
 MAX_CONTESTED = 2
+
+#: The conflict strategies of domains.
+STRATEGIES = (
+    domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS,
+    domain_pb2.CONFLICT_STRATEGY_MASTER_WINS,
+)
 
 #: Share of slow links.
 SLOW = 0.25
@@ -73,6 +79,8 @@ class Controller:
             can_modify_policies=chance(0.8),
             can_deploy_versions=chance(0.8),
         )
+        #: The conflict strategy with which its domain is declared.
+        self.first_strategy = world.chance.choice(STRATEGIES)
         self.keep_open = chance(0.8)
         self.batch_events = 0 if chance(0.7) else world.between(1, 4)
         self.read_commits = 64 if chance(0.7) else world.between(1, 4)

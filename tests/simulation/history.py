@@ -21,10 +21,13 @@ Place = tuple[StreamId, int]
 
 
 class Mastership(NamedTuple):
-    """The mastership under which a write was made: where it began, and whether the writer had it."""
+    """The mastership under which a write was made: where it began, whether the writer had it, and whether the writer
+    knew last-write-wins as the domain's conflict strategy.
+    """
 
     since: Term
     held: bool
+    last_write_wins: bool
 
 
 @dataclass(slots=True)
@@ -38,11 +41,14 @@ class Figures:
     writes: int = 0
     acknowledged: int = 0
     transfers: int = 0
+    strategy_changes: int = 0
     unconfirmed: int = 0
     rotations: int = 0
     expulsions: int = 0
     forgeries: int = 0
     restores: int = 0
+    #: Events that were lost after a second restore, and told of.
+    dropped: int = 0
     full_logs: int = 0
     #: Messages that told a child to wait, because it had reached its limit.
     waits: int = 0

@@ -14,6 +14,7 @@ from federation.identifiers import Dot, Key, Lane, Origin, StreamId
 from federation.merge import concurrent_writes
 from federation.state import State
 from tests.simulation.fleet import Controller, Fleet
+from tests.simulation.history import Mastership
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.observed_state import ObservedState
 from tests.simulation.replica import MAX_FOLDS
@@ -321,8 +322,8 @@ def _forked_authorities(fleet: Fleet) -> frozenset[str]:
 
 
 def _check_terms(fleet: Fleet, states: dict[str, State]) -> None:
-    """I6: the value of an earlier master-of-record never wins against its successor's, and a value made under
-    autonomy never wins against the master-of-record's.
+    """I6: the value of an earlier master-of-record never wins against its successor's. Within one mastership, the
+    conflict strategies that the writers knew decide.
     """
     root = states[fleet.root.name]
     mastership_of, forked = fleet.history.mastership_of, _forked_authorities(fleet)
@@ -354,14 +355,35 @@ def _check_terms(fleet: Fleet, states: dict[str, State]) -> None:
                     f"{key}: {winner.dot} of the mastership since {won.since} wins against {sibling.dot} of the "
                     f"one since {lost.since}",
                 )
-            if not (won and lost and not won.held and lost.held and won.since == lost.since):
-                continue
-            # When that mastership has ended, the terms that each writer knew apply again.
-            if stands == lost.since or winner.term == sibling.term:
-                _fail(
-                    "I6",
-                    f"{key}: {winner.dot}, made in the place of the master, wins against {sibling.dot}",
-                )
+            if won and lost and won.since == lost.since:
+                _check_strategy(root, key, (winner, won), (sibling, lost))
+
+
+def _check_strategy(
+    root: State, key: Key, winning: tuple[Write, Mastership], losing: tuple[Write, Mastership]
+) -> None:
+    """Checks the order of two values of one mastership, whatever the domain's strategy is by now.
+
+    The master's value under master-wins comes first, and one made in its place under master-wins comes last. Among the
+    others, and among two of a kind, the later one wins.
+    """
+    (winner, won), (loser, lost) = winning, losing
+
+    def order(write: Write, made: Mastership) -> tuple[int, int]:
+        kind = 0 if made.last_write_wins else 1 if made.held else -1
+        return kind, root.effective_stamp(key, write)
+
+    stands = tuple(root.authority.records[key.domain].since)
+    if stands == lost.since and (lost.held or lost.last_write_wins):
+        # No transfer above counts against such a value. But the winner's writer may have known a record that lost.
+        terms_are_level = winner.term <= root.authority.term_of(key.domain)
+    else:
+        # The terms that each writer knew apply, unless a rival record has replaced the one that they knew.
+        terms_are_level = winner.term == loser.term and (
+            stands == lost.since or winner.term < stands
+        )
+    if terms_are_level and order(winner, won) < order(loser, lost):
+        _fail("I6", f"{key}: {winner.dot} ({won}) wins against {loser.dot} ({lost})")
 
 
 def _check_clocks(fleet: Fleet, states: dict[str, State]) -> None:

@@ -18,13 +18,15 @@ import federation.transfers as transfers_module
 from controller.fleet.rollout import course as course_module
 from controller.fleet.rollout import run as run_module
 from controller.fleet.rollout.budget import Ledger
+from federation.authority import AuthorityTable
 from federation.bounds import Bounds
 from federation.clock import HybridClock, stamp_of
 from federation.codec import stream_from_message
 from federation.conflicts import ConflictLedger
+from federation.domains import KnownStrategies
 from federation.forwarded_requests import ForwardedRequests
 from federation.keys import KeyRing
-from federation.merge import Siblings
+from federation.merge import Siblings, Weight, weight_of
 from federation.outbox import Outbox
 from federation.progress import Progress
 from federation.proposal import Proposal
@@ -136,6 +138,29 @@ def _rank_without(**ignored: Any) -> Make:
     )
 
 
+def _ignore_marks(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda unconfirmed, last_write_wins: original(
+        unconfirmed=unconfirmed, last_write_wins=False
+    )
+
+
+def _rank_by_present_strategy(original: Callable[..., Any]) -> Callable[..., Any]:
+    def rank(state: State, key: Any, write: Any) -> Any:
+        if write.aspect not in ("policy", "desired_state", "node_spec"):
+            return original(state, key, write)
+        present = KnownStrategies(state).is_last_write_wins(key.domain, key.aspect)
+        weight = weight_of(unconfirmed=write.unconfirmed, last_write_wins=present)
+        return original(state, key, write)._replace(weight=weight)
+
+    return rank
+
+
+def _lift_only_the_master(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda table, domain, write: (
+        write.term if write.unconfirmed else original(table, domain, write)
+    )
+
+
 def _never_set_back(original: Callable[..., Any]) -> Callable[..., Any]:
     def tick(clock: Any, wall_ms: int) -> int:
         clock.last = max(clock.last + 1, stamp_of(wall_ms))
@@ -224,7 +249,10 @@ PLANTED: dict[str, PlantedBug] = {
     ),
     "fence-off": PlantedBug("I6", SimulatedLog, "_is_fenced", _always(False)),
     "terms-unranked": PlantedBug("I6", State, "rank", _rank_without(term=())),
-    "later-wins": PlantedBug("I6", State, "rank", _rank_without(by_master=True)),
+    "later-wins": PlantedBug("I6", State, "rank", _rank_without(weight=Weight.EQUAL)),
+    "master-always-wins": PlantedBug("I6", state_module, "weight_of", _ignore_marks),
+    "strategy-turns-winners": PlantedBug("I6", State, "rank", _rank_by_present_strategy),
+    "only-master-lifted": PlantedBug("I6", AuthorityTable, "rank_term", _lift_only_the_master),
     "admissions-ignored": PlantedBug("I7", TimestampCaps, "effective_stamp", _ignore_admissions),
     "clock-never-set-back": PlantedBug("I7", HybridClock, "tick", _never_set_back),
     "own-future-stands": PlantedBug("I7", TimestampCaps, "note_clock_set_back", _always(None)),

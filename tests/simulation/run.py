@@ -106,6 +106,8 @@ def _plan(world: World, clients: Clients, faults: Faults) -> None:
         world.after(world.between(0, FAULTY_MS - 100), clients.report)
     for _ in range(world.between(0, 5)):
         world.after(world.between(500, FAULTY_MS - 200), clients.transfer)
+    for _ in range(world.between(0, 2)):
+        world.after(world.between(300, FAULTY_MS - 300), clients.change_strategy)
 
 
 def _plan_intrigue(world: World, intrigue: Intrigue, *, expels: bool) -> None:

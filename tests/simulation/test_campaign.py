@@ -38,6 +38,7 @@ def check(summary: Summary, seeds: int) -> None:
     assert summary.figures.crashes > seeds / 4
     assert summary.figures.cuts > seeds
     assert summary.figures.transfers > seeds / 4
+    assert summary.figures.strategy_changes > seeds / 4
     assert summary.figures.rotations > seeds / 4
     assert summary.figures.expulsions > seeds / 4
     assert summary.figures.forgeries > seeds / 8

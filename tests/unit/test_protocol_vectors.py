@@ -140,7 +140,7 @@ def worked_example() -> dict[str, str]:
     (due,) = zone.state.conflicts.records_due()
     etag = etag_of(siblings, winner)
 
-    restored = zone.write_policy("v2-global", BEGIN_MS + 120_000)
+    restored = zone.write_policy("v2-zone", BEGIN_MS + 120_000)
     assert zone.state.siblings(POLICY) == (restored,)
     run = commit.runs[0]
     return {

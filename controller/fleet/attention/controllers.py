@@ -16,7 +16,7 @@ from controller.fleet.attention.conditions import Condition, Judgement, Kind, Se
 from controller.fleet.attention.rules import Limits
 from controller.fleet.facts import Facts, authority_in, state_of
 from controller.fleet.revocation.entries import RevokedCaller
-from controller.fleet.set_back import REPEATS_OF_A_REPAIR, key_of
+from controller.fleet.set_back import REPEATS_OF_A_REPAIR, count_in_words, in_words, key_of
 from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
@@ -26,6 +26,8 @@ from controller.fleet.twin.hops import (
 )
 from federation.bounds import STREAM_SEALED
 from federation.chain import key_id_of
+from federation.clock import wall_ms_of
+from federation.identifiers import Key
 from federation.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2
@@ -42,6 +44,12 @@ DEFAULT_PERIOD_MS = 900_000
 
 #: A child that has used this share of a limit is an item of attention, before anything waits.
 NEAR_LIMIT = 0.8
+
+#: How long dropped events are an item of attention: 30 days, so that a loss outlasts a holiday.
+DROPS_SHOWN_FOR_MS = 30 * 86_400_000
+
+#: Number of dropped events that an item names. The audit entry names more.
+DROPS_NAMED = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +143,29 @@ def judge_set_back(facts: Facts, domain: str, limits: Limits, now_ms: int) -> Ju
         f"the log of {controller} was set back to an earlier copy; it went on under incarnation {told.incarnation}, "
         f"{what_follows}",
         f"souverixctl conflicts list --domain {domain} --open",
+    )
+    return Judgement((condition,), end_ms)
+
+
+def judge_drops(facts: Facts, key: Key, now_ms: int) -> Judgement:
+    """Judges a controller's record of the events that it dropped. The item ends when they are back, or with time."""
+    write = facts.winner(key)
+    if write is None or not (dropped := write.body()).events:
+        return Judgement()
+    since_ms = wall_ms_of(write.stamp)
+    if now_ms >= (end_ms := since_ms + DROPS_SHOWN_FOR_MS):
+        return Judgement()
+    named = "; ".join(map(in_words, dropped.events[:DROPS_NAMED]))
+    condition = Condition(
+        Kind.EVENTS_DROPPED,
+        key.domain,
+        key.subject,
+        Severity.HIGH,
+        since_ms,
+        f"{write.origin.controller} dropped events of {dropped.domain} after a restore, and "
+        f"{count_in_words(dropped)} did not come back: {named}{'; …' if dropped.count > DROPS_NAMED else ''}. "
+        "If their writer is linked and this item stays, make these changes again",
+        f"souverixctl audit list --domain {key.domain} --reason EVENTS_DROPPED -o yaml",
     )
     return Judgement((condition,), end_ms)
 

@@ -25,6 +25,7 @@ KIND_WEIGHTS: Final[Mapping[Kind, float]] = {
     Kind.DISK_FULL: 20.0,
     Kind.BACKUP_OVERDUE: 15.0,
     Kind.LOG_SET_BACK: 20.0,
+    Kind.EVENTS_DROPPED: 25.0,
     Kind.NODE_QUARANTINED: 15.0,
     Kind.WIPE_NOT_CONFIRMED: 15.0,
     Kind.NODE_AGENT_REFUSED: 15.0,

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from controller.fleet.attention.conditions import Condition, Judgement, Kind, Severity
-from controller.fleet.attention.controllers import judge_hop, judge_set_back
+from controller.fleet.attention.controllers import judge_drops, judge_hop, judge_set_back
 from controller.fleet.attention.nodes import judge_node
 from controller.fleet.attention.rules import Limits
 from controller.fleet.attention.twin_signals import History, TwinSignals
@@ -285,6 +285,8 @@ class FactSources:
                 yield f"hop/{domain}"
             elif aspect == "log_set_back":
                 yield f"log/{domain}"
+            elif aspect == "dropped_events":
+                yield f"drops/{domain}/{subject}"
             elif aspect == "conflict":
                 recorded = conflicts.recorded.get(subject.partition("/")[2])
                 if recorded is not None:
@@ -308,6 +310,8 @@ class FactSources:
                 yield f"enrollment/{domain}/{subject}"
             for subject in state.subjects_of(domain, "rollouts"):
                 yield f"rollout/{domain}/{subject}"
+            for subject in state.subjects_of(domain, "drops"):
+                yield f"drops/{domain}/{subject}"
 
     def of_authority(self) -> Iterator[str]:
         """Yields the sources that depend on the domain tree and the authority in it."""
@@ -356,6 +360,8 @@ class FactSources:
                 judged = judge_hop(facts, self._own_domain, domain, now_ms)
             case "log":
                 judged = judge_set_back(facts, domain, limits, now_ms)
+            case "drops":
+                judged = judge_drops(facts, Key(domain, subject, "dropped_events"), now_ms)
             case _:
                 judged = self._judge_late_writes(source)
         return source, judged

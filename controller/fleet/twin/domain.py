@@ -25,6 +25,7 @@ from controller.fleet.twin.domain_rules import (
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.fleet.twin.node_flags import LIVES_HERE, may_be
+from federation.domains import strategy_of
 from federation.errors import NotFound
 from federation.identifiers import Key
 from federation.merge import etag_of
@@ -119,6 +120,7 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
     spec = facts.winner(spec_key)
     if spec is not None:
         resource.spec.CopyFrom(spec.body())
+        resource.effective_conflict_strategy = strategy_of(resource.spec)
         resource.update_time.CopyFrom(effective_time(facts, spec_key, spec))
         resource.unconfirmed = is_unconfirmed(facts, domain, spec)
     existence = body_of(facts, Key(domain, subject, "existence"))

@@ -38,6 +38,7 @@ from controller.reconcilers.node_counts import NodeCountRecorder
 from controller.replica.replica import Replica
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.links import Links, PeerView
+from federation.bounds import KnownInvalidations
 from federation.domains import DomainDeclaration, declare_domain
 from federation.identifiers import Key
 from federation.proposal import Proposal
@@ -132,11 +133,11 @@ class LiveController:
     def log_path(self) -> Path:
         return self.directory / "log.sqlite"
 
-    async def start(self) -> None:
-        """Starts it, and waits until it is master."""
+    async def start(self, foreknown: KnownInvalidations | None = None) -> None:
+        """Starts it, and waits until it is master. With `foreknown`, it replays its whole log."""
         log = self.open_log()
         self._stack.push_async_callback(log.close)
-        self.replica = Replica(self.config, log, self.signer, self.wires)
+        self.replica = Replica(self.config, log, self.signer, self.wires, foreknown=foreknown)
         self.state = self.replica.state
         ledger, links = Ledger(self.directory / "bundles"), cast("Links", self.wires)
         payloads = Payloads(PayloadStore(self.directory / "payloads", 2**40), None)

@@ -8,7 +8,7 @@ from federation.conflicts import (
     conflict_record,
 )
 from federation.identifiers import Dot, Key, Origin
-from federation.merge import Precedence, conflict_id_of
+from federation.merge import Precedence, Weight, conflict_id_of
 
 KEY = Key("edge-a1", "policies/p1", "policy")
 ORIGINS = {name: Origin(name, 1) for name in "abcr"}
@@ -25,7 +25,7 @@ A, B, C = write("a"), write("b"), write("c")
 
 
 def rank(_: Key, write: Write) -> Precedence:
-    return Precedence((), True, write.stamp)
+    return Precedence((), Weight.FIRST, write.stamp)
 
 
 def never_here(_: Key, __: Dot) -> bool:

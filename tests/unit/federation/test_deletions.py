@@ -2,17 +2,45 @@
 
 from __future__ import annotations
 
+import importlib
+import pkgutil
+from typing import Any
+
 import pytest
 
+import souverix.v1
+from controller.fleet.facts import exists as is_there
+from federation import proposal as proposal_module
+from federation.codec import ASPECTS, encode_event
 from federation.confirmations import confirm
-from federation.deletions import show_lost_changes
+from federation.deletions import VALUES, show_lost_changes
 from federation.identifiers import Key
 from federation.transfers import authority_key, transfer
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.v1 import domain_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
 ZONE = "edge-a1"
 EXISTENCE = Key(ZONE, "policies/p1", "existence")
+
+MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
+LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+
+#: Each method that deletes a resource of the log, with a subject and the values that people can change.
+DELETABLE = {
+    "DeleteArtifact": ("artifacts/a", ("artifact",)),
+    "DeleteDomain": (f"domains/{ZONE}", ("domain_spec", "supply_policy", "attestation_policy")),
+    "DeleteNode": (
+        "nodes/n",
+        ("node_spec", "desired_state", "drift_waiver", "lifecycle", "attestation_baseline"),
+    ),
+    "DeletePolicy": ("policies/p", ("policy",)),
+    "DeleteRelationship": ("relationships/r", ("relationship",)),
+    "DeleteRoleBinding": ("bindings/b", ("role_binding",)),
+    "DeleteRollout": ("rollouts/r", ("rollout", "rollout_order")),
+}
+KEYS = [Key(ZONE, subject, aspect) for subject, aspects in DELETABLE.values() for aspect in aspects]
+each_value = pytest.mark.parametrize("key", KEYS, ids=lambda key: key.aspect)
 
 Pair = tuple[MemoryController, MemoryController]
 
@@ -22,6 +50,7 @@ def pair() -> Pair:
     """The root's controller, and that of a zone, which is master-of-record of a policy that both know."""
     root = root_controller()
     zone = controller_below(root, "edge-a1-control", ZONE)
+    zone.set_strategy(ZONE, MASTER_WINS)
     put(zone, exists=True)
     zone.write_policy(ZONE, "v1")
     root.receive_from(zone)
@@ -103,3 +132,117 @@ def test_several_lost_changes_of_a_subject_are_one_conflict(pair: Pair) -> None:
         root.write_policy(ZONE, version, unconfirmed=True)
         meet(root, zone)
     assert len(zone.state.siblings(EXISTENCE)) == 2
+
+
+def change(controller: MemoryController, key: Key, principal: str = "user:a") -> None:
+    """Writes a value, a second after everything before."""
+    body = getattr(event_pb2.Event(), key.aspect)
+    if key.aspect == "domain_spec":
+        body = controller.state.siblings(key)[0].body()
+    write(controller, key, body, principal)
+
+
+def write(controller: MemoryController, key: Key, body: Any, principal: str = "user:a") -> None:
+    controller.now_ms += 1000
+    in_place = controller.identity.domain != ZONE
+    controller.submit(lambda p: p.write(*key, body, principal=principal, unconfirmed=in_place))
+
+
+def created(pair: Pair, key: Key) -> Key:
+    """Creates a resource that both know, and returns the key of its existence."""
+    root, zone = pair
+    existence = key._replace(aspect="existence")
+    write(zone, existence, facts_pb2.Existence(exists=True))
+    change(zone, key)
+    meet(root, zone)
+    root.now_ms = zone.now_ms
+    return existence
+
+
+def test_every_resource_that_can_be_deleted_is_tested() -> None:
+    modules = [each.name for each in pkgutil.iter_modules(souverix.v1.__path__)]
+    files = [
+        importlib.import_module(f"souverix.v1.{m}").DESCRIPTOR
+        for m in modules
+        if m.endswith("_pb2")
+    ]
+    methods = {m.name for file in files for s in file.services_by_name.values() for m in s.methods}
+    # A payload is a file of one replica, and nobody can change it.
+    assert {m for m in methods if m.startswith("Delete")} == {*DELETABLE, "DeletePayload"}
+    assert sorted(key.aspect for key in KEYS) == sorted(VALUES)
+    for _, aspects in DELETABLE.values():
+        assert len({ASPECTS[aspect].lane for aspect in aspects}) == 1
+
+
+@each_value
+@pytest.mark.parametrize("strategy", [MASTER_WINS, LAST_WRITE_WINS], ids=["master", "last"])
+@pytest.mark.parametrize("deleted_by", ["master", "other"])
+@pytest.mark.parametrize("later", ["deletion", "change"])
+def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
+    pair: Pair, key: Key, strategy: domain_pb2.ConflictStrategy, deleted_by: str, later: str
+) -> None:
+    root, zone = pair
+    zone.set_strategy(ZONE, strategy)
+    existence = created(pair, key)
+    deleting, changing = (zone, root) if deleted_by == "master" else (root, zone)
+    (deleting if later == "deletion" else changing).now_ms += 100
+    write(deleting, existence, facts_pb2.Existence(exists=False))
+    change(changing, key)
+    zone.now_ms += 1000
+    meet(root, zone)
+    change_wins = later == "change" if strategy == LAST_WRITE_WINS else changing is zone
+    for controller in pair:
+        assert list(controller.state.conflicts.open_keys) == [existence]
+        winner = controller.state.winner(existence)
+        assert winner is not None
+        assert winner.body().exists == (change_wins and key.aspect != "role_binding")
+
+
+@each_value
+def test_a_deletion_that_has_seen_everything_is_no_conflict(pair: Pair, key: Key) -> None:
+    root, zone = pair
+    write(root, created(pair, key), facts_pb2.Existence(exists=False))
+    meet(root, zone)
+    assert not root.state.conflicts.open_keys
+
+
+@pytest.mark.parametrize("aspect", ["role_binding", "rollout", "rollout_order", "drift_waiver"])
+def test_a_deletion_of_an_earlier_release_does_not_become_a_conflict(
+    pair: Pair, aspect: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, zone = pair
+    existence = created(pair, next(key for key in KEYS if key.aspect == aspect))
+
+    def without_seen_values(*arguments: Any, **fields: Any) -> bytes:
+        return encode_event(*arguments, **fields | {"deletes": None})
+
+    with monkeypatch.context() as patched:
+        patched.setattr(proposal_module, "encode_event", without_seen_values)
+        write(root, existence, facts_pb2.Existence(exists=False))
+    meet(root, zone)
+    for state in (root.state, zone.state, zone.replayed()):
+        assert not state.lost_changes
+        assert len(state.siblings(existence)) == 1
+
+
+def test_what_a_controller_makes_of_reports_does_not_bring_a_deleted_node_back(pair: Pair) -> None:
+    root, zone = pair
+    key = Key(ZONE, "nodes/n", "lifecycle")
+    write(root, created(pair, key), facts_pb2.Existence(exists=False))
+    change(zone, key, f"controller:{zone.name}")
+    meet(root, zone)
+    assert not root.state.conflicts.open_keys
+
+
+def test_a_revoked_binding_stays_revoked_after_a_transfer(pair: Pair) -> None:
+    root, zone = pair
+    key = Key(ZONE, "bindings/b", "role_binding")
+    existence = created(pair, key)
+    write(zone, existence, facts_pb2.Existence(exists=False))
+    record = transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
+    root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
+    change(root, key)
+    root.receive_from(zone)
+    root.submit(show_lost_changes)
+    assert existence in root.state.conflicts.open_keys
+    assert not is_there(root.state, *existence[:2])

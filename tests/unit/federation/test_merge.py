@@ -19,6 +19,7 @@ from federation.merge import (
     context_of,
     etag_of,
     merge,
+    weight_of,
     winner_of,
 )
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -64,7 +65,9 @@ def write(
 
 
 def rank(_: Key, write: Write) -> Precedence:
-    return Precedence(write.term, not write.unconfirmed, write.stamp)
+    return Precedence(
+        write.term, weight_of(unconfirmed=write.unconfirmed, last_write_wins=False), write.stamp
+    )
 
 
 def folded(writes: list[Write]) -> Siblings:

@@ -1,4 +1,6 @@
-"""Who wins among siblings: the newest master-of-record's own value, whatever was written in its place and when."""
+"""Who wins among siblings under the strategy master-wins, which domains from before strategies have: the newest
+master-of-record's own value, whatever was written in its place and when.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from federation.proposal import Proposal
 from federation.state import State
 from federation.transfers import authority_key, transfer
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import node_pb2
+from souverix.v1 import domain_pb2, node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 from tests.federation_store import MemoryStore
 
@@ -25,10 +27,15 @@ NODE = "nodes/n1"
 class Fleet:
     """A root, and two zones below it that are masters-of-record of themselves."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self, strategy: domain_pb2.ConflictStrategy = domain_pb2.CONFLICT_STRATEGY_UNSPECIFIED
+    ) -> None:
         self.root = root_controller()
         self.zone = controller_below(self.root, "edge-a1-control", ZONE)
         self.other = controller_below(self.root, "edge-a2-control", OTHER)
+        self.zone.set_strategy(ZONE, strategy)
+        self.other.set_strategy(OTHER, strategy)
+        self.level()
 
     def level(self) -> None:
         """Everybody receives what the others hold."""

@@ -93,7 +93,7 @@ async def test_parent_of_a_domain_cannot_be_changed(root: Served) -> None:
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.parent")
 
 
-async def test_update_replaces_all_but_the_parent(root: Served) -> None:
+async def test_update_replaces_all_but_the_parent_and_the_conflict_strategy(root: Served) -> None:
     created = await create(root, "a", display_name="A", tags=["x"])
 
     reply = await root.stub.UpdateDomain(
@@ -105,7 +105,9 @@ async def test_update_replaces_all_but_the_parent(root: Served) -> None:
         )
     )
 
-    assert reply.domain.spec == domain_pb2.DomainSpec(parent="global", display_name="B")
+    assert reply.domain.spec == domain_pb2.DomainSpec(
+        parent="global", display_name="B", conflict_strategy="CONFLICT_STRATEGY_LAST_WRITE_WINS"
+    )
     assert reply.domain.etag != created.etag
 
 

@@ -138,8 +138,8 @@ async def test_policy_in_force_is_explained_by_the_report_and_the_policy_to_foll
 @pytest.mark.parametrize(
     ("winner", "loser", "reason"),
     [
-        ({"stamp": 1}, {"stamp": 2, "unconfirmed": True}, "in the master-of-record's place"),
-        ({"stamp": 2}, {"stamp": 1}, "written earlier"),
+        ({"stamp": 1, "last_write_wins": False}, {"stamp": 2, "unconfirmed": True}, "master-wins"),
+        ({"stamp": 2}, {"stamp": 1}, "written later"),
         ({"stamp": 2}, {"stamp": 2}, "at the same time"),
     ],
 )

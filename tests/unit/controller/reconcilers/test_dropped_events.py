@@ -1,0 +1,83 @@
+"""A controller tells of the events that it dropped in a repair: by an audit entry and an item of attention."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+
+import pytest
+
+from controller.errors.exceptions import JournalError
+from controller.fleet.attention.conditions import Condition, Kind
+from controller.fleet.attention.controllers import DROPS_SHOWN_FOR_MS
+from controller.fleet.attention.rules import Limits
+from controller.fleet.attention.sources import FactSources
+from federation.dropped_events import MAX_NAMED
+from federation.identifiers import Key, Lane, Origin, StreamId
+from federation.repair import truncate
+from federation.state import State
+from souverix.v1 import policy_pb2
+from tests.federation_fixture import controller_below, root_controller
+from tests.federation_store import MemoryStore
+from tests.unit.controller.live_controllers import LiveController, federation_in, until
+
+ZONE = "edge-zone-a1"
+STREAM = StreamId(ZONE, Origin("zone", 1), Lane.CONTROL)
+
+
+def items(at: LiveController, later_ms: int = 0) -> list[Condition]:
+    sources = FactSources(at.state, lambda *_: [], Limits(), at.domain)
+    sources.begin(time.time_ns() // 1_000_000 + later_ms)
+    return [each for source in sources.everything() for each in sources.judge(source)[1].conditions]
+
+
+async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> None:
+    async with federation_in(tmp_path) as federation:
+        top = await federation.start_root()
+        zone = await federation.start_below(top, "zone", ZONE)
+        await zone.write(Key(ZONE, "policies/between", "policy"), policy_pb2.PolicySpec())
+        await top.receive_from(zone)
+        with contextlib.suppress(JournalError):  # The replica must replay its log.
+            await top.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))
+        await top.stop()
+        await top.start(top.state.grounds.to_foreknow())
+
+        [audit] = await until(lambda: top.audited("events.dropped"), "the audit entry")
+        named = "policy of policies/between, by user:alice at zone"
+        assert audit.details["count"] == "1"
+        assert audit.details["event.01"].startswith(named)
+        [item] = items(top)
+        assert (item.kind, item.domain) == (Kind.EVENTS_DROPPED, ZONE)
+        assert named in item.words
+        assert not items(top, DROPS_SHOWN_FOR_MS + 60_000)
+
+        await top.stop()
+        await top.start(top.state.grounds.to_foreknow())
+        await top.receive_from(zone)
+        await until(lambda: top.audited("events.returned"), "the correction")
+        assert not items(top)
+        assert top.audited("events.dropped") == [audit]
+
+
+def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    remembered = MAX_NAMED + 5
+    monkeypatch.setattr("federation.dropped_events.MAX_REMEMBERED", remembered)
+    root = root_controller()
+    zone = controller_below(root, "zone", ZONE)
+    for number in range(remembered + 5):
+        zone.write_policy(ZONE, "v1", subject=f"policies/p{number}")
+    root.receive_from(zone)
+    root.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))
+
+    arguments = (root.name, root.state.keys.verifier, root.root_signer.public_key)
+    store, state = MemoryStore(), State(*arguments, root.state.grounds.foreknown)
+    store.follow(state)
+    for commit in root.commits:
+        store.take_note(state.apply(commit.offset, commit))
+    store.store(lambda: True)
+    restored = store.restored(State(*arguments)).dropped
+    assert restored.missing == root.state.dropped.missing
+    record = restored.record(ZONE)
+    assert (record.count, len(record.events)) == (remembered, MAX_NAMED)
+    assert record.events[0].subject == f"policies/p{remembered + 4}"

@@ -1,0 +1,174 @@
+"""The conflict strategy last-write-wins, and changes of a domain's strategy."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from federation.conflicts import conflict_values, win_reason_of
+from federation.identifiers import Key
+from federation.placement import carry_late_writes, move_node
+from federation.transfers import authority_key, transfer
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import conflict_pb2, domain_pb2, node_pb2
+from tests.federation_fixture import MemoryController, controller_below, root_controller
+
+LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
+
+REGION, ZONE, OTHER, NODE = "region-a", "edge-a1", "edge-a2", "nodes/n1"
+DESIRED = Key(ZONE, NODE, "desired_state")
+
+
+class Fleet:
+    """A root, a region, and two new zones below it. A node lives in the first."""
+
+    def __init__(self) -> None:
+        self.root = root_controller()
+        self.region = controller_below(self.root, "region", REGION)
+        self.zone = controller_below(self.region, "zone", ZONE)
+        self.other = controller_below(self.region, "other", OTHER)
+        self.all = (self.root, self.region, self.zone, self.other)
+        placement = facts_pb2.Placement(domain=ZONE, epoch=1)
+        self.zone.submit(lambda p: p.write(ZONE, NODE, "placement", placement, principal="user:a"))
+        self.level()
+
+    def level(self) -> None:
+        """Everybody receives what the others hold."""
+        for one, another in itertools.permutations(self.all, 2):
+            one.receive_from(another)
+
+    def write(self, *writers: MemoryController, domain: str = ZONE) -> None:
+        """Each sets its name as the node's version, a second after the one before."""
+        for writer in writers:
+            for each in self.all:
+                each.now_ms += 1000
+            body = node_pb2.DesiredState(target_version=writer.name)
+            in_place = not writer.state.authority.is_decided_by(writer.name, domain)
+            writer.submit(
+                lambda p, body=body, in_place=in_place: p.write(  # type: ignore[misc]
+                    domain, NODE, DESIRED.aspect, body, principal="user:a", unconfirmed=in_place
+                )
+            )
+
+    def transfer(self, domain: str) -> None:
+        """Forces the authority over a domain up to its parent."""
+        by = self.root if domain == REGION else self.region
+        record = transfer(by.state, by.name, domain, by.name, force=True, reason="a test")
+        by.submit(lambda p: p.write(*authority_key(domain), record, principal="user:a"))
+
+    def move(self) -> None:
+        """Moves the node to the other zone."""
+        self.region.submit(lambda p: move_node(p, NODE, ZONE, OTHER, principal="user:a"))
+
+    def outcome(self, domain: str = ZONE) -> tuple[str, str]:
+        """Returns the winning version and why it wins, once all agree on them."""
+        self.level()
+        key, found = DESIRED._replace(domain=domain), set()
+        for state in (*(each.state for each in self.all), self.root.replayed()):
+            winner = state.winner(key)
+            assert winner is not None
+            reason = win_reason_of(conflict_values(key, state.siblings(key), state.rank))
+            why = conflict_pb2.WinReason.Name(reason).removeprefix("WIN_REASON_")
+            found.add((winner.body().target_version, why))
+        [agreed] = found
+        return agreed
+
+
+@pytest.fixture
+def fleet() -> Fleet:
+    return Fleet()
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+def test_the_last_write_wins_in_a_new_domain(fleet: Fleet, order: tuple[int, ...]) -> None:
+    writers = [fleet.all[number] for number in order]
+    fleet.write(*writers)
+    assert fleet.outcome() == (writers[-1].name, "LATER_WRITE")
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "outcome"),
+    [
+        (LAST_WRITE_WINS, MASTER_WINS, ("region", "LATER_WRITE")),
+        (MASTER_WINS, LAST_WRITE_WINS, ("zone", "MASTER_WINS")),
+    ],
+)
+def test_a_change_of_the_strategy_turns_no_earlier_winner(
+    fleet: Fleet,
+    first: domain_pb2.ConflictStrategy,
+    then: domain_pb2.ConflictStrategy,
+    outcome: tuple[str, str],
+) -> None:
+    fleet.zone.set_strategy(ZONE, first)
+    fleet.level()
+    fleet.write(fleet.zone, fleet.region)
+    assert fleet.outcome() == outcome
+    fleet.zone.set_strategy(ZONE, then)
+    assert fleet.outcome() == outcome
+
+
+@pytest.mark.parametrize(
+    ("knows_master_wins", "why"), [("zone", "MASTER_WINS"), ("region", "OTHER_RANKS_LAST")]
+)
+def test_the_master_wins_unless_both_writers_knew_last_write_wins(
+    fleet: Fleet, knows_master_wins: str, why: str
+) -> None:
+    getattr(fleet, knows_master_wins).set_strategy(ZONE, MASTER_WINS)
+    fleet.write(fleet.zone, fleet.region)
+    assert fleet.outcome() == ("zone", why)
+
+
+def test_a_later_term_wins_against_a_later_write(fleet: Fleet) -> None:
+    fleet.transfer(ZONE)
+    fleet.write(fleet.region, fleet.zone, fleet.root)
+    assert fleet.outcome() == ("region", "LATER_TERM")
+
+
+def test_a_transfer_above_does_not_lift_the_masters_value_over_a_later_one(fleet: Fleet) -> None:
+    fleet.write(fleet.zone, fleet.region)
+    assert fleet.outcome() == ("region", "LATER_WRITE")
+    fleet.transfer(REGION)
+    assert fleet.outcome() == ("region", "LATER_WRITE")
+
+
+@pytest.mark.parametrize(
+    ("strategy", "winner"), [(LAST_WRITE_WINS, "region"), (MASTER_WINS, "zone")]
+)
+def test_the_winner_stays_after_a_move_and_a_transfer_above(
+    fleet: Fleet, strategy: domain_pb2.ConflictStrategy, winner: str
+) -> None:
+    fleet.zone.set_strategy(ZONE, strategy)
+    fleet.write(fleet.zone, fleet.region)
+    assert fleet.outcome()[0] == winner
+    fleet.move()
+    assert fleet.outcome(OTHER)[0] == winner
+    fleet.transfer(REGION)
+    assert fleet.outcome(OTHER)[0] == winner
+
+
+def test_a_late_write_in_the_old_domain_is_demoted(fleet: Fleet) -> None:
+    fleet.move()
+    fleet.other.receive_from(fleet.region)
+    fleet.write(fleet.other, domain=OTHER)
+    fleet.write(fleet.zone)
+    fleet.region.receive_from(fleet.zone)
+    assert fleet.region.submit(lambda p: carry_late_writes(p, NODE)) == 1
+    assert fleet.outcome(OTHER) == ("other", "OTHER_RANKS_LAST")
+
+
+def test_authority_records_and_reports_are_not_marked(fleet: Fleet) -> None:
+    fleet.transfer(ZONE)
+    key, report = DESIRED._replace(aspect="actual_state"), node_pb2.ActualState()
+    fleet.region.submit(lambda p: p.write(*key, report, principal="node:n1"))
+    for unmarked in (key, authority_key(ZONE)):
+        [write] = fleet.region.state.siblings(unmarked)
+        assert not write.event().last_write_wins
+
+
+def test_a_record_of_an_earlier_release_says_why_its_winner_won() -> None:
+    master = facts_pb2.RecordedValue(term=[1], effective_stamp=1)
+    in_place = facts_pb2.RecordedValue(term=[1], effective_stamp=2, unconfirmed=True)
+    assert win_reason_of([master, in_place]) == conflict_pb2.WIN_REASON_MASTER_WINS
+    assert not win_reason_of([master, facts_pb2.RecordedValue(controller="replaced")])
