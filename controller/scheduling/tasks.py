@@ -20,7 +20,9 @@ async def end(*tasks: asyncio.Future[Any]) -> None:
             task.cancel()
         _, left = await asyncio.wait(left, timeout=TELL_AGAIN_S)
     for task in tasks:
-        if not task.cancelled():
+        # This also takes a cancellation out of its task. Its traceback would keep all that the task held, such as a
+        # call of gRPC with its socket, until the garbage collector runs.
+        with contextlib.suppress(asyncio.CancelledError):
             task.exception()
 
 
