@@ -19,7 +19,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -312,17 +312,20 @@ def open_database(file: Path, versions: Sequence[str], content: str) -> Database
     version is used as it is. `content` is what the file holds, for a person who must decide about it.
     """
     try:
-        connection = sqlite3.connect(file, timeout=BUSY_TIMEOUT_S, isolation_level=None)
-        file.chmod(0o600)
-        connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
-        connection.execute("PRAGMA journal_mode = WAL")
-        connection.execute("PRAGMA synchronous = FULL")
-        found = connection.execute("PRAGMA user_version").fetchone()[0]
-        if found < len(versions):
-            script = " ".join(versions[found:]) if found else versions[0]
-            connection.executescript(
-                f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {len(versions)}; COMMIT;"
-            )
+        with ExitStack() as on_error:
+            connection = sqlite3.connect(file, timeout=BUSY_TIMEOUT_S, isolation_level=None)
+            on_error.callback(connection.close)
+            file.chmod(0o600)
+            connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
+            connection.execute("PRAGMA journal_mode = WAL")
+            connection.execute("PRAGMA synchronous = FULL")
+            found = connection.execute("PRAGMA user_version").fetchone()[0]
+            if found < len(versions):
+                script = " ".join(versions[found:]) if found else versions[0]
+                connection.executescript(
+                    f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {len(versions)}; COMMIT;"
+                )
+            on_error.pop_all()
     except (sqlite3.Error, OSError) as error:
         refuse_by_disk(file, error)
         raise StateDirUnusable(
@@ -337,13 +340,15 @@ def open_to_read(path: Path) -> Database:
     if not file.exists():
         raise StateDirUnusable(f"{path} is not a state directory: it holds no agent.db")
     connection = sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)
-    connection.execute("PRAGMA query_only = ON")
-    found = connection.execute("PRAGMA user_version").fetchone()[0]
-    if found < len(_VERSIONS):
-        connection.close()
-        raise StateDirUnusable(
-            f"{file} is of an earlier version: start the agent of this version, or use the program that wrote it"
-        )
+    with ExitStack() as on_error:
+        on_error.callback(connection.close)
+        connection.execute("PRAGMA query_only = ON")
+        found = connection.execute("PRAGMA user_version").fetchone()[0]
+        if found < len(_VERSIONS):
+            raise StateDirUnusable(
+                f"{file} is of an earlier version: start the agent of this version, or use the program that wrote it"
+            )
+        on_error.pop_all()
     return Database(connection)
 
 

@@ -7,8 +7,10 @@ import os
 import re
 import shutil
 import signal
+import sqlite3
 import subprocess
 from collections.abc import Generator, Iterator
+from functools import partial
 from pathlib import Path
 
 import hypothesis
@@ -16,6 +18,7 @@ import pytest
 
 from tests.certificates import CertificateTree
 from tests.confinement import confined
+from tests.leftovers import OwnedConnection, delete_large_files
 from tests.processes import ProcessStarter
 
 IN_CI = os.environ.get("CI") == "true"
@@ -79,6 +82,16 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
         report.outcome = "failed"
         report.longrepr = f"skipped, which is a failure in CI: {report.longrepr}"
     return report
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_leftovers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=OwnedConnection))
+        yield
+    # After one failure, pytest keeps the directories of all fixtures that tests share: more than a gigabyte.
+    if tmp_path_factory.getbasetemp().is_relative_to(MEMORY_FILES):
+        delete_large_files(tmp_path_factory.getbasetemp())
 
 
 @pytest.fixture(scope="session")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import sqlite3
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -66,28 +67,39 @@ def primary_code(error: Exception) -> int:
     return code & _PRIMARY_CODE
 
 
+@contextmanager
+def closed_on_error(connection: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
+    """Close a new connection if the block that prepares it fails."""
+    try:
+        yield connection
+    except BaseException:
+        connection.close()
+        raise
+
+
 def open_to_read(path: Path) -> sqlite3.Connection:
     """Open a SQLite file for reading where nothing can be written beside it. Raises sqlite3.Error."""
     uri, journal = path.absolute().as_uri(), path.with_name(path.name + "-wal")
     has_journal = journal.exists() and journal.stat().st_size > 0
     # Without a journal, the file is complete by itself. Any other connection would create an index file for a journal.
     found = _copied_with_journal(uri) if has_journal else _connect(f"{uri}?immutable=1")
-    found.execute("PRAGMA query_only = ON")
+    with closed_on_error(found):
+        found.execute("PRAGMA query_only = ON")
     return found
 
 
 def _copied_with_journal(uri: str) -> sqlite3.Connection:
     """Return a copy in memory. While a file is open in this way, no part of this process could write to it."""
-    copy = _connect("file::memory:")
-    try:
-        with closing(_connect(uri)) as file:
-            # With exclusive access, SQLite keeps the journal's index in memory.
-            file.execute("PRAGMA locking_mode = EXCLUSIVE")
-            file.backup(copy)
-    except sqlite3.OperationalError:
-        # A read-only file system has no locks. SQLite then uses the existing index.
-        with closing(_connect(f"{uri}?mode=ro")) as file:
-            file.backup(copy)
+    with closed_on_error(_connect("file::memory:")) as copy:
+        try:
+            with closing(_connect(uri)) as file:
+                # With exclusive access, SQLite keeps the journal's index in memory.
+                file.execute("PRAGMA locking_mode = EXCLUSIVE")
+                file.backup(copy)
+        except sqlite3.OperationalError:
+            # A read-only file system has no locks. SQLite then uses the existing index.
+            with closing(_connect(f"{uri}?mode=ro")) as file:
+                file.backup(copy)
     return copy
 
 

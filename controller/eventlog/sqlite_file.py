@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from controller.eventlog.disk import primary_code, refusal_at
+from controller.eventlog.disk import closed_on_error, primary_code, refusal_at
 from controller.eventlog.errors import LogCorrupt, LogRefused, LogUnavailable
 from controller.eventlog.port import Space
 
@@ -74,13 +74,10 @@ def transaction(connection: sqlite3.Connection) -> Iterator[None]:
 def connect(path: Path, busy_timeout_s: float) -> sqlite3.Connection:
     """Return a connection whose commits are durable once they are confirmed. Raises sqlite3.Error."""
     connection = sqlite3.connect(path, timeout=busy_timeout_s, isolation_level=None)
-    try:
+    with closed_on_error(connection):
         connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = FULL")
-    except BaseException:
-        connection.close()
-        raise
     return connection
 
 

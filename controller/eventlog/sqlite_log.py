@@ -25,7 +25,13 @@ from pathlib import Path
 from typing import TypeVar
 
 from controller.eventlog import sqlite_file
-from controller.eventlog.disk import is_refusal, open_to_read, primary_code, refusal_at
+from controller.eventlog.disk import (
+    closed_on_error,
+    is_refusal,
+    open_to_read,
+    primary_code,
+    refusal_at,
+)
 from controller.eventlog.encoding import (
     Chain,
     decode_head,
@@ -279,6 +285,8 @@ class SqliteLog:
         return self._opened
 
     def _open(self, fresh: Head) -> Head:
+        if self._opened is not None:
+            return self._head()
         self._path.parent.mkdir(parents=True, exist_ok=True)
         try:
             self._connect(fresh)
@@ -289,9 +297,8 @@ class SqliteLog:
         return self._head()
 
     def _connect(self, fresh: Head) -> None:
-        connection = sqlite_file.connect(self._path, BUSY_TIMEOUT_S)
         head = encode_head(fresh)
-        try:
+        with closed_on_error(sqlite_file.connect(self._path, BUSY_TIMEOUT_S)) as connection:
             self._identity = sqlite_file.create_or_check(
                 connection,
                 self._path,
@@ -299,16 +306,13 @@ class SqliteLog:
                 head,
                 head if fresh.next_offset else None,
             )
-        except BaseException:
-            connection.close()
-            raise
         self._opened, self._reads_only = connection, False
 
     def _connect_to_read(self, refusal: sqlite3.Error) -> None:
         """Open a log whose disk takes no writes. Raises `refusal` if there is no log to read."""
         try:
-            connection = open_to_read(self._path)
-            self._identity = connection.execute("SELECT identity FROM log").fetchone()[0]
+            with closed_on_error(open_to_read(self._path)) as connection:
+                self._identity = connection.execute("SELECT identity FROM log").fetchone()[0]
         except sqlite3.OperationalError:
             raise refusal from None
         self._opened, self._reads_only = connection, True

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.eventlog.disk import refusal_at
+from controller.eventlog.disk import closed_on_error, refusal_at
 from controller.fleet.supply.purls import Package
 from controller.fleet.supply.sbom import EVERY_KIND, Component, Sbom
 from controller.fleet.supply.version_ranges import InRange, VersionRange
@@ -251,8 +251,7 @@ class SbomStore:
         """
         if refusal_at(self._path.parent):
             return self._made(":memory:")
-        with suppress(sqlite3.DatabaseError):
-            db = self._connect(self._path)
+        with suppress(sqlite3.DatabaseError), closed_on_error(self._connect(self._path)) as db:
             if db.execute("PRAGMA user_version").fetchone()[0] == LAYOUT:
                 db.execute("SELECT count(*) FROM package").fetchone()
                 return db
@@ -264,16 +263,16 @@ class SbomStore:
         return self._made(":memory:")
 
     def _made(self, where: Path | str) -> sqlite3.Connection:
-        db = self._connect(where)
-        db.executescript(f"{_TABLES} PRAGMA user_version = {LAYOUT};")
+        with closed_on_error(self._connect(where)) as db:
+            db.executescript(f"{_TABLES} PRAGMA user_version = {LAYOUT};")
         return db
 
     def _connect(self, where: Path | str) -> sqlite3.Connection:
-        db = sqlite3.connect(where, check_same_thread=False)
-        # After a power failure, a cache may lose its last batch, but it must not be corrupt.
-        db.execute("PRAGMA journal_mode = WAL")
-        db.execute("PRAGMA synchronous = NORMAL")
-        db.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
+        with closed_on_error(sqlite3.connect(where, check_same_thread=False)) as db:
+            # After a power failure, a cache may lose its last batch, but it must not be corrupt.
+            db.execute("PRAGMA journal_mode = WAL")
+            db.execute("PRAGMA synchronous = NORMAL")
+            db.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
         return db
 
     def _size_bytes(self) -> int:

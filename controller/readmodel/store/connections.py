@@ -12,7 +12,7 @@ import os
 import sqlite3
 from pathlib import Path
 
-from controller.eventlog.disk import is_refusal, open_to_read
+from controller.eventlog.disk import closed_on_error, is_refusal, open_to_read
 
 
 class StoreError(Exception):
@@ -56,6 +56,9 @@ class Connections:
         self._lock = -1
         self._writer: sqlite3.Connection | None = None
         self._reader: sqlite3.Connection | None = None
+        #: The read-only connection after the file became writable. The event loop's thread may still read from it, so
+        #: only that thread closes it.
+        self._replaced: sqlite3.Connection | None = None
         self._reads_only = False
 
     @property
@@ -67,6 +70,9 @@ class Connections:
     @property
     def reader(self) -> sqlite3.Connection:
         """The connection for the event loop's thread."""
+        if self._replaced is not None:
+            self._replaced.close()
+            self._replaced = None
         assert self._reader is not None  # noqa: S101
         return self._reader
 
@@ -105,11 +111,12 @@ class Connections:
 
     def open_to_write(self) -> None:
         """Opens the file for writing; creates it if it is missing. Raises `sqlite3.Error` if that is impossible."""
-        writer, reader = self._connection(self._path), self._connection(self._path)
-        writer.executescript("BEGIN IMMEDIATE; ROLLBACK")
-        # The old connections are not closed here, because another thread may still read from one. They close when
-        # unused.
+        with closed_on_error(self._connection(self._path)) as writer:
+            writer.executescript("BEGIN IMMEDIATE; ROLLBACK")
+            reader = self._connection(self._path)
+        replaced = self._reader
         self._writer, self._reader = writer, reader
+        self._replaced = replaced
         self._reads_only = False
 
     def open_in_memory(self) -> None:
@@ -123,17 +130,17 @@ class Connections:
 
     def close(self) -> None:
         """Closes the file."""
-        for connection in (self._reader, self._writer):
+        for connection in (self._replaced, self._reader, self._writer):
             if connection is not None:
                 connection.close()
-        self._reader = self._writer = None
+        self._replaced = self._reader = self._writer = None
         self._reads_only = False
 
     def _connection(self, where: Path | str) -> sqlite3.Connection:
         connection = sqlite3.connect(
             where, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
         )
-        try:
+        with closed_on_error(connection):
             for pragma in (
                 f"page_size = {PAGE_BYTES}",
                 "journal_mode = WAL",
@@ -142,7 +149,4 @@ class Connections:
                 f"journal_size_limit = {JOURNAL_BYTES}",
             ):
                 connection.execute(f"PRAGMA {pragma}")
-        except BaseException:
-            connection.close()
-            raise
         return connection

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,10 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
 
 NODE = "edge-7"
+
+#: Closes what it holds when the present test ends.
+AFTER_TEST = ExitStack()
+
 NOW_US = 1_800_000_000_000_000
 LATER_US = NOW_US + 60_000_000
 
@@ -36,7 +40,7 @@ class SetClock:
 
 
 def database(path: Path) -> Database:
-    return StateDir.open(path).database
+    return AFTER_TEST.enter_context(closing(StateDir.open(path))).database
 
 
 def settings(*addresses: str) -> Settings:

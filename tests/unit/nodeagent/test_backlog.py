@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -166,7 +167,7 @@ def test_a_report_that_is_damaged_on_the_disk_is_named_and_never_left_out(tmp_pa
     kept = backlog(tmp_path)
     for number in range(3):
         kept.append(state_report(f"v{number}"), {})
-    with sqlite3.connect(tmp_path / "agent.db") as disk:
+    with closing(sqlite3.connect(tmp_path / "agent.db")) as disk, disk:
         disk.execute("UPDATE report SET body = X'ff' WHERE entry = 2")
     assert kept.next_after(0)
     for _ in range(2):

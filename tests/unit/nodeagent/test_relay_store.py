@@ -19,6 +19,7 @@ from nodeagent.relay_store import (
 )
 from nodeagent.statedir import Database, open_database
 from souverix.agent.v1 import nodelink_pb2
+from tests.unit.nodeagent.made_up import AFTER_TEST
 
 
 def kept(
@@ -30,7 +31,9 @@ def kept(
 
 
 def database_in(path: Path) -> Database:
-    return open_database(path / "relay.db", VERSIONS, "its reports")
+    database = open_database(path / "relay.db", VERSIONS, "its reports")
+    AFTER_TEST.callback(database.close)
+    return database
 
 
 def open_store(path: Path, relay: str = "relay-1", max_bytes: int = MAX_KEPT_BYTES) -> RelayStore:

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -49,7 +50,8 @@ def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Pat
     state = StateDir.open(tmp_path)
     Identity(state.database, NODE).keep_domain("a1")
     state.close()
-    assert open_to_read(tmp_path).node(NODE)["domain"] == "a1"
+    with closing(open_to_read(tmp_path)) as database:
+        assert database.node(NODE)["domain"] == "a1"
 
 
 @pytest.mark.parametrize("version", [1, 2, 3, 4, 5])

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 
 import pytest
 
@@ -83,3 +84,15 @@ async def test_what_finished_work_raised_is_raised() -> None:
 
     with pytest.raises(OSError, match="full"):
         await finish(fail())
+
+
+async def test_an_ended_task_holds_nothing_any_more() -> None:
+    async def work(held: asyncio.Event) -> None:
+        await held.wait()
+
+    event = asyncio.Event()
+    task, is_held = asyncio.create_task(work(event)), weakref.ref(event)
+    del event
+    await asyncio.sleep(0)
+    await end(task)
+    assert is_held() is None

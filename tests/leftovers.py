@@ -1,0 +1,46 @@
+"""What tests must not leave behind: connections of SQLite that nobody closes, and large files in memory."""
+
+from __future__ import annotations
+
+import sqlite3
+import traceback
+import warnings
+from pathlib import Path
+from typing import Any
+
+#: Larger files, such as databases and payloads, do not stay in memory after a run. Logs stay, whatever their size.
+MAX_KEPT_BYTES = 64 * 1024
+
+#: Number of calls that are named for a connection. Fewer would end in the helper that opens it.
+NAMED_CALLS = 6
+
+
+class OwnedConnection(sqlite3.Connection):
+    """A connection that warns if only the garbage collector closes it.
+
+    Python does so itself from 3.13 on, but in whichever test runs then, and does not say who opened the connection.
+    """
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        self._opened_by: traceback.StackSummary | None = None
+        super().__init__(*arguments, **options)
+        calls = traceback.walk_stack(None)
+        self._opened_by = traceback.StackSummary.extract(
+            calls, limit=NAMED_CALLS, lookup_lines=False
+        )
+
+    def close(self) -> None:
+        super().close()
+        self._opened_by = None
+
+    def __del__(self) -> None:
+        if self._opened_by is not None:
+            calls = ", ".join(f"{call.filename}:{call.lineno}" for call in self._opened_by)
+            warnings.warn(f"unclosed database, opened by {calls}", ResourceWarning, stacklevel=1)
+
+
+def delete_large_files(directory: Path) -> None:
+    """Deletes all files below a directory that are large, and no logs."""
+    for file in directory.rglob("*"):
+        if file.suffix != ".log" and file.is_file() and file.lstat().st_size > MAX_KEPT_BYTES:
+            file.unlink()
