@@ -27,8 +27,8 @@ from souverix.v1 import (
     reconnect_pb2,
     rollout_pb2,
 )
-from souverix_client import AsyncClient, Refused
-from souverix_client.earlier_releases import UNKNOWN_ASPECTS, leave_out_newer
+from souverix_client import AsyncClient
+from souverix_client.aspects import UNKNOWN_ASPECTS
 
 #: Entries of each list on the page.
 EVENTS = 20
@@ -150,11 +150,7 @@ async def _events(
     request = node_pb2.ListNodeEventsRequest(
         name=name, aspects=aspects, end_time=past, page_size=EVENTS
     )
-    try:
-        return list((await client.call(request)).events)
-    except Refused as refused:
-        is_worth_it = leave_out_newer(request, refused)
-    return list((await client.call(request)).events) if is_worth_it else []
+    return list((await client.call(request)).events)
 
 
 async def explain_value(

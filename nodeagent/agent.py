@@ -364,9 +364,6 @@ class Agent:
                 f"the controller has {durable} reports, we expected {held}: one of us was restored"
             )
         self._backlog.acknowledge(durable)
-        if not self._backlog.allow_events("local_event" in welcome.report_kinds):
-            self._backlog.begin_anew()
-            raise NumberingBegunAnew("an event had a number, but this controller takes no events")
         self._identity.keep_domain(welcome.domain)
         self._identity.keep_linked_program(PROGRAM)
         self._linked(self._link.address)

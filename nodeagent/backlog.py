@@ -55,7 +55,6 @@ class Backlog:
         self.acknowledged: int = row["acknowledged"]
         self.numbered: int = row["numbered"]
         self.superseded: int = row["superseded"]
-        self._events_allowed = True
         self.waiting = self._count()
 
     @property
@@ -153,24 +152,8 @@ class Backlog:
         )
         return Counter({row["kind"].removeprefix("event "): row["n"] for row in rows})
 
-    def allow_events(self, allowed: bool) -> bool:
-        """Set whether the controller takes events. If not, they stay here until one does, and do not count as waiting.
-
-        Returns False if an event that may not be sent has a number already. Then the numbering must begin anew.
-        """
-        self._events_allowed = allowed
-        self.waiting = self._count()
-        return allowed or not self._database.number(
-            "SELECT COUNT(*) FROM report WHERE node = ? AND sequence > 0 AND kind LIKE 'event %'",
-            self._node,
-        )
-
     def _count(self) -> int:
-        return self._database.number(
-            "SELECT COUNT(*) FROM report WHERE node = ? AND (? OR kind NOT LIKE 'event %')",
-            self._node,
-            self._events_allowed,
-        )
+        return self._database.number("SELECT COUNT(*) FROM report WHERE node = ?", self._node)
 
     def _first_above(self, sequence: int) -> Row | None:
         return self._database.row(
@@ -183,10 +166,8 @@ class Backlog:
     def _number_some(self) -> bool:
         with self._database.transaction():
             rows = self._database.rows(
-                "SELECT entry FROM report WHERE node = ? AND sequence IS NULL "
-                "AND (? OR kind NOT LIKE 'event %') ORDER BY entry LIMIT ?",
+                "SELECT entry FROM report WHERE node = ? AND sequence IS NULL ORDER BY entry LIMIT ?",
                 self._node,
-                self._events_allowed,
                 NUMBERING_BATCH,
             )
             if not rows:

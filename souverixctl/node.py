@@ -20,8 +20,7 @@ from souverix.v1 import (
     node_pb2,
     observation_pb2,
 )
-from souverix_client import Refused
-from souverix_client.earlier_releases import NEWER_ASPECTS, leave_out_newer
+from souverix_client.aspects import UNKNOWN_ASPECTS
 from souverixctl import options, verbs
 from souverixctl.describe import field_word
 from souverixctl.drift import FIELD_COLUMNS, field_rows
@@ -47,7 +46,7 @@ from souverixctl.times import show_exact
 #: The aspects in a timeline: all except the node's own reports, which are too frequent.
 TIMELINE_ASPECTS = (
     "existence", "placement", "node_spec", "desired_state", "drift_waiver", "lifecycle", "link_state", "inventory",
-    "agent_key", "return_incident", *NEWER_ASPECTS,
+    "agent_key", "return_incident", "local_event", *UNKNOWN_ASPECTS,
 )  # fmt: skip
 
 #: The aspects that a node observes itself.
@@ -227,7 +226,7 @@ def node_verb(
         aspects=() if reports else TIMELINE_ASPECTS,
         end_time=as_of_time,
     )
-    timeline = _timeline(session, query)
+    timeline = session.connection.call(query)
     if not session.output.is_table:
         session.output.document({"node": as_document(twin), **as_document(timeline)})
         return
@@ -253,16 +252,6 @@ def node_verb(
         show_table(session, COMPONENTS, twin.actual_state.components)
     if events:
         _show_timeline(session, timeline)
-
-
-def _timeline(
-    session: Session, query: node_pb2.ListNodeEventsRequest
-) -> node_pb2.ListNodeEventsResponse:
-    try:
-        return session.connection.call(query)
-    except Refused as refused:
-        leave_out_newer(query, refused)
-    return session.connection.call(query)
 
 
 def _side_by_side(twin: node_pb2.Node) -> list[list[Cell]]:

@@ -24,15 +24,15 @@ ROOT = Path(__file__).resolve().parent.parent
 #: The commit of the last release.
 LAST = (ROOT / "proto" / "RELEASED").read_text().strip()
 
-#: The first commit whose agents must still be able to connect. They call methods by other names.
-FIRST = "f69c40c789a45930efd64335ff45ed671994a34c"
+#: The oldest commit whose logs and state directories must keep their outcome. Its programs need not run beside ours.
+OLDEST_DATA = "9e6a853bcefb8a2c8fa1bc8b4ff0a5fdb2d28633"
 
 
 def missing() -> list[str]:
     """Returns the commits that this clone does not have."""
     return [
         commit
-        for commit in (LAST, FIRST)
+        for commit in (LAST, OLDEST_DATA)
         if subprocess.run(
             ["git", "cat-file", "-e", commit], cwd=ROOT, stderr=subprocess.DEVNULL, check=False
         ).returncode

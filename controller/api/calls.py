@@ -15,7 +15,6 @@ from google.rpc import code_pb2
 
 from airgap.errors import BundleRefused
 from controller.api.current_reads import CurrentReads
-from controller.api.former_names import with_present_name
 from controller.api.request_fields import check_known, check_times, take_names
 from controller.auth.active_calls import ClientRefused
 from controller.auth.authorizer import Authorizer
@@ -322,11 +321,10 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
         """Returns the wrapped handler of a call's method, or None for an unknown method."""
-        details = with_present_name(handler_call_details)
-        method = details.method
+        method = handler_call_details.method
         wrapped = self._wrapped.get(method)
         if wrapped is None:
-            handler = await continuation(details)
+            handler = await continuation(handler_call_details)
             if handler is None:
                 return None
             wrapped = self._wrapped[method] = self._wrap(method, handler)

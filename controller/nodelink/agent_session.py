@@ -35,7 +35,6 @@ from controller.nodelink.link import NOT_MASTER_MESSAGE, End, Link, Newcomer, go
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
 from controller.nodelink.reconnect import Reconnect
 from controller.nodelink.reports import (
-    REPORTED_ASPECTS,
     NodeMoved,
     ProtocolBroken,
     highest_report,
@@ -226,7 +225,6 @@ class AgentSession:
             locked=self._session.state is not SessionState.LIVE,
             signed=self._speaker is not None,
             return_spread=timedelta(seconds=desk.return_spread_s),
-            report_kinds=REPORTED_ASPECTS,
         )
         link.send(Response(welcome=welcome))
         if self._session.state is SessionState.QUARANTINED:

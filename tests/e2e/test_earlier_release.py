@@ -1,4 +1,4 @@
-"""The present release beside earlier ones: in either order, in one log, and on the way back (docs/upgrading.md)."""
+"""The present release beside the last one: in either order, in one log, and on the way back (docs/upgrading.md)."""
 
 from __future__ import annotations
 
@@ -64,10 +64,9 @@ def ping(controller: Clients, *nodes: str) -> None:
     )
 
 
-def test_agents_and_relays_of_earlier_releases_stay_connected(
-    release: Path, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+def test_agents_and_relays_of_the_last_release_stay_connected(
+    release: Path, tmp_path: Path
 ) -> None:
-    first = earlier_release.build(earlier_release.FIRST, tmp_path_factory.mktemp("first-release"))
     with MixedFederation(
         tmp_path / "federation", [TOP], lease_ttl_s=30.0, secured=True, release=release
     ) as federation:
@@ -78,9 +77,7 @@ def test_agents_and_relays_of_earlier_releases_stay_connected(
             federation.start_relay("global", relay)
             server = federation.relay_address(relay)
             federation.start_agent("global", f"behind-{relay}", server=server)
-        federation.release, federation.earlier = first, {"agent/first"}
-        federation.start_agent("global", "first")
-        agents = {"last", "first", "behind-old-relay", "behind-new-relay"}
+        agents = {"last", "behind-old-relay", "behind-new-relay"}
         with Clients(federation.address("global"), federation.client_tls("global")) as controller:
             wait_until(lambda: agents <= linked_nodes(controller), "all nodes enrolled")
             for _ in range(3):
@@ -89,6 +86,7 @@ def test_agents_and_relays_of_earlier_releases_stay_connected(
             log = federation.processes[f"agent/{node}"].log_path.read_text()
             assert "linked" in log
             assert "protocol broken" not in log, log
+            assert "not authentic" not in log, log
 
 
 def test_controllers_are_upgraded_from_either_end_and_go_back(
@@ -115,7 +113,6 @@ def test_controllers_are_upgraded_from_either_end_and_go_back(
 
             wait_until(lambda: "n1" in linked_nodes(top), "the node known at the top")
             check("new-below")
-            # The release above does not know rollouts. It keeps them, and later releases find them there.
             spec = rollout_pb2.RolloutSpec(target=node_pb2.DesiredState(target_version="2"))
             creation = rollout_pb2.CreateRolloutRequest(
                 domain="zone", rollout_id="gateway", spec=spec, durable_at="global"
@@ -200,8 +197,6 @@ def earlier(release: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 def test_the_present_tools_show_a_controller_of_the_last_release(earlier: MixedFederation) -> None:
     ctl = Ctl(earlier.server("global"))
     assert "n1" in ctl("node", "n1").out
-    refused = ctl("federation", "lag", "global", code=1)
-    assert "earlier release" in refused.err
     with (
         showing(ctl) as address,
         httpx.Client(follow_redirects=True, timeout=DEADLINE_S) as browser,
@@ -211,7 +206,6 @@ def test_the_present_tools_show_a_controller_of_the_last_release(earlier: MixedF
         for page in ("/nodes/n1", "/domains/global/nodes", "/domains/global/attention"):
             shown[page] = browser.get(host + page)
     assert {page: reply.status_code for page, reply in shown.items()} == dict.fromkeys(shown, 200)
-    assert "This controller is of an earlier release" in shown["/"].text
 
 
 def test_the_tools_of_the_last_release_show_a_present_controller(

@@ -40,7 +40,6 @@ class Script:
     acknowledges_results: bool = True
     wants_values: bool = False
     reports_acknowledged: int | None = None
-    report_kinds: tuple[str, ...] = ()
     instead_of_welcome: nodelink_pb2.LinkGoodbye | None = None
 
 
@@ -102,7 +101,6 @@ class ScriptedController(nodelink_pb2_grpc.NodeLinkServiceServicer):
             reports_acknowledged=self.durable(hello.source)
             if acknowledged is None
             else acknowledged,
-            report_kinds=self.script.report_kinds,
         )
         await stream.send(self.script.fence, welcome=welcome)
         self.open_streams[hello.node] = stream

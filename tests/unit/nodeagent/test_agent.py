@@ -108,33 +108,6 @@ async def test_carries_out_each_action(tmp_path: Path) -> None:
     assert (tmp_path / "config/default.json").read_text() == '{"limits":[1,2.5],"mode":"strict"}'
 
 
-async def test_a_controller_that_does_not_know_events_gets_all_other_reports(
-    tmp_path: Path,
-) -> None:
-    """The next master is of an earlier version, and the last one was sent an event that it did not acknowledge."""
-    controller = ScriptedController()
-    controller.script.report_kinds = ("local_event",)
-    async with serving(controller), running_agent(tmp_path, controller.address):
-        await until(lambda: len(controller.reports) == 2 and NODE in controller.open_streams)
-        controller.script.acknowledges_reports = False
-        unknown = command("new", expire_us=in_a_minute_us())
-        unknown.ClearField("action")
-        await controller.send(NODE, command=unknown)
-        await until(lambda: len(controller.reports) == 3)
-        assert controller.reports[2].local_event.type == "command_refused"
-
-        controller.script.acknowledges_reports, controller.script.report_kinds = True, ()
-        await controller.send(NODE, goodbye=nodelink_pb2.LinkGoodbye())
-        await until(lambda: len({hello.source for hello in controller.hellos}) == 2)
-        await until(lambda: NODE in controller.open_streams)
-        look = command_pb2.RefreshInventory()
-        frame = command("look", expire_us=in_a_minute_us(), refresh_inventory=look)
-        await controller.send(NODE, command=frame)
-        await until(lambda: len(controller.reports) == 5)
-    assert controller.reports[3].HasField("inventory")
-    assert controller.reports[3].sequence == 1
-
-
 async def test_a_repeated_command_is_answered_from_the_ledger(tmp_path: Path) -> None:
     async with serving(ScriptedController()) as controller:
         async with running_agent(tmp_path, controller.address):
@@ -347,7 +320,6 @@ async def test_a_cancel_is_granted_while_the_command_waits(tmp_path: Path) -> No
 
 async def test_a_desired_state_that_cannot_be_applied_is_told(tmp_path: Path) -> None:
     controller = ScriptedController()
-    controller.script.report_kinds = ("local_event",)
     NodeSecrets(tmp_path).read_or_make_key()
 
     def told() -> list[str]:

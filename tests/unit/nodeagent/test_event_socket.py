@@ -51,7 +51,6 @@ async def answers(socket: str, *lines: str | bytes) -> list[str]:
 
 async def test_a_script_tells_an_event_that_reaches_the_controller(tmp_path: Path) -> None:
     controller = ScriptedController()
-    controller.script.report_kinds = ("local_event",)
     path = tmp_path / "events.sock"
     async with (
         serving(controller),

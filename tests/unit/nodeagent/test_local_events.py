@@ -150,29 +150,6 @@ def test_invalid_events_are_refused_and_cost_nothing(
     assert desk.backlog.waiting == 0
 
 
-def test_events_wait_for_a_controller_that_knows_them(desk: Desk) -> None:
-    desk.tell("first")
-    assert desk.backlog.allow_events(False)
-    desk.tell("second")
-    desk.backlog.append(state_report("1.0"), {})
-    assert desk.backlog.waiting == 1
-    assert [report.WhichOneof("body") for report in drained(desk.backlog)] == ["actual_state"]
-    assert desk.backlog.allow_events(True)
-    assert [each.text for each in desk.told()] == ["first", "second"]
-
-
-def test_a_numbered_event_is_not_in_the_way_of_reports_to_an_older_controller(desk: Desk) -> None:
-    desk.tell("numbered")
-    desk.backlog.append(state_report("1.0"), {})
-    assert desk.backlog.next_after(0) is not None
-    assert not desk.backlog.allow_events(False)
-    desk.backlog.begin_anew()
-    assert desk.backlog.allow_events(False)
-    assert [report.sequence for report in drained(desk.backlog)] == [1]
-    desk.backlog.allow_events(True)
-    assert [each.text for each in desk.told()] == ["numbered"]
-
-
 def test_only_a_long_absence_is_told(desk: Desk) -> None:
     desk.events.absence_began("the controller restarts")
     desk.events.absence_ended()

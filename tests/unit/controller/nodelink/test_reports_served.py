@@ -77,8 +77,7 @@ async def test_reports_become_events_and_are_acknowledged_then(served: Served) -
 
 
 async def test_each_event_of_a_node_is_written_once(served: Served) -> None:
-    agent, welcome = await linked(served)
-    assert "local_event" in welcome.welcome.report_kinds
+    agent, _ = await linked(served)
     before = reports_written(served)
     for number in (1, 2, 3):
         told = observation_pb2.LocalEvent(program="backup", type="ran", text=str(number))
