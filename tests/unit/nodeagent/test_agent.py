@@ -89,15 +89,16 @@ async def test_carries_out_each_action(tmp_path: Path) -> None:
             if command_id == "new":
                 frame.ClearField("action")
             await controller.send(NODE, command=frame)
-        await until(lambda: len(controller.results) == 4 and len(controller.reports) == 5)
+        await until(lambda: len(controller.results) == 4 and len(controller.reports) == 7)
+    reports = [each for each in controller.reports if not each.HasField("local_event")]
     results = {result.command_id: result for result in controller.results}
     assert [results[name].state for name in ("look", "apply", "ping")] == [SUCCEEDED] * 3
     assert results["new"].state == command_pb2.DELIVERY_STATE_REJECTED
     assert results["ping"].output["payload"] == "täst"
     assert results["look"].output["hostname"] == NODE
-    assert controller.reports[2].HasField("inventory")
-    assert controller.reports[3].HasField("actual_state")
-    applied = controller.reports[4].actual_state
+    assert reports[2].HasField("inventory")
+    assert reports[3].HasField("actual_state")
+    applied = reports[4].actual_state
     assert applied.configuration == document
     assert (applied.config_name, applied.config_hash) == (
         "default",
