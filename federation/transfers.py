@@ -50,6 +50,15 @@ def transferable(state: State, domain: str) -> authority_pb2.AuthorityRecord:
     return record
 
 
+def unknown_target(controller: str) -> NotFound:
+    """Returns the refusal of a transfer to a controller that is not known here, or not to the caller."""
+    return NotFound(
+        f"controller {controller!r} is not known here: no key was granted to it, or it serves a domain that you may "
+        "not read",
+        field="to_controller",
+    )
+
+
 def transfer(
     state: State, controller: str, domain: str, to_controller: str, *, force: bool, reason: str
 ) -> authority_pb2.AuthorityRecord:
@@ -65,10 +74,7 @@ def transfer(
         )
     served = state.keys.domain_of(to_controller)
     if served is None:
-        raise NotFound(
-            f"controller {to_controller!r} is not known here: no key was granted to it",
-            field="to_controller",
-        )
+        raise unknown_target(to_controller)
     if not state.authority.is_within(domain, served):
         raise InvalidWrite(
             f"{to_controller} serves {served}, which is neither {domain} nor above it; name the controller of one of "

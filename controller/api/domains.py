@@ -34,6 +34,7 @@ from controller.api.services import Part
 from controller.api.watching import Watch, reply_of
 from controller.api.writes import write, write_as_parent
 from controller.auth.caller import Caller
+from controller.auth.scope import NOT_KNOWN
 from controller.fleet.facts import Facts, authority_in, body_of, state_of, timestamp
 from controller.fleet.twin.domain import (
     DOMAIN_ASPECTS,
@@ -71,7 +72,7 @@ from federation.errors import (
 )
 from federation.identifiers import Key
 from federation.state import Applied, State
-from federation.transfers import authority_key, transfer, transferable
+from federation.transfers import authority_key, transfer, transferable, unknown_target
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2
 
@@ -347,6 +348,10 @@ class DomainMethods(Part):
         target = check_id(request.to_controller, "to_controller")
         check_text(request.reason, "reason")
         parent = transferable(self._state, domain).parent
+        served = self._state.keys.domain_of(target) or NOT_KNOWN
+        is_above = self._state.authority.is_within(domain, served)
+        if not is_above and not self._replica.gate.sees(caller)(served):
+            raise unknown_target(target)
 
         def decide(draft: WriteContext) -> None:
             check_etag(request.etag, authority_etag(draft.proposal, domain), f"domains/{domain}")

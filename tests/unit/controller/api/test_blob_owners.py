@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.replica.blobs import ChunkMissing
 from controller.replica.owners import Owned
 from federation.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
@@ -166,7 +167,10 @@ async def test_a_zone_that_names_a_foreign_chunk_owns_it_at_no_level(tmp_path: P
             stream = await observe(zone, f"{zone.domain}-1", DOCUMENT, stored=is_stored)
             await until(partial(acknowledged, region, stream), "the acknowledgement at the top")
         for place in (region, top):
-            assert await place.application.values.owners.reported.of(DIGEST) == {THEIRS}
+            values = place.application.values
+            assert await values.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
+            with pytest.raises(ChunkMissing):
+                await values.get_owned(Owned(OURS, DIGEST))
 
 
 async def test_blobs_in_use_get_their_owners_once_after_an_upgrade(tmp_path: Path) -> None:

@@ -21,10 +21,12 @@ from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.identifiers import Key
 from souverix.v1 import (
+    artifact_pb2,
     attention_pb2,
     audit_pb2,
     command_pb2,
     conflict_pb2,
+    domain_pb2,
     graph_pb2,
     node_pb2,
     policy_pb2,
@@ -96,6 +98,9 @@ def requests_about(method: MethodDescriptor, name: str) -> Iterator[Any]:
         {"domain": {"name": name}},
         {"spec": {"parent": plain}},
         {"controller": plain},
+        {"domain": "below", "to_controller": plain},
+        {"domain": {"name": "domains/below", "spec": {"parent": plain}}},
+        {"domain": OURS, "spec": {"node": plain}},
         {"targets": {"nodes": [plain]}},
         {"targets": {"domain": plain}},
         {"domain": OURS, "spec": {**media, "to_node": plain}},
@@ -134,6 +139,16 @@ async def test_a_refusal_is_the_same_for_what_is_foreign_and_what_does_not_exist
     command = command_pb2.IssueCommandRequest(
         targets={"nodes": ["foreign"]}, action={"restart": {}}
     )
+    below = domain_pb2.CreateDomainRequest(domain_id="below", spec={"parent": OURS})
+    await top.stub.CreateDomain(below, **ALICE)
+    spec = {
+        "kind": "ARTIFACT_KIND_FILES",
+        "component": "c",
+        "version": "1",
+        "digest": f"sha256:{0:064}",
+    }
+    artifact = artifact_pb2.CreateArtifactRequest(domain=OURS, artifact_id="a", spec=spec)
+    await top.stub.CreateArtifact(artifact, **ALICE)
     pairs = {
         "nodes/foreign": "nodes/missing",
         f"domains/{THEIRS}": "domains/missing",
