@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 from federation.causality import EMPTY, Context
 from federation.errors import InvalidWrite
 from federation.identifiers import LANES, Dot, Lane, Origin, StreamId, as_dot
+from federation.invalid_values import remove_invalid
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import stream_pb2
 
@@ -22,6 +23,9 @@ Term = tuple[int, ...]
 
 #: Stream names kept between messages, because they come with every run and acknowledgement.
 STREAMS_KEPT: Final = 16_384
+
+#: Events that are remembered as valid: those of some thousand nodes, in about 4 MiB.
+VALID_EVENTS_KEPT: Final = 65_536
 
 
 class AspectRule(NamedTuple):
@@ -71,6 +75,7 @@ ASPECTS: Final[dict[str, AspectRule]] = {
     "drift_waiver": AspectRule(Lane.STATE, True, "config"),
     "agent_key": AspectRule(Lane.STATE, False, "config"),
     "return_incident": AspectRule(Lane.STATE, False, "message"),
+    "dropped_reports": AspectRule(Lane.STATE, False, "message"),
     "trust_chain": AspectRule(Lane.STATE, False, "message"),
     "attention_mark": AspectRule(Lane.STATE, False, "message"),
     "relationship": AspectRule(Lane.STATE, True, "config"),
@@ -142,8 +147,18 @@ class Write(NamedTuple):
         return event_pb2.Event.FromString(self.raw)
 
     def body(self) -> Any:
-        """Returns the value: the body message of the aspect."""
-        return getattr(event_pb2.Event.FromString(self.raw), self.aspect)
+        """Returns the value: the body message of the aspect, without invalid values."""
+        body, known_as = getattr(_parse(self.raw), self.aspect), hash(self.raw)
+        if known_as not in _valid_events and not remove_invalid(body):
+            if len(_valid_events) >= VALID_EVENTS_KEPT:
+                _valid_events.clear()
+            _valid_events.add(known_as)
+        return body
+
+
+#: Hashes of events that have no invalid values. Most events are read several times, and a search costs more than
+#: parsing. The hash has 64 bits and a key that only this process knows.
+_valid_events: Final[set[int]] = set()
 
 
 _parse = event_pb2.Event.FromString
@@ -313,7 +328,7 @@ def encode_event(
     principal: str,
     unconfirmed: bool,
     resolves: Context,
-    report: tuple[str, int] | None,
+    report: tuple[str, int, int] | None,
     moved_from: event_pb2.MovedFrom | None,
     request_digest: bytes = b"",
     deletes: Context | None = None,
@@ -338,7 +353,7 @@ def encode_event(
         head.deletes_cover_all = True
         head.deletes.extend(dot_to_message(dot) for dot in deletes)
     if report is not None:
-        head.report_source, head.report_sequence = report
+        head.report_source, head.report_sequence, head.report_paid_until_ms = report
     if moved_from is not None:
         head.moved_from.CopyFrom(moved_from)
     value: bytes = body.SerializeToString()

@@ -41,6 +41,7 @@ CARRIED_ASPECTS = (
     "link_state",
     "agent_key",
     "return_incident",
+    "dropped_reports",
     "trust_chain",
     "inventory",
     "local_event",
@@ -198,6 +199,7 @@ def _carry(
     demoted: bool,
 ) -> None:
     event = write.event()
+    report = (event.report_source, event.report_sequence, event.report_paid_until_ms)
     proposal.write(
         new_domain,
         old_key.subject,
@@ -208,7 +210,7 @@ def _carry(
         request_digest=write.request_digest,
         unconfirmed=demoted or write.unconfirmed,
         last_write_wins=not demoted and write.last_write_wins,
-        report=(event.report_source, event.report_sequence) if event.report_source else None,
+        report=report if event.report_source else None,
         # A timestamp cap applies only to streams of the old domain. So use the capped timestamp here.
         stamp=proposal.state.admissions.effective_stamp(
             old_key.domain, ASPECTS[old_key.aspect].lane, write

@@ -185,7 +185,7 @@ class Proposal:
         request_id: str = "",
         request_digest: bytes = b"",
         unconfirmed: bool = False,
-        report: tuple[str, int] | None = None,
+        report: tuple[str, int, int] | None = None,
         moved_from: event_pb2.MovedFrom | None = None,
         stamp: int | None = None,
         context: Context | None = None,

@@ -18,6 +18,7 @@ from nodeagent.errors import EventRefused, StateUnavailable
 from nodeagent.logs import EventLog
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import observation_pb2
+from trust.event_limits import MAX_NAME, MAX_TEXT, MAX_VALUE, MAX_VALUES
 
 AGENT = "souverix-node"
 """The program of the agent's own events. No other program may use this name."""
@@ -25,15 +26,6 @@ AGENT = "souverix-node"
 INFO = observation_pb2.EVENT_SEVERITY_INFO
 WARNING = observation_pb2.EVENT_SEVERITY_WARNING
 ERROR = observation_pb2.EVENT_SEVERITY_ERROR
-
-MAX_TEXT = 500
-"""Most characters of the text: some lines for people. Longer texts belong in the program's own log."""
-
-MAX_VALUES = 16
-"""Most named values of an event. Nobody reads more in a timeline."""
-
-MAX_VALUE = 200
-"""Most characters of a value, such as a path or a digest."""
 
 EVENT_COST_S = 60.0
 """Each event costs its program a minute. Controllers keep events for good, and people read them."""
@@ -53,7 +45,7 @@ MAX_WAITING = 1024
 LONG_ABSENCE_S = 300.0
 """Shorter absences are not told: when a controller restarts, all its nodes are away for some time."""
 
-_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_NAME}}}")
 
 
 class _Absence(NamedTuple):

@@ -29,6 +29,7 @@ from federation.codec import Write
 from federation.conflicts import conflict_values, win_reason_of
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
 from federation.identifiers import Key
+from federation.invalid_values import remove_invalid
 from federation.merge import (
     WIN_EXPLANATIONS,
     Siblings,
@@ -246,6 +247,7 @@ def _value(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> conflic
     event = _event_of(facts, key, recorded)
     if event.WhichOneof("body") == key.aspect:
         body = getattr(event, key.aspect)
+        remove_invalid(body)
         value.value.update(json_format.MessageToDict(body, preserving_proto_field_name=True))
     return value
 

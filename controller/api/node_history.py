@@ -21,6 +21,7 @@ from controller.replica.writes import given_request_id
 from federation.codec import UNKNOWN_ASPECTS, Write
 from federation.errors import InvalidField
 from federation.identifiers import Dot, Key, Origin
+from federation.invalid_values import remove_invalid
 from federation.state import State
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import history_pb2, node_pb2, observation_pb2
@@ -106,8 +107,10 @@ def event_message(
         message.log_offset = offset
         set_time(message.receive_time, time_ms)
     body = getattr(event, key.aspect, None)  # None: only a later release knows what it says.
-    if document := MessageToDict(body or event_pb2.Event(), preserving_proto_field_name=True):
-        message.document.update(document)
+    if body is not None:
+        remove_invalid(body)
+        if document := MessageToDict(body, preserving_proto_field_name=True):
+            message.document.update(document)
     return message
 
 

@@ -13,14 +13,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controller.errors.exceptions import ServiceError
 from federation.errors import InvalidField
-
-#: Range of a Timestamp: the years 1 to 9999.
-MIN_SECONDS, MAX_SECONDS = -62_135_596_800, 253_402_300_799
-
-#: Range of a Duration, positive or negative: 10,000 years.
-MAX_SPAN_SECONDS = 315_576_000_000
-
-MAX_NANOS = 999_999_999
+from federation.invalid_values import is_span, is_time
 
 #: The package of the calls of people and programs. Agents and controllers first tell each other what they understand.
 _FOR_CLIENTS = "souverix.v1"
@@ -66,22 +59,13 @@ def check_times(message: Message, path: str = "") -> None:
         name = f"{path}{field.name}"
         for each in value if field.is_repeated else (value,):
             if kind == _TIMESTAMP:
-                if (
-                    not MIN_SECONDS <= each.seconds <= MAX_SECONDS
-                    or not 0 <= each.nanos <= MAX_NANOS
-                ):
+                if not is_time(each):
                     raise InvalidField(name, "is no time between the years 1 and 9999")
             elif kind == _DURATION:
-                if not _is_span(each.seconds, each.nanos):
+                if not is_span(each):
                     raise InvalidField(name, "is no duration of at most 10,000 years")
             else:
                 check_times(each, f"{name}.")
-
-
-def _is_span(seconds: int, nanos: int) -> bool:
-    """Tells whether a Duration is valid: both parts in range and of the same sign."""
-    within = abs(seconds) <= MAX_SPAN_SECONDS and abs(nanos) <= MAX_NANOS
-    return within and not (seconds < 0 < nanos or nanos < 0 < seconds)
 
 
 @cache

@@ -260,6 +260,11 @@ class AgentsSection:
     arrivals_per_s: Annotated[float, at_least(0.1)] = 300.0
     #: How many replays may run at once: enough to fill the log's commits, and a bound on the memory for staged events.
     max_replays: Annotated[int, at_least(1)] = 32
+    #: What one node may add to the logs in the long run, in KiB per second. It has this much for reports, and as much
+    #: for blobs. The default is above what an agent with the default interval and the largest state sends.
+    budget_kib_per_s: Annotated[float, at_least(0.01)] = 2.0
+    #: What it may add at once, in MiB. After an absence, it may also add what its rate has earned meanwhile.
+    budget_burst_mib: Annotated[float, at_least(0.01)] = 8.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from datetime import timedelta
 
 from controller.auth.client_identity import current_client
+from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
 from controller.fleet.facts import Home
 from controller.nodelink.agent_keys import (
     draft_pin,
@@ -34,11 +35,8 @@ from controller.nodelink.incidents import is_held
 from controller.nodelink.link import NOT_MASTER_MESSAGE, End, Link, Newcomer, goodbye
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
 from controller.nodelink.reconnect import Reconnect
-from controller.nodelink.reports import (
-    NodeMoved,
-    ProtocolBroken,
-    highest_report,
-)
+from controller.nodelink.report_events import NodeMoved, highest_report
+from controller.nodelink.reports import ProtocolBroken
 from controller.nodelink.sealing import Sealer
 from controller.nodelink.session_states import Session, SessionState, Step
 from controller.nodelink.signed_frames import SignedFrames
@@ -305,8 +303,8 @@ class AgentSession:
 
 
 def _take_heartbeat(link: Link, heartbeat: nodelink_pb2.AgentHeartbeat) -> None:
-    link.backlog_reports = heartbeat.backlog_reports
+    link.backlog_reports = min(heartbeat.backlog_reports, MAX_BACKLOG)
     if heartbeat.HasField("rtt"):
-        link.rtt_s = heartbeat.rtt.seconds + heartbeat.rtt.nanos / 1e9
+        link.rtt_s = min(max(0.0, heartbeat.rtt.seconds + heartbeat.rtt.nanos / 1e9), MAX_RTT_S)
     ack = nodelink_pb2.HeartbeatAck(ping_ms=heartbeat.ping_ms, nonce=heartbeat.nonce[:NONCE_BYTES])
     link.send(Response(heartbeat_ack=ack))

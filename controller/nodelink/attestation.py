@@ -27,6 +27,7 @@ from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.facts import home_of
 from controller.nodelink.attestation_results import Refusals, draft_decision, draft_refusals
+from controller.nodelink.budgets import Budgets
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import Sending, note_updates
@@ -64,7 +65,10 @@ class _Answer(NamedTuple):
 class Attesting:
     """Requests and records the attestations of linked nodes while this replica is master."""
 
-    def __init__(self, replica: Replica, links: Links, verifier: Verifier) -> None:
+    def __init__(
+        self, replica: Replica, links: Links, verifier: Verifier, budgets: Budgets
+    ) -> None:
+        self._budgets = budgets
         self._replica = replica
         self._links = links
         self._verifier = verifier
@@ -244,6 +248,10 @@ class Attesting:
         me = self._replica.config.controller.id
         found = [(each, decide(state, each, now_ms, me)) for each in given]
         news = [each for each, decision in found if decision is not None]
+        for each, decision in found:
+            if decision is not None and decision.attestation is not None:
+                # Each link brings a statement. A node in debt gets no new link.
+                self._budgets.charge_upload(each.domain, each.node, decision.attestation.ByteSize())
         failed = [each for each, decision in found if decision is not None and decision.has_failed]
         if failed:
             # Somebody may have installed by hand what is desired.

@@ -27,6 +27,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
 from federation.identifiers import Key
+from federation.invalid_values import remove_invalid
 from federation.proposal import Proposal
 from federation.scan import Scan
 from souverix.internal.v1 import event_pb2
@@ -171,9 +172,9 @@ class ConnectivityRecorder:
                 for domain, subject, raw in page[at : at + NODES_IN_A_SLICE]:
                     cold = state.table.mark(domain, subject) is not None
                     if raw is not None and cold and domain in domains:
-                        self._take_in(
-                            subject, domain, event_pb2.Event.FromString(raw).link_state, patience_s
-                        )
+                        stored = event_pb2.Event.FromString(raw).link_state
+                        remove_invalid(stored)
+                        self._take_in(subject, domain, stored, patience_s)
                 await asyncio.sleep(0)
         for domain in domains:
             subjects = state.subjects_of(domain, "nodes")

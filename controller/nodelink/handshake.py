@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from controller.auth.client_identity import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
+from controller.fleet.connectivity.table import MAX_BACKLOG
 from controller.fleet.facts import Facts, Home, exists, home_of, state_of
 from controller.fleet.twin.fields import check_node_spec
 from controller.nodelink.agent_keys import draft_pin
@@ -108,9 +109,9 @@ def _refuse(problem: str) -> NoReturn:
 def waiting(hello: nodelink_pb2.AgentHello, highest: int) -> int:
     """Returns how many queued reports are not durable here yet. Others are queued if their acknowledgement was lost."""
     if not hello.oldest_report:
-        return int(hello.backlog_reports)
+        return min(hello.backlog_reports, MAX_BACKLOG)
     last = hello.oldest_report + hello.backlog_reports - 1
-    return int(max(0, min(hello.backlog_reports, last - highest)))
+    return int(max(0, min(hello.backlog_reports, last - highest, MAX_BACKLOG)))
 
 
 def find_home(facts: Facts, controller: str, node: str) -> Home | None:

@@ -1,7 +1,8 @@
 """Checks that an agent really is the agent of the node it names.
 
 The checks are: the client certificate, the pinned key, the proof that the agent holds this key, and the certificate
-that is bound to it. Each failed check records an incident with the node.
+that is bound to it. A failed check records an incident, but anybody can name any node. So the incident is the named
+node's only if the caller has shown that node's certificate or key. Otherwise it is the caller's own.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from controller.nodelink.handshake import (
 )
 from controller.nodelink.link import Link
 from controller.nodelink.link_manager import LinkManager
-from controller.nodelink.reports import highest_report
+from controller.nodelink.report_events import highest_report
 from controller.replica.journal import Journal
 from controller.replica.node_rules import freshness_of
 from federation.chain import key_id_of
@@ -61,6 +62,8 @@ class Identification:
         self._relay = relay
         #: False if the node must still be enrolled.
         self.is_known = True
+        #: Whether the caller has shown the named node's certificate or its pinned key. Without TLS, nobody has a name.
+        self._is_own = current_client() is None
         #: The owner of the certificate that is bound to the agent's key. None without TLS.
         self.vouched: ClientIdentity | None = None
         #: The node's key for secret values, or an empty message.
@@ -105,11 +108,25 @@ class Identification:
         ):
             evidence = f"the proof is not signed with key {key_id}"
             await self._refuse(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
-        if self._desk.bearers is None:
-            return
+        if self._desk.bearers is not None:
+            await self._check_voucher(self._desk.bearers, home, nonce, proof.voucher)
+        self._pay(home)
+
+    async def _check_voucher(
+        self,
+        bearers: CertificateAuthentication,
+        home: Home,
+        nonce: bytes,
+        voucher: nodelink_pb2.KeyBinding,
+    ) -> None:
+        hello, key_id = self.hello, key_id_of(self.hello.public_key)
+        words = (self._desk.controller, hello.node, hello.source, hello.run)
+        self._is_own |= hello.public_key == pinned_key(
+            self._desk.replica.state, home.domain, hello.node
+        )
         message = voucher_message(*words, hello.public_key, nonce)
         try:
-            vouched = check_voucher(self._desk.bearers, proof.voucher, message)
+            vouched = check_voucher(bearers, voucher, message)
         except KeyBindingRefused as refusal:
             kind = reconnect_pb2.INCIDENT_KIND_VOUCHER_REFUSED
             await self._refuse(home, kind, refusal.evidence, key_id, reason=refusal.reason)
@@ -117,8 +134,19 @@ class Identification:
         if named.name != hello.node or not self._is_of(named, (Kind.NODE, Kind.RELAY), home.domain):
             kind = reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
             await self._refuse(home, kind, _words_of(named), named.name, vouched=vouched)
+        self._is_own = True
         await self._check_pinned(home, vouched)
         self.vouched = vouched
+
+    def _pay(self, home: Home) -> None:
+        """Takes the handshake from the node's budget, because it can record new keys. Raises `ConnectionRejected`."""
+        budgets, node = self._desk.budgets, self.hello.node
+        if wait_s := budgets.upload_wait_s(home.domain, node):
+            message = (
+                f"{node} has used up its budget for handshakes and blobs (agents.budget_kib_per_s)"
+            )
+            raise ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, max(1.0, wait_s))
+        budgets.charge_upload(home.domain, node, self.encryption_key.ByteSize())
 
     async def refuse_key(
         self, home: Home, pinned: bytes, vouched: ClientIdentity | None
@@ -161,10 +189,11 @@ class Identification:
         facts, named, hello = self._desk.replica.state, bearer.identity, self.hello
         home = home_of(facts, f"nodes/{hello.node}")
         domain = home.domain if home else self._desk.replica.config.controller.domain
-        is_own = named.name == hello.node and self._is_of(named, (Kind.NODE,), domain)
-        if is_own or self._is_of(named, (Kind.RELAY,), domain):
+        self._is_own = named.name == hello.node and self._is_of(
+            named, (Kind.NODE, Kind.RELAY), domain
+        )
+        if self._is_own or self._is_of(named, (Kind.RELAY,), domain):
             return
-        self.is_known = home is not None
         await self._refuse(
             home or Home(domain, 0),
             reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE,
@@ -225,18 +254,21 @@ class Identification:
         vouched: ClientIdentity | None = None,
         advice: str = "",
     ) -> NoReturn:
-        """Records the incident if the node is known, and rejects the agent. Raises `ConnectionRejected`."""
-        if self.is_known:
-            incident = reconnect_pb2.ReturnIncident(
-                kind=kind,
-                evidence=evidence,
-                source=self._peer,
-                reason=reason,
-                offered_key_id=key_id,
-                relay=self._relay,
-                linked_source=linked,
-                certificate=vouched.fingerprint if vouched is not None else "",
-            )
+        """Records the incident, and rejects the agent. Raises `ConnectionRejected`."""
+        incident = reconnect_pb2.ReturnIncident(
+            kind=kind,
+            evidence=evidence,
+            source=self._peer,
+            reason=reason,
+            offered_key_id=key_id,
+            relay=self._relay,
+            linked_source=linked,
+            certificate=vouched.fingerprint if vouched is not None else "",
+        )
+        caller = vouched or current_client()
+        if not self._is_own and caller is not None:
+            await self._note_against(caller.identity, incident)
+        elif self.is_known:
             await self._desk.note(home.domain, self.hello.node, incident, self.journal)
         word = reason or reconnect_pb2.IncidentKind.Name(kind).removeprefix("INCIDENT_KIND_")
         message = f"{word}: this agent is not taken for the one of {self.hello.node}: {evidence}"
@@ -245,6 +277,22 @@ class Identification:
             f"{message}; {advice}" if advice else message,
             UNWELCOME_RETRY_S,
         )
+
+    async def _note_against(self, caller: Identity, incident: reconnect_pb2.ReturnIncident) -> None:
+        """Records an incident of the caller's own node. If no node here is the caller's, it is only audited."""
+        desk, facts = self._desk, self._desk.replica.state
+        incident.evidence = (
+            f"{caller.principal} asked for a link of {self.hello.node}: {incident.evidence}"
+        )
+        home = home_of(facts, f"nodes/{caller.name}")
+        if (
+            home is not None
+            and self._is_of(caller, (Kind.NODE, Kind.RELAY), home.domain)
+            and delivering_controller(facts.authority, home.domain) == desk.controller
+        ):
+            await desk.note(home.domain, caller.name, incident, self.journal)
+        else:
+            await desk.incidents.audit(self.journal, caller, incident, time.monotonic())
 
 
 def _words_of(named: Identity) -> str:

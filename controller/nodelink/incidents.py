@@ -6,6 +6,7 @@ Writes the `return_incident` facts and their audit entries at a limited rate. Is
 from __future__ import annotations
 
 from collections import OrderedDict
+from typing import Any
 
 from controller.fleet.facts import Facts, body_of, exists, timestamp
 from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Transition, stage_of
@@ -17,11 +18,16 @@ from controller.scheduling.token_bucket import TokenBucket
 from federation.identifiers import Key
 from federation.proposal import Proposal
 from souverix.v1 import audit_pb2, reconnect_pb2
+from trust.identity import Identity
 
 #: Rate (per second) and burst of recorded incidents. Each incident is sent to every level above, so callers must not be
 #: able to cause many.
 INCIDENTS_PER_S = 1.0
 INCIDENTS_BURST = 50
+
+#: Incidents of one node or caller that may be recorded at once. Then it gets one in `REPEATED_AFTER_S`, so that it
+#: cannot use up the rate of all, and hide the incidents of others.
+INCIDENTS_OF_ONE_BURST = 10
 
 #: Time between two records of the same incident of one node. A rejected agent tries again every 30 seconds.
 REPEATED_AFTER_S = 600.0
@@ -39,6 +45,7 @@ class Incidents:
     def __init__(self, now_s: float) -> None:
         self._rate = TokenBucket(INCIDENTS_PER_S, INCIDENTS_BURST, now_s)
         self._recorded: OrderedDict[tuple[str, int, str], float] = OrderedDict()
+        self._rates: OrderedDict[str, TokenBucket] = OrderedDict()
 
     async def record(
         self,
@@ -49,17 +56,37 @@ class Incidents:
         now_s: float,
     ) -> bool:
         """Records an incident, unless it is a repeat or the rate limit is reached. Returns whether it was recorded."""
-        key = (node, int(incident.kind), incident.reason + incident.offered_key_id)
+        if not self._admit(node, incident, now_s):
+            return False
+        await commit(journal, lambda proposal: _draft(proposal, domain, node, incident))
+        return True
+
+    async def audit(
+        self,
+        journal: Journal,
+        caller: Identity,
+        incident: reconnect_pb2.ReturnIncident,
+        now_s: float,
+    ) -> None:
+        """Audits the incident of a caller that is no node of this controller, within the same limits."""
+        if self._admit(str(caller), incident, now_s):
+            domain = journal.identity.domain
+            record = _audit_record(caller.principal, f"domains/{domain}", incident)
+            await commit(journal, lambda proposal: write_audit(proposal, record, domain=domain))
+
+    def _admit(self, name: str, incident: reconnect_pb2.ReturnIncident, now_s: float) -> bool:
+        key = (name, int(incident.kind), incident.reason + incident.offered_key_id)
         earlier_s = self._recorded.get(key)
         if earlier_s is not None and now_s - earlier_s < REPEATED_AFTER_S:
             return False
-        if not self._rate.take(now_s):
+        own = self._rates.get(name) or TokenBucket(
+            1 / REPEATED_AFTER_S, INCIDENTS_OF_ONE_BURST, now_s
+        )
+        if own.wait_s(now_s) or not self._rate.take(now_s):
             return False
-        self._recorded[key] = now_s
-        self._recorded.move_to_end(key)
-        while len(self._recorded) > MAX_REMEMBERED:
-            self._recorded.popitem(last=False)
-        await commit(journal, lambda proposal: _draft(proposal, domain, node, incident))
+        own.take(now_s)
+        _remember(self._rates, name, own)
+        _remember(self._recorded, key, now_s)
         return True
 
     async def refuse_backlog(
@@ -71,6 +98,13 @@ class Incidents:
     async def resolve(self, journal: Journal, domain: str, node: str) -> None:
         """Marks a node's open incident, if any, as resolved, because the node returned correctly."""
         await commit(journal, lambda proposal: draft_resolution(proposal, domain, node))
+
+
+def _remember(table: OrderedDict[Any, Any], key: object, value: object) -> None:
+    table[key] = value
+    table.move_to_end(key)
+    if len(table) > MAX_REMEMBERED:
+        table.popitem(last=False)
 
 
 def standing_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.ReturnIncident | None:
@@ -129,28 +163,33 @@ def _draft(
         return
     incident.time.CopyFrom(timestamp(proposal.wall_ms))
     record = proposal.state.authority.records.get(domain)
-    proposal.write(
-        domain,
-        subject,
-        "return_incident",
-        incident,
-        principal=f"controller:{controller}",
-        unconfirmed=record is None or record.master_of_record != controller,
-    )
+    # The incident of a refused backlog keeps the node's reports out. A later one must not lift that.
+    if not is_held(proposal, domain, node):
+        proposal.write(
+            domain,
+            subject,
+            "return_incident",
+            incident,
+            principal=f"controller:{controller}",
+            unconfirmed=record is None or record.master_of_record != controller,
+        )
+    audited = _audit_record(f"node:{node}", f"domains/{domain}/{subject}", incident)
+    write_audit(proposal, audited, domain=domain)
+
+
+def _audit_record(
+    principal: str, resource: str, incident: reconnect_pb2.ReturnIncident
+) -> audit_pb2.AuditRecord:
     kind = reconnect_pb2.IncidentKind.Name(incident.kind).removeprefix("INCIDENT_KIND_")
-    write_audit(
-        proposal,
-        audit_pb2.AuditRecord(
-            principal=f"node:{node}",
-            action="node.return",
-            resource=f"domains/{domain}/{subject}",
-            source=incident.source,
-            outcome=audit_pb2.AUDIT_OUTCOME_DENIED,
-            reason=incident.reason or kind,
-            message=incident.evidence,
-            details=_told(incident),
-        ),
-        domain=domain,
+    return audit_pb2.AuditRecord(
+        principal=principal,
+        action="node.return",
+        resource=resource,
+        source=incident.source,
+        outcome=audit_pb2.AUDIT_OUTCOME_DENIED,
+        reason=incident.reason or kind,
+        message=incident.evidence,
+        details=_told(incident),
     )
 
 

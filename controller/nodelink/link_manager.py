@@ -14,6 +14,7 @@ from controller.auth.client_identity import CertificateAuthentication
 from controller.eventlog.errors import LogError
 from controller.nodelink.admission import Admission
 from controller.nodelink.attestation import Attesting
+from controller.nodelink.budgets import Budgets
 from controller.nodelink.command_dispatch import Dispatcher
 from controller.nodelink.connectivity import ConnectivityRecorder
 from controller.nodelink.drift_correction import DriftCorrector
@@ -77,7 +78,8 @@ class LinkManager:
         self.incidents = Incidents(time.monotonic())
         self.elsewhere = DuplicateAgents()
         self.verifier = Ed25519Verifier()
-        self.attesting = Attesting(replica, self.links, self.verifier)
+        self.budgets = Budgets(replica)
+        self.attesting = Attesting(replica, self.links, self.verifier, self.budgets)
         self.correction = DriftCorrector(replica, self.links)
         self.journal: Journal | None = None
         self._kept: set[asyncio.Task[None]] = set()

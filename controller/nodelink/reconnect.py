@@ -41,7 +41,12 @@ class Reconnect:
         self.link = link
         self.journal = journal
         self.intake = ReportIntake(
-            link, highest, desk.values, self._durable, lambda: desk.replica.log_storage
+            link,
+            highest,
+            desk.values,
+            desk.budgets,
+            self._durable,
+            lambda: desk.replica.log_storage,
         )
         self._desk = desk
         self._public_key = public_key

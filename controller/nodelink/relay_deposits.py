@@ -6,18 +6,23 @@ node does not count as linked or heard by this.
 
 from __future__ import annotations
 
+from functools import partial
+
 from controller.fleet.facts import Home, body_of
 from controller.nodelink.agent_keys import is_vouched, pinned_key
 from controller.nodelink.handshake import ConnectionRejected, check_names, find_home
 from controller.nodelink.incidents import is_held
 from controller.nodelink.link_manager import LinkManager
-from controller.nodelink.reports import (
+from controller.nodelink.report_events import (
+    CheckedReport,
     NodeMoved,
-    ProtocolBroken,
-    chunks_of,
+    Reporter,
+    checked,
     draft_reports,
     highest_report,
+    newest_values,
 )
+from controller.nodelink.reports import ProtocolBroken, chunks_of
 from controller.nodelink.staging import Staging, Violation, evidence_of
 from controller.replica.blobs import ValueStoreError
 from controller.replica.journal import Journal
@@ -111,13 +116,13 @@ class Deposits:
     async def _commit(
         self, home: Home, staging: Staging, journal: Journal, ack: relay_pb2.DepositAck
     ) -> None:
-        """Commits the new reports of a verified batch. Stops at the first report whose blobs are missing here."""
-        at = home.domain, staging.node, staging.source
+        """Commits the new reports of a verified batch. Stops at one that lacks its blobs here, or must wait."""
+        at = Reporter(home.domain, staging.node, staging.source)
         highest = ack.sequence = highest_report(self._desk.replica.state, *at)
         if staging.first > highest + 1:
             ack.problem = f"report {staging.first} came where {highest + 1} was expected"
             return
-        new: list[nodelink_pb2.Report] = []
+        new: list[CheckedReport] = []
         try:
             for raw in staging.reports[highest + 1 - staging.first :]:
                 report = nodelink_pb2.Report.FromString(raw)
@@ -127,11 +132,19 @@ class Deposits:
                         f"report {report.sequence} names blobs that only the node can bring"
                     )
                     break
-                new.append(report)
+                new.append(checked(report))
             await room_for_reports(lambda: self._desk.replica.log_storage)
-            for some in submissions(new, nodelink_pb2.Report.ByteSize):
-                await commit(journal, lambda p, some=some: draft_reports(p, *at, some))  # type: ignore[misc]
-                ack.sequence = some[-1].sequence
+            draft = partial(
+                draft_reports, budgets=self._desk.budgets, reporter=at, newest=newest_values(new)
+            )
+            for some in submissions(new, lambda each: each.size_bytes):
+                drafted = await commit(journal, partial(draft, reports=some))
+                ack.sequence += drafted.reports
+                if drafted.wait_s:
+                    ack.problem = (
+                        f"{staging.node} sends too many or invalid reports; the rest must wait"
+                    )
+                    return
         except (NodeMoved, InvalidWrite, ValueStoreError, OSError) as error:
             ack.problem = str(error)
 

@@ -9,13 +9,10 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.connectivity.table import ConnectivityTable
+from controller.fleet.connectivity.table import MAX_BACKLOG, ConnectivityTable
 from controller.nodelink.link import Link
 from controller.nodelink.reports import ProtocolBroken
 from souverix.agent.v1 import relay_pb2
-
-#: Largest accepted number of waiting reports. The column holds signed 64-bit numbers.
-MAX_BACKLOG = 2**62
 
 #: Initial room for indices. It doubles when it is full.
 FIRST_INDICES = 64

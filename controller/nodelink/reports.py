@@ -12,10 +12,18 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 
 from controller.eventlog.archive.archived_log import LogStorage
-from controller.fleet.facts import Facts, home_of, timestamp
+from controller.nodelink.budgets import Budgets
 from controller.nodelink.link import Link
+from controller.nodelink.report_events import (
+    CheckedReport,
+    Reporter,
+    checked,
+    draft_reports,
+    newest_values,
+)
 from controller.replica.blobs import DIGEST_PATTERN, StoreFull, ValueStore
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
@@ -25,9 +33,7 @@ from controller.replica.patient_commits import (
     commit,
     room_for_reports,
 )
-from controller.scheduling.steady_clock import wall_clock_ms
-from federation.identifiers import Key
-from federation.proposal import MAX_EVENT_BYTES, Proposal
+from federation.proposal import MAX_EVENT_BYTES
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import observation_pb2
 
@@ -45,22 +51,14 @@ MAX_CHUNKS_WANTED = 1024
 #: Delay before a chunk is requested again after the store had no room for it. The agent must send it once more.
 ASK_AGAIN_S = 5.0
 
-#: The aspects that reports write.
-REPORTED_ASPECTS = ("actual_state", "inventory", "local_event")
-
 
 class ProtocolBroken(Exception):
     """The agent violates the protocol. Its link ends."""
 
 
-class NodeMoved(Exception):
-    """The node now lives in another domain. Its link ends."""
-
-
 @dataclass(slots=True)
 class _Waiting:
-    report: nodelink_pb2.Report
-    size: int
+    checked: CheckedReport
     #: Chunks that the node's domain has not sent yet. None: not looked up yet.
     missing: set[str] | None
 
@@ -76,18 +74,20 @@ class ReportIntake:
         link: Link,
         highest: int,
         values: ValueStore,
+        budgets: Budgets,
         durable: Callable[[int], None],
         storage: Callable[[], LogStorage | None],
     ) -> None:
         self._storage = storage
         self._durable = durable
         self._link = link
+        self._budgets = budgets
         self._values = values
         self._offered = highest
         self._waiting: deque[_Waiting] = deque()
         self._wanted: set[str] = set()
-        #: The chunks of `_wanted` for which the store had no room.
-        self._refused: list[str] = []
+        #: The chunks of `_wanted` for which the store or the node's budget had no room.
+        self._refused: dict[str, None] = {}
         self._wake = asyncio.Event()
         self._committed = asyncio.Event()
 
@@ -102,12 +102,11 @@ class ReportIntake:
             raise ProtocolBroken(
                 f"report {report.sequence} came where {self._offered + 1} was expected"
             )
-        size = report.ByteSize()
-        body = check_report(report, size)
+        body = check_report(report, report.ByteSize())
         if len(self._waiting) >= MAX_REPORTS_IN_FLIGHT:
             raise ProtocolBroken(f"more than {MAX_REPORTS_IN_FLIGHT} reports are in flight")
         names_chunks = body == "inventory" and bool(chunks_of(report.inventory))
-        self._waiting.append(_Waiting(report, size, None if names_chunks else set()))
+        self._waiting.append(_Waiting(checked(report), None if names_chunks else set()))
         self._offered += 1
         self._wake.set()
 
@@ -127,19 +126,20 @@ class ReportIntake:
     async def take_chunk(self, chunk: nodelink_pb2.ValueChunk) -> None:
         """Stores a requested chunk and ignores any other. Raises `InvalidChunk`.
 
-        If the store has no room, the chunk is requested again later, and the reports that name it wait.
+        If the store or the node's budget has no room, the chunk is requested again later, and its reports wait.
         """
         if chunk.digest not in self._wanted:
+            return
+        at = self._link.domain, self._link.node
+        if wait_s := self._budgets.upload_wait_s(*at):
+            self._postpone(chunk.digest, "the node has used up its budget", wait_s)
             return
         try:
             await self._values.put(chunk.digest, chunk.data, self._link.domain)
         except StoreFull as error:
-            if not self._refused:
-                facts = {"node": self._link.node, "error": str(error)}
-                _log.warning("blobs of a node wait for room", extra=facts)
-                asyncio.get_running_loop().call_later(ASK_AGAIN_S, self._ask_again)
-            self._refused.append(chunk.digest)
+            self._postpone(chunk.digest, str(error), ASK_AGAIN_S)
             return
+        self._budgets.charge_upload(*at, len(chunk.data))
         self._wanted.discard(chunk.digest)
         for waiting in self._waiting:
             if waiting.missing:
@@ -148,30 +148,36 @@ class ReportIntake:
 
     async def run(self, journal: Journal) -> None:
         """Commits and acknowledges reports until cancelled. Raises `NodeMoved`, `OSError`."""
-        at = self._link.domain, self._link.node, self._link.source
+        reporter = Reporter(self._link.domain, self._link.node, self._link.source)
+        draft = partial(draft_reports, budgets=self._budgets, reporter=reporter)
         while True:
             await self._wake.wait()
             self._wake.clear()
             await self._look_up_chunks()
             while batch := self._ready():
                 await room_for_reports(self._storage)
-                reports = [waiting.report for waiting in batch]
-                await commit(journal, lambda p, reports=reports: draft_reports(p, *at, reports))  # type: ignore[misc]
-                for _ in batch:
-                    self._waiting.popleft()
-                last = batch[-1].report.sequence
-                ack = nodelink_pb2.ReportAck(sequence=last)
-                self._link.send(nodelink_pb2.ConnectResponse(report_ack=ack))
-                self._durable(len(batch))
-                self._committed.set()
+                newest = newest_values(waiting.checked for waiting in self._waiting)
+                drafted = await commit(journal, partial(draft, reports=batch, newest=newest))
+                if drafted.reports:
+                    self._acknowledge(batch[: drafted.reports])
+                if drafted.wait_s:
+                    await asyncio.sleep(drafted.wait_s)
                 await self._look_up_chunks()
+
+    def _acknowledge(self, reports: list[CheckedReport]) -> None:
+        for _ in reports:
+            self._waiting.popleft()
+        ack = nodelink_pb2.ReportAck(sequence=reports[-1].report.sequence)
+        self._link.send(nodelink_pb2.ConnectResponse(report_ack=ack))
+        self._durable(len(reports))
+        self._committed.set()
 
     async def _look_up_chunks(self) -> None:
         """Requests the missing chunks of waiting reports, up to `MAX_CHUNKS_WANTED`."""
         for waiting in list(self._waiting):
             if waiting.missing is not None:
                 continue
-            named = chunks_of(waiting.report.inventory)
+            named = chunks_of(waiting.checked.report.inventory)
             if len(self._wanted) + len(named) > MAX_CHUNKS_WANTED and self._wanted:
                 return
             lacking = await self._values.lacking(Owned(self._link.domain, d) for d in named)
@@ -182,65 +188,32 @@ class ReportIntake:
                 self._wanted.update(fresh)
                 self._ask(fresh)
 
+    def _postpone(self, digest: str, cause: str, wait_s: float) -> None:
+        if not self._refused:
+            facts = {"node": self._link.node, "error": cause}
+            _log.warning("blobs of a node wait for room", extra=facts)
+            asyncio.get_running_loop().call_later(max(wait_s, ASK_AGAIN_S), self._ask_again)
+        self._refused[digest] = None
+
     def _ask_again(self) -> None:
-        refused, self._refused = self._refused, []
-        self._ask(refused)
+        refused, self._refused = self._refused, {}
+        self._ask(list(refused))
 
     def _ask(self, digests: list[str]) -> None:
         want = nodelink_pb2.WantValues(digests=digests)
         self._link.send(nodelink_pb2.ConnectResponse(want_values=want))
 
-    def _ready(self) -> list[_Waiting]:
+    def _ready(self) -> list[CheckedReport]:
         """Returns the next reports that can be committed together."""
-        batch: list[_Waiting] = []
+        batch: list[CheckedReport] = []
         size = 0
         for waiting in self._waiting:
-            size += waiting.size
+            size += waiting.checked.size_bytes
             full = len(batch) >= MAX_SUBMISSION_FACTS or size > MAX_SUBMISSION_BYTES
             if waiting.missing is None or waiting.missing or (batch and full):
                 break
-            batch.append(waiting)
+            batch.append(waiting.checked)
         return batch
-
-
-def draft_reports(
-    proposal: Proposal, domain: str, node: str, source: str, reports: Iterable[nodelink_pb2.Report]
-) -> None:
-    """Writes the reports that are not written yet. Raises `NodeMoved`."""
-    subject = f"nodes/{node}"
-    home = home_of(proposal, subject)
-    if home is None or home.domain != domain:
-        raise NodeMoved(f"{node} left domain {domain}")
-    highest = highest_report(proposal, domain, node, source)
-    for report in reports:
-        if report.sequence <= highest:
-            continue
-        aspect = report.WhichOneof("body") or ""
-        if aspect == "actual_state":
-            report.actual_state.runtime.last_heartbeat_time.CopyFrom(timestamp(wall_clock_ms()))
-        proposal.write(
-            domain,
-            subject,
-            aspect,
-            getattr(report, aspect),
-            principal=f"node:{node}",
-            report=(source, report.sequence),
-        )
-
-
-def highest_report(facts: Facts, domain: str, node: str, source: str) -> int:
-    """Returns the highest number of this source's reports among the node's facts, or 0 if there is none.
-
-    Each report replaces a whole value, and reports are written in order. So the last one is always among the current
-    values.
-    """
-    highest = 0
-    for aspect in REPORTED_ASPECTS:
-        for write in facts.siblings(Key(domain, f"nodes/{node}", aspect)):
-            event = write.event()
-            if event.report_source == source:
-                highest = max(highest, event.report_sequence)
-    return highest
 
 
 def chunks_of(inventory: observation_pb2.Inventory) -> list[str]:

@@ -102,7 +102,7 @@ class NodeSummary(NamedTuple):
     update_ms: int = NEVER
     unconfirmed: bool = False
     conflicted: bool = False
-    #: The node has an unresolved incident.
+    #: The node has an unresolved incident, or reports of it were dropped at some time.
     incident: bool = False
     #: The recorded state. `Snapshot` computes whether it has expired.
     integrity: int = 0
@@ -195,7 +195,7 @@ class Summariser:
 
 _READ_ASPECTS = frozenset({
     "existence", "node_spec", "desired_state", "actual_state", "lifecycle", "link_state",
-    "drift_waiver", "return_incident", "attestation",
+    "drift_waiver", "return_incident", "attestation", "dropped_reports",
 })  # fmt: skip
 
 
@@ -238,6 +238,8 @@ def _reported(bodies: dict[str, Any]) -> dict[str, Any]:
     incident = bodies.get("return_incident")
     if incident is not None:
         fields.update(incident=not incident.HasField("resolve_time"))
+    if "dropped_reports" in bodies:
+        fields.update(incident=True)
     if attested is not None:
         fields.update(integrity=int(state_in(attested)))
         if attested.HasField("expire_time"):

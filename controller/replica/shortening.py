@@ -25,7 +25,7 @@ from souverix.internal.v1 import event_pb2
 NICENESS = 19
 
 #: What nodes report again and again. It is kept for a shorter time than other facts about them.
-REPORTED_ASPECTS = frozenset({"actual_state", "inventory", "node_sbom"})
+REPORTED_ASPECTS = frozenset({"actual_state", "inventory", "node_sbom", "dropped_reports"})
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,6 @@ import re
 from pathlib import Path
 
 from deploy.demo import dishonest_agent
-from deploy.demo.attention import show_item
 from deploy.demo.questions import node_at, refusals_at
 from deploy.demo.stage import (
     FIELD_NODE,
@@ -20,16 +19,13 @@ from deploy.demo.stage import (
     expect,
 )
 from deploy.local_certificates import LocalCertificates
-from souverix.v1 import attention_pb2, audit_pb2, connectivity_pb2, node_pb2, reconnect_pb2
+from souverix.v1 import audit_pb2, connectivity_pb2, node_pb2
 from souverix_client import AsyncClient
 from trust.files import TrustFiles, read_roots, write_roots
 from trust.identity import Kind
 
 #: Log line of an agent that was refused.
 DIAL_FAILED = re.compile(r" dial_failed .*\bdetail=(\".*\")")
-
-REFUSED = attention_pb2.ATTENTION_KIND_NODE_AGENT_REFUSED
-WRONG_CERTIFICATE = reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
 
 
 async def refuse_impostors(stage: Stage) -> str:
@@ -46,7 +42,7 @@ async def refuse_impostors(stage: Stage) -> str:
         f"the true {FIELD_NODE} has lost its link to an impostor",
     )
     stage.display.happened(f"the true {FIELD_NODE} kept its link, and is LIVE")
-    return "two refused, one raised and audited; the true node kept its link"
+    return "two refused, one audited; the true node kept its link"
 
 
 async def _by_another_certificate(stage: Stage, top: AsyncClient) -> None:
@@ -56,15 +52,6 @@ async def _by_another_certificate(stage: Stage, top: AsyncClient) -> None:
     expect(f"node:{LENT_NODE}" in why, f"the impostor was turned away for another reason: {why}")
     stage.display.happened(f"with the certificate of {LENT_NODE}, refused: {why}")
 
-    async def recorded() -> Seen[reconnect_pb2.ReturnIncident]:
-        incident = (await node_at(top, FIELD_NODE)).return_incident
-        kind = reconnect_pb2.IncidentKind.Name(incident.kind).removeprefix("INCIDENT_KIND_")
-        done = incident.kind == WRONG_CERTIFICATE
-        return Seen(f"last incident of {FIELD_NODE}: {kind}", incident if done else None)
-
-    await stage.until(f"the incident at {GLOBAL}", recorded)
-    await show_item(stage, top, ZONE_A2, REFUSED, f"nodes/{FIELD_NODE}")
-
     async def audited() -> Seen[audit_pb2.AuditRecord]:
         found = [r for r in await refusals_at(top, ZONE_A2) if r.reason == "WRONG_CERTIFICATE"]
         return Seen(f"{len(found)} refusals in the audit", found[0] if found else None)
@@ -72,8 +59,10 @@ async def _by_another_certificate(stage: Stage, top: AsyncClient) -> None:
     record, _ = await stage.until(f"the refusal in the audit at {GLOBAL}", audited)
     stage.display.table(
         ("AUDITED", "OF", "REASON", "EVIDENCE"),
-        [(record.action, record.resource, record.reason, record.message)],
+        [(record.action, record.principal, record.reason, record.message)],
     )
+    incident = (await node_at(top, FIELD_NODE)).return_incident
+    expect(LENT_NODE not in incident.evidence, f"the impostor left an incident on {FIELD_NODE}")
 
 
 async def _by_another_root(stage: Stage, top: AsyncClient) -> None:

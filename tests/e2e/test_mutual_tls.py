@@ -28,7 +28,6 @@ from souverix.v1 import (
     connectivity_pb2,
     controller_pb2,
     node_pb2,
-    reconnect_pb2,
     revocation_pb2,
 )
 from tests import forked_programs
@@ -239,7 +238,7 @@ async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.Con
     return answer
 
 
-def test_an_impostor_is_refused_and_the_incident_stays_with_the_node(secured: Secured) -> None:
+def test_an_impostor_is_refused_and_leaves_no_incident_on_the_node(secured: Secured) -> None:
     """An agent with another node's certificate calls itself n1, at the controller and at the relay."""
     federation = secured.federation
     wait_until(lambda: secured.is_live(NODE), "the true agent live")
@@ -248,18 +247,9 @@ def test_an_impostor_is_refused_and_the_incident_stays_with_the_node(secured: Se
         answer = asyncio.run(greet_as(NODE, address, other))
         assert answer.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
         assert "node:n9" in answer.goodbye.message
-
-    def incident() -> reconnect_pb2.ReturnIncident:
-        twin = secured.node(NODE)
-        assert twin is not None
-        found: reconnect_pb2.ReturnIncident = twin.return_incident
-        return found
-
-    wait_until(
-        lambda: incident().kind == reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE,
-        "the impostor's incident",
-    )
-    assert "node:n9" in incident().evidence
+    twin = secured.node(NODE)
+    assert twin is not None
+    assert "node:n9" not in twin.return_incident.evidence
     assert secured.is_live(NODE)
 
 

@@ -11,7 +11,7 @@ from controller.fleet.attention.rules import Limits
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import duration_words, some_of
 from controller.fleet.lifecycle.stages import MAINTENANCE, Stage
-from souverix.v1 import node_pb2
+from souverix.v1 import node_pb2, observation_pb2
 
 _DECOMMISSIONING: Final = (Stage.DECOMMISSIONING_GRACEFUL, Stage.DECOMMISSIONING_EMERGENCY)
 
@@ -20,6 +20,9 @@ NOT_IN_SERVICE: Final = frozenset({*MAINTENANCE, *_DECOMMISSIONING, Stage.UPDATE
 
 #: How many fields a text names.
 NAMED_FIELDS = 3
+
+#: How long dropped reports need attention, so that somebody sees them the next day. Then the counts begin again.
+DROPS_MATTER_S = 86_400.0
 
 #: How an update can end without success, and what this means for the component.
 UNSUCCESSFUL_UPDATES: Final = {
@@ -115,6 +118,8 @@ class NodeSignals:
     #: When an agent was refused that claimed to be this node's, and why. None: no such incident is open.
     refused_ms: int | None = None
     refused_words: str = ""
+    #: None: all of its reports were recorded as they came.
+    dropped: observation_pb2.DroppedReports | None = None
     #: None: the node is verified, nothing is expected of it, or its domain does not ask for attention on failure.
     attestation: AttestationSignal | None = None
     #: The version that it runs, and the one that it should run, if no verified artifact covers them. Empty: they are
@@ -137,6 +142,7 @@ def judge_node(node: NodeSignals, limits: Limits, now_ms: int) -> Judgement:
         judge.waiver()
         judge.clock()
     judge.identity()
+    judge.reports()
     judge.attestation()
     return Judgement(
         tuple(judge.found), min((at for at in judge.later if at > now_ms), default=None)
@@ -311,6 +317,21 @@ class _Judge:
         if node.refused_ms is not None:
             words = f"an agent that spoke for it was refused: {node.refused_words}"
             self._add(Kind.NODE_AGENT_REFUSED, node.refused_ms, words, severity=severity)
+
+    def reports(self) -> None:
+        dropped = self._node.dropped
+        if dropped is None or self._lasts_too_long(
+            dropped.last_time.ToMilliseconds(), DROPS_MATTER_S
+        ):
+            return
+        counts = {
+            "dropped over its budget": dropped.over_budget,
+            "dropped as too large": dropped.invalid,
+            "recorded without their invalid values": dropped.repaired,
+        }
+        told = ", ".join(f"{count} {what}" for what, count in counts.items() if count)
+        words = f"its agent sends too many or invalid reports: {told}"
+        self._add(Kind.NODE_REPORTS_DROPPED, dropped.first_time.ToMilliseconds(), words)
 
     def attestation(self) -> None:
         """Failures count during maintenance, too, because somebody who works on a node may have changed it."""

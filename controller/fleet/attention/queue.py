@@ -55,6 +55,7 @@ GROUP_WORDS = {
     Kind.WAIVER_EXPIRING: "nodes of {domain} have a waiver that ends soon",
     Kind.NODE_CLAIMED_TWICE: "nodes of {domain} are claimed by two domains",
     Kind.NODE_AGENT_REFUSED: "nodes of {domain} have had an agent refused",
+    Kind.NODE_REPORTS_DROPPED: "nodes of {domain} send too many or invalid reports",
     Kind.NODE_CLOCK_OFF: "nodes of {domain} have a clock that is off",
     Kind.SUPPLY_CHAIN_VIOLATION: "nodes of {domain} run, or are to run, what is not verified",
     Kind.ATTESTATION_FAILED: "nodes of {domain} measure something else than is expected",

@@ -124,6 +124,7 @@ class TwinSignals:
             update=_failed_update(report, drift),
             refused_ms=refused_ms if refused_words else None,
             refused_words=refused_words,
+            dropped=body_of(self._facts, Key(domain, subject, "dropped_reports")),
             claimed_twice_ms=self._claimed_twice_ms(subject) if at.home.disputed else None,
             attestation=self._attestation(domain, subject),
             runs_unverified=runs,

@@ -27,6 +27,7 @@ from controller.fleet.facts import (
 from federation.clock import wall_ms_of
 from federation.codec import Write
 from federation.identifiers import Key
+from federation.invalid_values import remove_invalid
 from federation.merge import etag_of
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
@@ -152,6 +153,8 @@ def answer_from_result(result: nodelink_pb2.CommandResult) -> Answer | None:
     output = result.output if result.HasField("output") else None
     if output is not None and output.ByteSize() > MAX_ANSWER_BYTES:
         return Answer(state, None, error or OUTPUT_DROPPED)
+    if output is not None:
+        remove_invalid(output)
     return Answer(state, output, error)
 
 

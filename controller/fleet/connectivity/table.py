@@ -34,6 +34,13 @@ class Change:
     backlog: int
 
 
+#: Most waiting reports that a node can claim. It is far above any real backlog, and sums over a fleet fit in 64 bits.
+MAX_BACKLOG = 2**31
+
+#: Longest round-trip time that a node can claim. No link outlasts it.
+MAX_RTT_S = 3600.0
+
+
 class Measured(NamedTuple):
     """The present measurements of one node."""
 

@@ -43,6 +43,7 @@ from controller.fleet.twin.connectivity import (
 from controller.fleet.twin.freshness import Freshness
 from federation.codec import Write
 from federation.identifiers import Key
+from federation.invalid_values import MAX_SPAN_SECONDS
 from federation.merge import Siblings
 from federation.state import State
 from federation.table import Aspects
@@ -204,8 +205,18 @@ DECLARED_ASPECTS = ("node_spec", "desired_state", "drift_waiver")
 #: All aspects that `Node` is composed of.
 NODE_ASPECTS = (
     *WRITABLE_ASPECTS, "actual_state", "link_state", "inventory", "agent_key", "return_incident",
-    "trust_chain", "node_sbom", "attestation", "attestation_baseline", "attestation_demand",
+    "trust_chain", "node_sbom", "attestation", "attestation_baseline", "attestation_demand", "dropped_reports",
 )  # fmt: skip
+
+#: Aspects that are fields of `Node` as they are.
+_SHOWN_ASPECTS = (
+    "actual_state",
+    "inventory",
+    "lifecycle",
+    "agent_key",
+    "return_incident",
+    "dropped_reports",
+)
 
 #: Aspects that only tell what happened. No read model and no watch depends on them, so they cost nothing there.
 HISTORY_ASPECTS = ("local_event",)
@@ -305,7 +316,8 @@ def _fill_last_contact(
     elif until_ms > report_ms:
         set_time(runtime.last_heartbeat_time, until_ms)
     if runtime.HasField("uptime") and until_ms > report_ms:
-        set_span(runtime.uptime, runtime.uptime.ToMilliseconds() + until_ms - report_ms)
+        uptime_ms = max(0, runtime.uptime.ToMilliseconds()) + until_ms - report_ms
+        set_span(runtime.uptime, min(uptime_ms, MAX_SPAN_SECONDS * 1000))
 
 
 def any_unconfirmed(facts: Facts, domain: str, winners: Mapping[str, Write]) -> bool:
@@ -333,7 +345,7 @@ def _fill_declared(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
 
 
 def _fill_reported(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
-    for aspect in ("actual_state", "inventory", "lifecycle", "agent_key", "return_incident"):
+    for aspect in _SHOWN_ASPECTS:
         winner = winners.get(aspect)
         if winner is not None:
             getattr(node, aspect).CopyFrom(winner.body())

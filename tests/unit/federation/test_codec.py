@@ -103,7 +103,7 @@ def test_encoded_event_is_decoded_to_what_was_written(context: Context) -> None:
         principal="user:alice",
         unconfirmed=True,
         resolves=context,
-        report=("source", 12),
+        report=("source", 12, 0),
         moved_from=moved_from,
     )
     write = EventDecoder().decode(STREAM, 9, raw)

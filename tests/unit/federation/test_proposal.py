@@ -94,7 +94,7 @@ def test_event_carries_term_principal_request_and_report(region: MemoryControlle
         principal="node:n1",
         request_id="r1",
         unconfirmed=True,
-        report=("agent-1", 7),
+        report=("agent-1", 7, 0),
     )
     event = write.event()
     assert (list(event.term), event.principal, event.request_id) == ([1, 1], "node:n1", "r1")

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from controller.fleet.connectivity.table import ConnectivityTable
+from controller.fleet.connectivity.table import MAX_BACKLOG, ConnectivityTable
 from controller.nodelink.link import Link
 from controller.nodelink.relay_heartbeats import RelayHeartbeats
 from controller.nodelink.reports import ProtocolBroken
@@ -146,6 +146,6 @@ def test_absurd_numbers_are_taken_as_large(
     )
     measured = table.measured("n1", 1.0)
     assert measured is not None
-    assert measured.backlog > 2**60
+    assert measured.backlog == MAX_BACKLOG
     assert measured.rtt_s is not None
     assert math.isfinite(measured.rtt_s)

@@ -9,12 +9,12 @@ from unittest.mock import patch
 import pytest
 
 import controller.nodelink.reports as under_test
+from controller.nodelink.report_events import highest_report
 from controller.nodelink.reports import (
     MAX_CHUNKS_WANTED,
     MAX_REPORT_BYTES,
     MAX_REPORTS_IN_FLIGHT,
     chunks_of,
-    highest_report,
 )
 from controller.replica.blobs import StoreFull
 from souverix.agent.v1 import nodelink_pb2
@@ -130,7 +130,9 @@ async def test_what_was_committed_after_the_handshake_was_read_is_not_written_tw
 
     def late_commit(proposal: Any) -> None:
         body = observation_pb2.Inventory(hostname="from the old link")
-        proposal.write(ROOT, "nodes/n1", "inventory", body, principal="node:n1", report=("s1", 1))
+        proposal.write(
+            ROOT, "nodes/n1", "inventory", body, principal="node:n1", report=("s1", 1, 0)
+        )
 
     await served.submit(late_commit)
     written = reports_written(served)

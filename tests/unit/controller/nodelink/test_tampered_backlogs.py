@@ -249,6 +249,8 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
     await agent.report_version(1, "smuggled")
     assert (await agent.hear("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
 
+    # Another incident does not lift the hold.
+    await ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"), key=key_of("n2")).greet()
     again = ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"))
     welcome = await again.greet(backlog_reports=REPORTS, oldest_report=1)
     assert welcome.welcome.locked

@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from controller.auth.active_calls import ClientRefused
+from controller.pki.signing import Ed25519Signer
 from federation.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
@@ -41,6 +42,7 @@ async def relay(served: Served) -> ScriptedRelay:
     """A relay that was welcomed, by its own certificate."""
     relay = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1"))
     assert (await relay.greet()).HasField("welcome")
+    await served.create_node("relay-1")
     return relay
 
 
@@ -57,11 +59,12 @@ def incident(served: Served, node: str = "n1") -> Any:
     return served.body(ROOT, f"nodes/{node}", "return_incident")
 
 
-async def refused(served: Served, answer: Any, word: str) -> Any:
-    """The incident that a refusal left."""
+async def refused(served: Served, answer: Any, word: str, of: str = "n1") -> Any:
+    """The incident that a refusal left on the node `of`. No other caller leaves one on n1."""
     assert answer.goodbye.reason == IDENTITY, answer
     assert word in answer.goodbye.message
-    return await until(lambda: incident(served))
+    assert of == "n1" or incident(served) is None
+    return await until(lambda: incident(served, of))
 
 
 async def test_a_key_is_pinned_with_the_certificate_that_vouches_for_it(
@@ -84,7 +87,7 @@ async def test_a_relay_passes_on_what_vouches_for_a_node(
 async def test_a_relay_that_speaks_for_a_node_without_its_proof_is_refused(
     served: Served, relay: ScriptedRelay
 ) -> None:
-    found = await refused(served, await relay.bring(0, "n1"), "VOUCHER_MISSING")
+    found = await refused(served, await relay.bring(0, "n1"), "VOUCHER_MISSING", "relay-1")
     assert (found.kind, found.reason) == (
         reconnect_pb2.INCIDENT_KIND_VOUCHER_REFUSED,
         "VOUCHER_MISSING",
@@ -96,20 +99,41 @@ async def test_a_relay_that_speaks_for_a_node_without_its_proof_is_refused(
 async def test_a_relay_cannot_vouch_for_a_node_by_its_own_certificate_or_anothers(
     served: Served, relay: ScriptedRelay
 ) -> None:
-    for number, other in enumerate(
-        (served.leaf(Kind.RELAY, "relay-1"), served.leaf(Kind.NODE, "n2"))
-    ):
-        answer = await relay.bring(number, "n1", vouching=other)
-        found = await refused(served, answer, "WRONG_CERTIFICATE")
+    await served.create_node("n2")
+    for number, (kind, name) in enumerate(((Kind.RELAY, "relay-1"), (Kind.NODE, "n2"))):
+        answer = await relay.bring(number, "n1", vouching=served.leaf(kind, name))
+        found = await refused(served, answer, "WRONG_CERTIFICATE", name)
         assert found.kind == reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
         assert found.certificate
     assert pinned(served) is None
 
 
+async def test_a_hello_under_a_foreign_name_is_the_incident_of_the_caller(served: Served) -> None:
+    await served.create_node("n2")
+    answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n2")).greet()
+    found = await refused(served, answer, "WRONG_CERTIFICATE", "n2")
+    assert "asked for a link of n1" in found.evidence
+
+
+async def test_a_caller_that_is_no_node_here_is_only_audited(served: Served) -> None:
+    answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n9")).greet()
+    assert answer.goodbye.reason == IDENTITY
+    assert [record.principal for record in audited(served, "node.return")] == ["node:n9"]
+    assert incident(served) is None
+
+
+async def test_one_caller_does_not_use_up_the_incidents_of_all(
+    served: Served, own: Credentials
+) -> None:
+    await ScriptedAgent(served, shown=own).greet()
+    for _ in range(15):
+        await ScriptedAgent(served, shown=own, key=Ed25519Signer.generate()).greet()
+    assert len(audited(served, "node.return")) == 10
+
+
 async def test_a_relays_own_node_is_vouched_for_by_the_relays_certificate(
     served: Served, relay: ScriptedRelay
 ) -> None:
-    await served.create_node("relay-1")
     shown = served.leaf(Kind.RELAY, "relay-1")
     assert (await relay.bring(0, "relay-1", vouching=shown)).HasField("welcome")
 
@@ -153,12 +177,14 @@ async def test_a_certificate_that_ended_or_is_of_a_stranger_vouches_for_nothing(
     short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
     directory.later = timedelta(hours=2)
     answer = await relay.bring(0, "n1", vouching=short)
-    assert (await refused(served, answer, "CERTIFICATE_EXPIRED")).reason == "CERTIFICATE_EXPIRED"
+    assert (
+        await refused(served, answer, "CERTIFICATE_EXPIRED", "relay-1")
+    ).reason == "CERTIFICATE_EXPIRED"
     directory.later = timedelta()
     stranger = CertificateTree(directory.path / "stranger").leaf(ROOT, Kind.NODE, "n1").read()
     answer = await relay.bring(1, "n1", vouching=stranger)
-    await refused(served, answer, "CERTIFICATE_ISSUER_UNKNOWN")
-    await until(lambda: incident(served).reason == "CERTIFICATE_ISSUER_UNKNOWN")
+    await refused(served, answer, "CERTIFICATE_ISSUER_UNKNOWN", "relay-1")
+    await until(lambda: incident(served, "relay-1").reason == "CERTIFICATE_ISSUER_UNKNOWN")
     assert pinned(served) is None
 
 

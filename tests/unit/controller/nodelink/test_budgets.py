@@ -1,0 +1,236 @@
+"""A node adds to the log only what is valid and within its budget. The rest is acknowledged and counted."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from controller.nodelink import report_events
+from federation.identifiers import Key
+from federation.placement import move_node
+from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.agent.v1.nodelink_pb2 import Report
+from souverix.v1 import node_pb2, observation_pb2, reconnect_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, batch_of
+from tests.unit.controller.nodelink.served_links import Directory, Served, recorded_of, until
+from tests.unit.controller.nodelink.test_reports_served import inventory, reports_written
+from trust.documents import sha256_digest
+
+#: A burst of about ten of the events below, and one more in 100 seconds.
+BURST_MIB, KIB_PER_S = 0.01, 0.01
+
+DAY_MS = 86_400_000
+
+
+@pytest.fixture
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Directory:
+    monkeypatch.setattr(report_events, "COUNT_INTERVAL_S", 0.05)
+    return Directory(tmp_path, budget_burst_mib=BURST_MIB, budget_kib_per_s=KIB_PER_S)
+
+
+def events(count: int, first: int = 1, text: str = "x" * 500) -> list[Report]:
+    told = observation_pb2.LocalEvent(program="p", type="t", text=text)
+    return [Report(sequence=number, local_event=told) for number in range(first, first + count)]
+
+
+def counts(served: Served) -> Any:
+    return served.body(ROOT, "nodes/n1", "dropped_reports")
+
+
+async def live(served: Served, reports: list[Report], source: str = "s1") -> None:
+    agent = ScriptedAgent(served, source=source, run="one")
+    assert (await agent.greet()).welcome.reports_acknowledged == reports[0].sequence - 1
+    for report in reports:
+        await agent.say(report=report)
+    while (await agent.hear("report_ack")).report_ack.sequence < reports[-1].sequence:
+        pass
+    await leave(served, agent)
+
+
+async def replayed(served: Served, reports: list[Report]) -> None:
+    agent, first = ScriptedAgent(served, run="one"), reports[0].sequence
+    await agent.greet(backlog_reports=len(reports), oldest_report=first)
+    await agent.replay(first, *reports)
+    await agent.hear("lock_released")
+    await leave(served, agent)
+
+
+async def deposited(served: Served, reports: list[Report]) -> None:
+    relay = ScriptedRelay(served)
+    await relay.greet()
+    await relay.bring(0, "n1", "s1")
+    await recorded_of(served, "n1")
+    await relay.close(0)
+    await relay.say(
+        deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch_of("n1", "s1", *reports))
+    )
+    assert (await relay.hear_kind("deposit")).sequence == reports[-1].sequence
+
+
+async def leave(served: Served, agent: ScriptedAgent) -> None:
+    agent.vanish()
+    await until(lambda: len(served.service.links) == 0)
+
+
+async def was_last_heard(served: Served, ago_ms: int) -> None:
+    """Writes a report that was paid for that long ago."""
+    body = node_pb2.ActualState()
+    await served.submit(
+        lambda p: p.write(
+            ROOT,
+            "nodes/n1",
+            "actual_state",
+            body,
+            principal="node:n1",
+            report=("s0", 1, p.wall_ms - ago_ms),
+        )
+    )
+
+
+WAYS = pytest.mark.parametrize("send", [live, replayed, deposited])
+
+
+@WAYS
+async def test_what_is_over_the_budget_is_acknowledged_and_counted(
+    served: Served, send: Callable[..., Any]
+) -> None:
+    await send(served, events(40))
+    written = reports_written(served)
+    assert 10 <= written <= 12
+    assert counts(served).over_budget == 40 - written
+
+
+@WAYS
+async def test_an_event_beyond_the_limits_of_events_is_not_written(
+    served: Served, send: Callable[..., Any]
+) -> None:
+    await send(served, [*events(1, text="x" * 501), *events(1, first=2)])
+    assert (reports_written(served), counts(served).invalid) == (1, 1)
+
+
+@WAYS
+async def test_invalid_values_do_not_reach_the_log(
+    served: Served, send: Callable[..., Any]
+) -> None:
+    state = node_pb2.ActualState(reported_version="1")
+    state.report_time.seconds = 10**12
+    state.configuration.update({"level": math.nan, "port": 1})
+    await send(served, [Report(sequence=1, actual_state=state)])
+    write = served.replica.state.winner(Key(ROOT, "nodes/n1", "actual_state"))
+    assert write is not None
+    stored = write.event().actual_state
+    assert (stored.reported_version, stored.HasField("report_time")) == ("1", False)
+    assert dict(stored.configuration.items()) == {"level": None, "port": 1}
+    assert counts(served).repaired == 1
+
+
+async def test_no_new_link_source_or_master_refills_the_budget(directory: Directory) -> None:
+    async with directory.served() as served:
+        await served.create_node("n1")
+        await live(served, events(20))
+        written = reports_written(served)
+        await replayed(served, events(20, first=21))
+    async with directory.served("r2") as served:
+        await live(served, events(20, first=41))
+        await live(served, events(20), source="another")
+        assert reports_written(served) == written
+        assert counts(served).over_budget == 80 - written
+
+
+async def test_the_counts_do_not_fill_the_log_either(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(report_events, "COUNT_INTERVAL_S", 3600.0)
+    await replayed(served, events(20))
+    before = counts(served)
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    await agent.say(report=events(1, first=21)[0])
+    assert await agent.hears_nothing_for(0.3)
+    assert counts(served) == before
+
+
+async def test_the_backlog_of_a_long_absence_is_not_cut_by_a_change_of_master(
+    directory: Directory,
+) -> None:
+    async with directory.served() as served:
+        await served.create_node("n1")
+        await was_last_heard(served, DAY_MS)
+        await replayed(served, events(300))
+    async with directory.served("r2") as served:
+        await replayed(served, events(300, first=301))
+        assert (reports_written(served), counts(served)) == (600, None)
+
+
+async def test_the_credit_of_an_absence_moves_with_the_node(served: Served) -> None:
+    await served.declare("hall")
+    await was_last_heard(served, DAY_MS)
+    await served.submit(lambda p: move_node(p, "nodes/n1", ROOT, "hall", principal="user:test"))
+    await replayed(served, events(300))
+    assert reports_written(served) == 300
+
+
+async def test_a_node_that_has_nothing_waiting_saves_no_credit(served: Served) -> None:
+    await was_last_heard(served, DAY_MS)
+    await live(served, events(40))
+    assert reports_written(served) <= 12
+
+
+async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path: Path) -> None:
+    async with Directory(tmp_path, budget_burst_mib=0.01, budget_kib_per_s=100).served() as served:
+        await served.create_node("n1")
+        states = [
+            node_pb2.ActualState(reported_version=version, config_name="x" * 60_000)
+            for version in "123"
+        ]
+        await replayed(served, [Report(sequence=1, actual_state=each) for each in states])
+        assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "3"
+        assert counts(served).over_budget == 1
+
+
+async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_ends(
+    served: Served,
+) -> None:
+    chunks = [os.urandom(20_000) for _ in range(5)]
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    await agent.report(1, inventory=inventory(*chunks, b"never sent"))
+    await agent.hear("want_values")
+    for chunk in chunks:
+        await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(chunk), data=chunk))
+    await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat())
+    await agent.hear("heartbeat_ack")
+    assert len(served.service.desk.values.digests()) == 1
+
+
+async def test_handshakes_that_record_new_keys_are_limited(served: Served) -> None:
+    for _ in range(5):
+        agent = ScriptedAgent(served, run="one")
+        await agent.say(hello=agent.hello())
+        proof = agent.proof(await agent.hear())
+        proof.encryption_key.CopyFrom(reconnect_pb2.EncryptionKey(public_key=os.urandom(32)))
+        await agent.say(proof=proof)
+        answer = await agent.hear()
+    assert answer.goodbye.reason == nodelink_pb2.LINK_END_BUSY
+    assert answer.goodbye.retry_after.seconds > 0
+
+
+async def test_absurd_numbers_in_a_hello_and_a_heartbeat_break_nothing(served: Served) -> None:
+    agent = ScriptedAgent(served)
+    assert (await agent.greet(backlog_reports=2**64 - 1)).HasField("welcome")
+    heartbeat = nodelink_pb2.AgentHeartbeat(backlog_reports=2**64 - 1)
+    heartbeat.rtt.seconds = 2**62
+    await agent.say(heartbeat=heartbeat)
+    assert await agent.hear("heartbeat_ack")
+    await leave(served, agent)
+    await until(
+        lambda: (state := served.body(ROOT, "nodes/n1", "link_state")) and "lost" in state.reason
+    )
+    reply = await served.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
+    assert reply.node.connectivity.quality.rtt.seconds <= 3600

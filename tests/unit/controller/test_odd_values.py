@@ -1,0 +1,150 @@
+"""No value in the log breaks a list or a page, whether an earlier release or another controller wrote it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from google.protobuf.descriptor import FieldDescriptor
+
+from console.app import Console, Renderer
+from controller.app import running
+from controller.config.file import load_config
+from deploy.local_federation import LocalFederation
+from federation.invalid_values import MAX_SECONDS, MAX_SPAN_SECONDS, MIN_SECONDS, remove_invalid
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import node_pb2, policy_pb2
+from souverix_client import AsyncClient, ClientError, Context
+from tests.e2e.clients import DEADLINE_S
+from tests.unit.controller.test_printed_lines import ROOT, ZONE, Operated
+
+
+class Odd(NamedTuple):
+    """What all fields of a kind get."""
+
+    time_s: int
+    span_s: int
+    number: float
+    enum: int
+    levels: int = 1
+
+
+ODD = {
+    "late": Odd(10**12, 2**62, math.nan, 999),
+    "early": Odd(-(10**12), -(2**62), -math.inf, -1),
+    "deep": Odd(1, 1, 1.0, 3, levels=32),
+    # These are valid, but at the edge.
+    "last": Odd(MAX_SECONDS, MAX_SPAN_SECONDS, 1e308, 255),
+    "first": Odd(MIN_SECONDS, -MAX_SPAN_SECONDS, -1e308, 2),
+}
+
+#: What nodes report, and what their controllers write about them.
+ASPECTS = (
+    "actual_state", "inventory", "local_event", "link_state", "lifecycle", "agent_key", "return_incident",
+    "dropped_reports", "attestation", "trust_chain",
+)  # fmt: skip
+
+COMMANDS = (
+    "nodes", "get nodes -o json", "node odd", "describe node odd", "history odd", "history odd --events",
+    "history odd --connectivity", "history odd --lifecycle", "get observations odd -o json", "attention list",
+    "attention list -o json", "overview", f"drift show {ZONE}", "drift show nodes/odd",
+)  # fmt: skip
+
+PAGES = (
+    "/",
+    "/domains/global/nodes",
+    "/nodes/odd",
+    f"/domains/{ZONE}",
+    "/domains/global/attention",
+    f"/domains/{ZONE}/topology",
+)
+
+
+def fill(message: Any, odd: Odd) -> Any:
+    """Sets every time, duration, floating-point number, enum and document of a message."""
+    name = message.DESCRIPTOR.name
+    if name in ("Timestamp", "Duration"):
+        message.seconds = odd.time_s if name == "Timestamp" else odd.span_s
+    elif name == "Struct":
+        inner = message
+        for _ in range(odd.levels - 1):
+            inner = inner.get_or_create_struct("x")
+        inner["x"] = odd.number
+    else:
+        for field in message.DESCRIPTOR.fields:
+            held, kind = getattr(message, field.name), field.message_type
+            if kind is not None and not kind.GetOptions().map_entry:
+                fill(held.add() if field.is_repeated else held, odd)
+            elif field.enum_type is not None and not field.is_repeated:
+                setattr(message, field.name, odd.enum)
+            elif field.type == FieldDescriptor.TYPE_DOUBLE:
+                setattr(message, field.name, odd.number)
+    return message
+
+
+@pytest.fixture
+async def served(outside: None, tmp_path: Path) -> AsyncIterator[tuple[Operated, Console]]:
+    with LocalFederation(tmp_path / "files", [ROOT]) as federation:
+        address = federation.address("global")
+        async with (
+            running(load_config(federation.config_path("global"))) as replica,
+            AsyncClient(Context(server=address)) as client,
+        ):
+            operated = Operated(replica, address)
+            async with asyncio.timeout(DEADLINE_S):
+                while "global" not in (await operated.run("get", "domains")).out:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+            await operated.done("create", "domain", ZONE, "--parent", "global")
+            await operated.done("create", "node", "odd", "--domain", ZONE)
+            yield operated, Console(client, Renderer())
+
+
+@pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
+async def test_odd_values_of_one_node_break_no_list_and_no_page(
+    served: tuple[Operated, Console], odd: Odd
+) -> None:
+    operated, console = served
+    await operated.done("set", "desired-state", "odd", "--version", "1", "--config", "x=1")
+    for aspect in ASPECTS:
+        await operated.write("nodes/odd", aspect, fill(getattr(event_pb2.Event(), aspect), odd))
+    broken = {}
+    for line in COMMANDS:
+        ran = await operated.run(*line.split())
+        if ran.exit_code:
+            broken[line] = ran.err
+    for page in PAGES:
+        try:
+            Renderer().render(await console._gather(page))  # noqa: SLF001 it raises what a page hides
+        except ClientError as error:
+            broken[page] = str(error)
+    assert broken == {}
+
+
+async def test_operators_see_how_many_reports_were_dropped(
+    served: tuple[Operated, Console],
+) -> None:
+    operated, _ = served
+    counts = event_pb2.Event().dropped_reports
+    counts.over_budget = 7
+    counts.last_time.GetCurrentTime()
+    await operated.write("nodes/odd", "dropped_reports", counts)
+    node = json.loads((await operated.run("get", "node", "odd", "-o", "json")).out)
+    assert node["node"]["droppedReports"]["overBudget"] == "7"
+    async with asyncio.timeout(DEADLINE_S):
+        items = ""
+        while "7 dropped over its budget" not in items:
+            items = (await operated.run("attention", "list", "-o", "json")).out
+
+
+def test_valid_values_of_every_kind_of_event_stay() -> None:
+    event = event_pb2.Event()
+    for field in event.DESCRIPTOR.oneofs_by_name["body"].fields:
+        body = getattr(event, field.name)
+        assert not remove_invalid(body), field.name
+    assert not remove_invalid(fill(node_pb2.ActualState(), ODD["first"]))
+    assert not remove_invalid(policy_pb2.ValueLimit(max=math.inf))
