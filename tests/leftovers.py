@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import traceback
 import warnings
@@ -23,6 +24,7 @@ class OwnedConnection(sqlite3.Connection):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._opened_by: traceback.StackSummary | None = None
+        self._test = os.environ.get("PYTEST_CURRENT_TEST")
         super().__init__(*arguments, **options)
         calls = traceback.walk_stack(None)
         self._opened_by = traceback.StackSummary.extract(
@@ -36,7 +38,11 @@ class OwnedConnection(sqlite3.Connection):
     def __del__(self) -> None:
         if self._opened_by is not None:
             calls = ", ".join(f"{call.filename}:{call.lineno}" for call in self._opened_by)
-            warnings.warn(f"unclosed database, opened by {calls}", ResourceWarning, stacklevel=1)
+            warnings.warn(
+                f"unclosed database of {self._test}, opened by {calls}",
+                ResourceWarning,
+                stacklevel=1,
+            )
 
 
 def delete_large_files(directory: Path) -> None:

@@ -146,9 +146,9 @@ class SqliteLog:
         """Implements Log.close. Also releases the lock, because this process will append nothing more."""
         for lease in self._leases:
             await lease.release()
-        if self._opened is not None:
-            await self._run(self._opened.close)
-        self._opened = None
+        if not self._closed:
+            # In the thread, after all earlier work: an `open` that was cancelled may still connect.
+            await asyncio.get_running_loop().run_in_executor(self._thread, self._disconnect)
         self._closed = True
         self._thread.shutdown(wait=False)
 
@@ -295,6 +295,11 @@ class SqliteLog:
                 raise
             self._connect_to_read(error)
         return self._head()
+
+    def _disconnect(self) -> None:
+        if self._opened is not None:
+            self._opened.close()
+            self._opened = None
 
     def _connect(self, fresh: Head) -> None:
         head = encode_head(fresh)

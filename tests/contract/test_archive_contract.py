@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -185,24 +187,28 @@ async def test_segments_of_another_past_are_not_read(open_log: OpenLog, tmp_path
     others = [*first, *((n, f"other {n}".encode()) for n in range(8, 30))]
 
     shutil.copytree(tmp_path / "lost", tmp_path / "now")
-    now = ArchivedLog(await _another_store(tmp_path), ArchiveDirectory(tmp_path / "now"))
-    await now.open(NONCE)
-    lease = await now.campaign("b", TTL_S)
-    await append_all(now, lease.mastership, await now.head(), [c for _, c in others])
-    again = ArchivedLog(await _another_store(tmp_path), now.directory)
-    await again.open(NONCE)
-    assert again.archived_to == 8
-    await archive_all(again)
-    await trim_to(again, lease, 28)
-    assert again.start == 28
-    await assert_whole(again, others)
+    async with _another_store(tmp_path) as store, _another_store(tmp_path) as same_store:
+        now = ArchivedLog(store, ArchiveDirectory(tmp_path / "now"))
+        await now.open(NONCE)
+        lease = await now.campaign("b", TTL_S)
+        await append_all(now, lease.mastership, await now.head(), [c for _, c in others])
+        again = ArchivedLog(same_store, now.directory)
+        await again.open(NONCE)
+        assert again.archived_to == 8
+        await archive_all(again)
+        await trim_to(again, lease, 28)
+        assert again.start == 28
+        await assert_whole(again, others)
 
 
-async def _another_store(tmp_path: Path) -> SqliteLog:
+@asynccontextmanager
+async def _another_store(tmp_path: Path) -> AsyncIterator[SqliteLog]:
     """As the store was before it was set back, and went on: a second one, always SQLite."""
     log = SqliteLog(tmp_path / "set-back.db", "set back")
-    await log.open(NONCE)
-    return log
+    try:
+        yield log
+    finally:
+        await log.close()
 
 
 async def test_continuity_is_proven_below_the_start(open_log: OpenLog, tmp_path: Path) -> None:

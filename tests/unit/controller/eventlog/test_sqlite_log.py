@@ -210,3 +210,13 @@ async def test_a_path_that_cannot_be_a_database_is_told_so(tmp_path: Path) -> No
     with pytest.raises(LogRefused, match="owner and permissions"):
         await log.open(NONCE)
     await log.close()
+
+
+async def test_a_log_that_is_closed_while_it_opens_keeps_no_connection(tmp_path: Path) -> None:
+    log = SqliteLog(tmp_path / "log.db", "uuid")
+    opening = asyncio.create_task(log.open(NONCE))
+    await asyncio.sleep(0)
+    await log.close()
+    await opening
+    # The last connection deletes the journal.
+    assert not (tmp_path / "log.db-wal").exists()
