@@ -6,7 +6,7 @@ in.
 A domain's term is the path of terms from the root to the domain. Terms are compared lexicographically, and only within
 one domain. A record's `since` is the term in which the unbroken mastership of its master began. The master's events
 from then on rank at the current term. So a change of authority higher in the tree does not demote a domain whose master
-stayed the same. Under the strategy last-write-wins this holds for the events of every writer, because otherwise such a
+stayed the same. Under the strategy last-write-wins this holds for the events of other writers, too. Otherwise such a
 change would lift the master's value above a later one.
 """
 
@@ -149,13 +149,14 @@ class AuthorityTable:
 
     def rank_term(self, domain: str, write: Write) -> Term:
         """Returns the term at which a write ranks: its own, or the current one if it was made during the present
-        mastership, by the master-of-record or under the strategy last-write-wins.
+        mastership, by the master-of-record or, under the strategy last-write-wins, beside it. The write of a rival
+        master is neither.
         """
         record = self.records.get(domain)
         if record is None:
             return write.term
         by_master = not write.unconfirmed and write.origin.controller == record.master_of_record
-        if not (by_master or write.last_write_wins):
+        if not (by_master or write.beside_master):
             return write.term
         since = tuple(record.since)
         # The domain's own term must be compared, too: a write from before the transfer may have known a newer term of

@@ -142,6 +142,11 @@ class Write(NamedTuple):
         """Whether its writer marked it with that strategy. Only ranks need this, so it is decoded on demand."""
         return self.aspect in STRATEGY_ASPECTS and self.event().last_write_wins
 
+    @property
+    def beside_master(self) -> bool:
+        """Whether it is marked last-write-wins, and its writer did not claim to be the master-of-record."""
+        return self.last_write_wins and self.event().beside_master
+
     def event(self) -> event_pb2.Event:
         """Returns the whole event."""
         return event_pb2.Event.FromString(self.raw)
@@ -333,6 +338,7 @@ def encode_event(
     request_digest: bytes = b"",
     deletes: Context | None = None,
     last_write_wins: bool = False,
+    is_master: bool = True,
 ) -> bytes:
     """Returns the bytes of a new event. `deletes` is given for a deletion only.
 
@@ -349,6 +355,7 @@ def encode_event(
         head.resolves.extend(dot_to_message(dot) for dot in resolves)
     if last_write_wins:
         head.last_write_wins = True
+        head.beside_master = unconfirmed or not is_master
     if deletes is not None:
         head.deletes_cover_all = True
         head.deletes.extend(dot_to_message(dot) for dot in deletes)

@@ -83,7 +83,9 @@ def _show_lost_change(proposal: Proposal, domain: str, subject: str) -> None:
     deletions = proposal.siblings(existence)
     lost = lost_values(proposal.state.table.glance(domain, subject))
     rank = proposal.state.rank
-    change = max(lost, key=lambda write: (rank(existence, write).weight, write.stamp))
+    change = max(lost, key=lambda write: rank(existence, write))
+    # The new event has the present term, which must not lift a change above the deletion of a later master.
+    demoted = rank(existence, change).term < max(rank(existence, each).term for each in deletions)
     # The writer's clock may have been ahead, and the timestamp cap may still be on its way.
     effective = proposal.state.effective_stamp(existence, change)
     stamp = min(effective, stamp_of(proposal.wall_ms))
@@ -97,8 +99,8 @@ def _show_lost_change(proposal: Proposal, domain: str, subject: str) -> None:
         *existence,
         exists,
         principal=change.principal,
-        unconfirmed=change.unconfirmed,
-        last_write_wins=change.last_write_wins,
+        unconfirmed=demoted or change.unconfirmed,
+        last_write_wins=not demoted and change.last_write_wins,
         stamp=stamp,
         context=deletions[0].context,
     )

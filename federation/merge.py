@@ -29,7 +29,7 @@ class Weight(enum.IntEnum):
 
     #: Stands for the change of a role binding that was deleted at the same time. It ranks without a term, too.
     YIELDS = 0
-    #: Written under autonomy with the strategy master-wins, or demoted by a move.
+    #: Written under autonomy with the strategy master-wins, or demoted by a move or a transfer.
     LAST = 1
     #: Written with the strategy last-write-wins, by any controller.
     EQUAL = 2
@@ -60,7 +60,8 @@ WIN_EXPLANATIONS = {
     conflict_pb2.WIN_REASON_LATER_TERM: "its authority term is later",
     conflict_pb2.WIN_REASON_MASTER_WINS: "the master-of-record wrote it, under the strategy master-wins",
     conflict_pb2.WIN_REASON_OTHER_RANKS_LAST: (
-        "the other value was written under autonomy with the strategy master-wins, or demoted by a move"
+        "the other value was written under autonomy with the strategy master-wins, "
+        "or demoted by a move or a transfer"
     ),
     conflict_pb2.WIN_REASON_LATER_WRITE: "it was written later",
     conflict_pb2.WIN_REASON_TIE_BREAK: "it was written at the same time, and its controller sorts last",

@@ -235,6 +235,7 @@ class Proposal:
             request_digest=request_digest,
             deletes=seen_values(self, domain, subject) if is_deletion else None,
             last_write_wins=last_write_wins,
+            is_master=self.state.authority.is_decided_by(self._origin.controller, domain),
         )
         if len(raw) > MAX_EVENT_BYTES:
             raise InvalidWrite(

@@ -83,7 +83,10 @@ def judge_conflict(facts: Facts, key: Key) -> Judgement:
         f"{' and '.join(writers)} wrote {key.aspect} of {key.subject} without seeing each other; "
         "one value is in force"
     )
-    if key.aspect == "authority":
+    if key.aspect == "existence":
+        outcome = "it exists" if exists(facts, key.domain, key.subject) else "it is deleted"
+        words = f"{key.subject} was deleted, and changed or created at the same time; {outcome}"
+    elif key.aspect == "authority":
         kind, severity = Kind.AUTHORITY_MISMATCH, Severity.CRITICAL
         masters = sorted({write.body().master_of_record for write in facts.siblings(key)})
         winner = facts.winner(key)

@@ -234,6 +234,24 @@ def test_what_a_controller_makes_of_reports_does_not_bring_a_deleted_node_back(p
     assert not root.state.conflicts.open_keys
 
 
+def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion(
+    pair: Pair,
+) -> None:
+    root, zone = pair
+    zone.set_strategy(ZONE, LAST_WRITE_WINS)
+    key = Key(ZONE, "rollouts/r", "rollout")
+    existence = created(pair, key)
+    record = transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
+    root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
+    root.submit(lambda p: p.write(*existence, facts_pb2.Existence(), principal="user:a"))
+    change(zone, key)
+    root.now_ms = zone.now_ms
+    root.receive_from(zone)
+    root.submit(show_lost_changes)
+    assert existence in root.state.conflicts.open_keys
+    assert not is_there(root.state, *existence[:2])
+
+
 def test_a_revoked_binding_stays_revoked_after_a_transfer(pair: Pair) -> None:
     root, zone = pair
     key = Key(ZONE, "bindings/b", "role_binding")

@@ -133,6 +133,18 @@ def test_a_transfer_above_does_not_lift_the_masters_value_over_a_later_one(fleet
     assert fleet.outcome() == ("region", "LATER_WRITE")
 
 
+def test_a_master_that_a_deposed_parent_appointed_does_not_win_by_writing_later(
+    fleet: Fleet,
+) -> None:
+    root, region = fleet.root, fleet.region
+    fleet.transfer(ZONE)
+    fleet.transfer(REGION)
+    stays = transfer(root.state, root.name, ZONE, fleet.zone.name, force=True, reason="it stays")
+    root.submit(lambda p: p.write(*authority_key(ZONE), stays, principal="user:a"))
+    fleet.write(fleet.zone, region)
+    assert fleet.outcome() == ("zone", "LATER_TERM")
+
+
 @pytest.mark.parametrize(
     ("strategy", "winner"), [(LAST_WRITE_WINS, "region"), (MASTER_WINS, "zone")]
 )

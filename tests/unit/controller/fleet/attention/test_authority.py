@@ -7,7 +7,9 @@ from controller.fleet.attention.rules import Limits
 from controller.fleet.attention.sources import judge_conflict, judge_late_write, judge_transfer
 from federation.authority import next_record
 from federation.conflicts import conflict_record
+from federation.deletions import show_lost_changes
 from federation.identifiers import Key
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import (
     ROOT,
@@ -66,6 +68,20 @@ def test_a_conflict_is_one_once_it_is_recorded_and_until_it_is_over() -> None:
     assert found.next_step == f"souverixctl conflicts show {conflict_id}"
     zone.write_policy(ZONE, "v3")
     assert judge_conflict(zone.state, key) == Judgement()
+
+
+def test_a_conflict_with_a_deletion_says_whether_the_resource_exists() -> None:
+    root, zone = tree()
+    key = Key(ZONE, "policies/p1", "existence")
+    zone.submit(lambda p: p.write(*key, facts_pb2.Existence(exists=False), principal="user:x"))
+    root.now_ms += 1
+    root.write_policy(ZONE, "v1", unconfirmed=True)
+    zone.receive_from(root)
+    zone.now_ms += 1
+    zone.submit(show_lost_changes)
+    record_conflicts(zone)
+    (found,) = judge_conflict(zone.state, key).conditions
+    assert found.words.endswith("was deleted, and changed or created at the same time; it exists")
 
 
 def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
