@@ -162,17 +162,36 @@ class Authorizer:
             and (domain in stated or self._covers(bearing, Role.VIEWER, domain))
         )
         domain = next(told, "")
-        unnamed = "for what it names, if that exists" if missing else "somewhere"
         text = (
-            f"{action.lstrip('/')} needs the role {role.label} {f'over domain {domain}' if domain else unnamed}, and "
-            f"{bearing.principal} has {self._held(bearing)}; {'check the name; ' if missing else ''}somebody who is "
-            "domain-admin there can give the role: "
-            f"souverixctl access grant {domain or 'DOMAIN'} {role.label} {shlex.quote(bearing.principal)}"
+            f"{action.lstrip('/')} {self._advice(role, bearing, domain, is_anywhere=not missing)}"
         )
         denial = _denied(action, bearing.principal, text, role, domain)
         if missing and not domain:
             denial.hidden_domain = missing[0]
         return denial
+
+    def _advice(self, role: Role, bearing: Bearing, domain: str, *, is_anywhere: bool) -> str:
+        """Says what is missing, and the next step. `domain` is empty if the refusal names none."""
+        where = (
+            f"over domain {domain}"
+            if domain
+            else "somewhere"
+            if is_anywhere
+            else "for what it names"
+        )
+        needs = f"needs the role {role.label} {where}, and {bearing.principal} has {self._held(bearing)}"
+        above = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
+        surely_exists = domain in above or (domain and self._covers(bearing, Role.VIEWER, domain))
+        # Who has a role elsewhere has more likely mistyped a name.
+        if not (is_anywhere or surely_exists) and self.grants().of(bearing):
+            return (
+                f"{needs}; it is not known to this controller, or not yours to see: check the name, or ask a "
+                "domain-admin there for the role"
+            )
+        return (
+            f"{needs}; somebody who is domain-admin there can give it: "
+            f"souverixctl access grant {domain or 'DOMAIN'} {role.label} {shlex.quote(bearing.principal)}"
+        )
 
     def _covers(self, bearing: Bearing, role: Role, domain: str) -> bool:
         is_known = domain in self._state.authority.records

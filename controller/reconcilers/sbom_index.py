@@ -115,7 +115,7 @@ class LiveSboms:
 
     def sbom_of(self, subject: str) -> Named | None:
         """Returns the SBOM that a node's inventory names, or None. A cold node stays cold."""
-        return self._claim_of(subject)[1]
+        return self.claim_of(subject)[1]
 
     async def document(self, domain: str, named: Named) -> Sbom | None:
         """Returns a document's contents, or None if it is not stored here for this domain, or is invalid."""
@@ -123,7 +123,7 @@ class LiveSboms:
         found = await asyncio.to_thread(read_named, content, named.digest) if content else None
         return found if isinstance(found, Sbom) else None
 
-    def _claim_of(self, subject: str) -> tuple[str, Named | None]:
+    def claim_of(self, subject: str) -> tuple[str, Named | None]:
         """Returns the domain of a node, and the SBOM that its inventory names."""
         state = self._replica.state
         if not any(may_be(state, at, subject, NAMES_VALUES) for at in domains_of(state, subject)):
@@ -148,7 +148,7 @@ class LiveSboms:
         return row if row is not None else self._replica.nodes.read_now(subject)
 
     async def _look(self, subject: str) -> None:
-        domain, named = self._claim_of(subject)
+        domain, named = self.claim_of(subject)
         document = await self._indexed(Owned(domain, named.digest)) if named is not None else None
         row = self._row_of(subject)
         if row is None:

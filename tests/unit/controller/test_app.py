@@ -416,7 +416,7 @@ async def test_the_search_for_sboms_at_a_start_loads_no_node_into_memory(
     async with running(config) as replica:
         await until(lambda: replica.is_master and replica.state.authority.records, "the genesis")
         await create_nodes(laid_out.address("global"), ids)
-    with patch.object(LiveSboms, "sbom_of", autospec=True, side_effect=LiveSboms.sbom_of) as look:
+    with patch.object(LiveSboms, "claim_of", autospec=True, side_effect=LiveSboms.claim_of) as look:
         async with running(config) as replica:
             await until(lambda: replica.is_master and look.call_count >= len(ids), "the search")
             assert not [node for node in ids if replica.state.table.hot("global", f"nodes/{node}")]
