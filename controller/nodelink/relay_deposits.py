@@ -27,7 +27,7 @@ from controller.nodelink.staging import Staging, Violation, evidence_of
 from controller.replica.blobs import ValueStoreError
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
-from controller.replica.patient_commits import commit, room_for_reports, submissions
+from controller.replica.patient_commits import commit, room_for_reports
 from federation.errors import InvalidWrite
 from federation.identifiers import Key
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
@@ -137,8 +137,9 @@ class Deposits:
             draft = partial(
                 draft_reports, budgets=self._desk.budgets, reporter=at, newest=newest_values(new)
             )
-            for some in submissions(new, lambda each: each.size_bytes):
-                drafted = await commit(journal, partial(draft, reports=some))
+            while new:
+                drafted = await commit(journal, partial(draft, reports=new))
+                new = new[drafted.reports :]
                 ack.sequence += drafted.reports
                 if drafted.wait_s:
                     ack.problem = (

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from controller.fleet.attention.nodes import DROPS_MATTER_S
 from controller.fleet.facts import Facts, body_of, home_of, set_time
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, Budgets
+from controller.replica.patient_commits import MAX_SUBMISSION_BYTES
 from federation.identifiers import Key
 from federation.invalid_values import remove_invalid
 from federation.proposal import Proposal
@@ -76,8 +77,9 @@ def draft_reports(
     reports: Sequence[CheckedReport],
     newest: Container[int],
 ) -> Drafted:
-    """Writes or counts the reports that are not written yet, in order, up to one that must wait. Raises `NodeMoved`.
+    """Writes or counts the reports that are not written yet, in order. Raises `NodeMoved`.
 
+    Stops at a report that must wait, or for which the submission has no room.
     The reports with the numbers `newest` wait for the budget, or an old state would be shown as the present one.
     """
     domain, node, source = reporter
@@ -88,20 +90,25 @@ def draft_reports(
     highest = highest_report(proposal, *reporter)
     account = budgets.for_reports(proposal, domain, node, now_ms)
     counts = _Counts(proposal, Key(domain, subject, "dropped_reports"))
-    drafted = Drafted(len(reports))
+    drafted, written_bytes = Drafted(len(reports)), 0
     for at, each in enumerate(reports):
         number = each.report.sequence
         if number <= highest:
             continue
         is_over = account.wait_s > 0
+        is_dropped = is_over or each.is_invalid
+        if not is_dropped and written_bytes + each.size_bytes > MAX_SUBMISSION_BYTES:
+            drafted = Drafted(at)
+            break
         if is_over and number in newest:
             drafted = Drafted(at, min(account.wait_s, COUNT_INTERVAL_S))
             break
-        if (is_over or each.is_invalid or each.is_repaired) and not counts.add(each, is_over):
+        if (is_dropped or each.is_repaired) and not counts.add(each, is_over):
             drafted = Drafted(at, counts.wait_s)
             break
-        if is_over or each.is_invalid:
+        if is_dropped:
             continue
+        written_bytes += each.size_bytes
         account.charge(each.size_bytes + REPORT_COST_BYTES)
         if each.aspect == "actual_state":
             set_time(each.report.actual_state.runtime.last_heartbeat_time, now_ms)

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 
 from controller.eventlog.archive.archived_log import LogStorage
 from controller.nodelink.budgets import Budgets
@@ -28,8 +29,6 @@ from controller.replica.blobs import DIGEST_PATTERN, StoreFull, ValueStore
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
 from controller.replica.patient_commits import (
-    MAX_SUBMISSION_BYTES,
-    MAX_SUBMISSION_FACTS,
     commit,
     room_for_reports,
 )
@@ -204,16 +203,9 @@ class ReportIntake:
         self._link.send(nodelink_pb2.ConnectResponse(want_values=want))
 
     def _ready(self) -> list[CheckedReport]:
-        """Returns the next reports that can be committed together."""
-        batch: list[CheckedReport] = []
-        size = 0
-        for waiting in self._waiting:
-            size += waiting.checked.size_bytes
-            full = len(batch) >= MAX_SUBMISSION_FACTS or size > MAX_SUBMISSION_BYTES
-            if waiting.missing is None or waiting.missing or (batch and full):
-                break
-            batch.append(waiting.checked)
-        return batch
+        """Returns the next reports whose chunks are all here."""
+        ready = takewhile(lambda waiting: waiting.missing == set(), self._waiting)
+        return [waiting.checked for waiting in ready]
 
 
 def chunks_of(inventory: observation_pb2.Inventory) -> list[str]:

@@ -156,6 +156,14 @@ async def test_the_counts_do_not_fill_the_log_either(
     assert counts(served) == before
 
 
+async def test_large_reports_that_are_dropped_do_not_wait_one_by_one(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(report_events, "COUNT_INTERVAL_S", 3600.0)
+    await replayed(served, events(3, text="x" * 150_000))
+    assert counts(served).invalid == 3
+
+
 async def test_the_backlog_of_a_long_absence_is_not_cut_by_a_change_of_master(
     directory: Directory,
 ) -> None:
