@@ -73,6 +73,7 @@ from controller.reconcilers.key_rotation import KeyRotation
 from controller.reconcilers.lag_recorder import LagRecorder
 from controller.reconcilers.lifecycle import LifecycleReconciler
 from controller.reconcilers.maintenance import MaintenanceExpiry
+from controller.reconcilers.name_clashes import NameClashes
 from controller.reconcilers.node_counts import NodeCountRecorder
 from controller.reconcilers.outage_recorder import OutageRecorder
 from controller.reconcilers.peer_links import PeerLinkRecorder
@@ -284,6 +285,7 @@ class Application:
         replica.add_duty(KeyRotation(replica).run, patient=True)
         replica.add_duty(FederationReconciler(replica, links.latest_clock_ms).run)
         replica.add_duty(WritesAfterMoves(replica).run)
+        replica.add_duty(NameClashes(replica).run)
         replica.add_duty(MaintenanceExpiry(replica).run)
         replica.add_duty(LifecycleReconciler(replica).run)
         replica.add_duty(QuarantineReconciler(replica).run)

@@ -36,6 +36,8 @@ class Acknowledgements:
     ) -> None:
         #: Last event of each stream that the peer has acknowledged.
         self.acked: dict[StreamId, int] = {}
+        #: The control streams among them, by domain.
+        self._acked_control: dict[str, set[StreamId]] = {}
         self.withheld = PendingAcknowledgements(known=not keeps_values)
         self._rate = RateMeter()
         self._state = state
@@ -72,6 +74,10 @@ class Acknowledgements:
                 self._reaches(stream, sequence)
         return positions
 
+    def agree_on(self, domain: str) -> bool:
+        """Tells whether both sides hold events of one control stream of a domain. Then they mean the same domain."""
+        return any(self._state.received(each) for each in self._acked_control.get(domain, ()))
+
     def of_sent(self) -> dict[StreamId, int]:
         """Returns the peer's acknowledged positions of streams sent to it, none beyond what is held here."""
         return {
@@ -88,6 +94,7 @@ class Acknowledgements:
             return False
         return all(
             self.acked.get(stream, 0) >= min(sent, self._counts_to(stream))
+            or not self._scope.may_hold(stream.domain)
             for stream, sent in self._outbox.sent.items()
         )
 
@@ -110,6 +117,8 @@ class Acknowledgements:
             {
                 stream: self.withheld.durable(stream, self._state.received(stream))
                 for stream in streams
+                # What is held here under a declined name is not what the peer has sent.
+                if self._scope.may_hold(stream.domain)
             },
         )
 
@@ -128,7 +137,11 @@ class Acknowledgements:
     ) -> list[sync_pb2.Frame]:
         """Returns frames that tell how far streams of the subtree `below` are durable at a higher level."""
         table = self._state.authority
-        told = {s: n for s, n in positions.items() if table.is_within(s.domain, below)}
+        told = {
+            stream: sequence
+            for stream, sequence in positions.items()
+            if table.is_within(stream.domain, below) and self._scope.may_hold(stream.domain)
+        }
         return self._frames(domain, told)
 
     def _frames(self, durable_at: str, positions: Mapping[StreamId, int]) -> list[sync_pb2.Frame]:
@@ -158,3 +171,5 @@ class Acknowledgements:
     def _reaches(self, stream: StreamId, sequence: int) -> None:
         if self.acked.get(stream, 0) < sequence:
             self.acked[stream] = sequence
+            if stream.lane is Lane.CONTROL:
+                self._acked_control.setdefault(stream.domain, set()).add(stream)

@@ -14,6 +14,8 @@ from typing import NamedTuple
 from federation.chain import lacks_events, leads_to_seal
 from federation.codec import stream_from_message, stream_to_message
 from federation.identifiers import StreamId
+from federation.link_scope import LinkScope
+from federation.names import is_declined
 from federation.outbox import LogReading, Outbox
 from federation.receipt import beyond, check_shape
 from federation.run_verification import RunVerification, decoded
@@ -78,6 +80,8 @@ class Standing(enum.Enum):
     ROLLBACK = "ROLLBACK"
     #: Its seal names a known key of its origin, but the signature is invalid.
     FORGED = "SEAL_INVALID"
+    #: Its domain has lost a name. Only the clash is recorded (see `federation.name_claims`).
+    DECLINED = "DECLINED"
     #: The peer may not send this stream.
     OUT_OF_SCOPE = "OUT_OF_SCOPE"
 
@@ -97,12 +101,15 @@ class Follower:
     This class checks what the first run of each stream follows.
     """
 
-    def __init__(self, state: State, may_bring: Callable[[StreamId], bool]) -> None:
+    def __init__(self, scope: LinkScope) -> None:
         self.missing: dict[StreamId, Missing] = {}
         #: Number of events in the runs so far that are not held here.
         self.new_events = 0
-        self._state = state
-        self._may_bring = may_bring
+        #: Number of events that are declined, and whether some show a clash that is not recorded yet.
+        self.declined_events = 0
+        self.shows_clash = False
+        self._state = scope.state
+        self._scope = scope
         #: Positions of streams with new runs, after the runs so far.
         self._heads: dict[StreamId, tuple[int, bytes]] = {}
         #: Positions held here of streams with new runs: the last event and its chain hash.
@@ -114,8 +121,12 @@ class Follower:
         """Returns how the next run relates to the events held here. Raises `InvalidWrite` if the run is malformed."""
         stream = stream_from_message(run.stream)
         check_shape(stream, run)
-        if not self._may_bring(stream):
+        if self._scope.is_forbidden(stream):
             return Standing.OUT_OF_SCOPE
+        if not self._scope.may_hold(stream.domain):
+            self.declined_events += len(run.events)
+            self.shows_clash |= not is_declined(self._state, self._scope.link, stream.domain)
+            return Standing.DECLINED
         in_file = self._heads.get(stream)
         received, chain_hash = in_file or (
             self._state.received(stream),

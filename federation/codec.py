@@ -62,6 +62,7 @@ ASPECTS: Final[dict[str, AspectRule]] = {
     "domain_spec": AspectRule(Lane.CONTROL, True, "config"),
     "placement": AspectRule(Lane.CONTROL, True, "config"),
     "existence": AspectRule(Lane.CONTROL, True, "config"),
+    "name_clash": AspectRule(Lane.CONTROL, False, "message"),
     "policy": AspectRule(Lane.CONTROL, True, "policy"),
     "command": AspectRule(Lane.CONTROL, False, "message"),
     "command_cancel": AspectRule(Lane.CONTROL, False, "message"),

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
 from federation.codec import stream_to_message
-from federation.errors import PeerError
 from federation.identifiers import Lane, StreamId
 from federation.state import State
 from souverix.internal.v1 import sync_pb2
@@ -20,10 +19,6 @@ T = TypeVar("T")
 
 #: Positions per frame. 1,000 positions of about 100 bytes stay far below gRPC's message limit.
 POSITIONS_A_FRAME = 1000
-
-#: Largest number of domains in one session. This is more than any known tree has, and too few for a hostile peer to
-#: fill the memory.
-MAX_DOMAINS = 100_000
 
 
 class Comparison:
@@ -35,8 +30,7 @@ class Comparison:
         self._digests: dict[str, bytes] = {}
         #: The positions behind the digests. The log may grow before the peer's digests arrive.
         self._positions: dict[StreamId, int] = {}
-        self._theirs: dict[str, bytes] = {}
-        self._equal: frozenset[str] = frozenset()
+        self._equal: set[str] = set()
 
     def digests(self) -> list[sync_pb2.HaveDigests]:
         """Returns this side's digests, in pages. Call it once."""
@@ -63,17 +57,12 @@ class Comparison:
         return [sync_pb2.HaveDigests(digests=page, last=page is pages[-1]) for page in pages]
 
     def take_digests(self, have: sync_pb2.HaveDigests) -> bool:
-        """Adds a page of the peer's digests. Returns True after the last page. Raises `PeerError`."""
-        if len(self._theirs) + len(have.digests) > MAX_DOMAINS:
-            raise PeerError(f"more than {MAX_DOMAINS} domains were named")
-        for entry in have.digests:
-            self._theirs[entry.domain] = entry.digest
-        if have.last:
-            self._equal = frozenset(
-                domain
-                for domain, digest in self._digests.items()
-                if self._theirs.get(domain) == digest
-            )
+        """Adds a page of the peer's digests. Returns True after the last page."""
+        self._equal.update(
+            entry.domain
+            for entry in have.digests
+            if self._digests.get(entry.domain) == entry.digest
+        )
         return have.last
 
     def equal_positions(self) -> Mapping[StreamId, int]:

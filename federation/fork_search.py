@@ -327,7 +327,8 @@ def _proven(state: State, positions: Sequence[PeerPosition]) -> Searching[list[P
             known = state.keys.knows(writer, seal.key_id)
             if shown == each[1:3] and known and state.keys.seal_is_good(each.stream, seal):
                 proven.append(each)
-            elif writer == state.controller:
+            elif writer == state.controller and each.stream.domain in state.authority.records:
+                # In an unknown domain, another controller may have been given this id.
                 raise PeerError(f"event {each.sequence} of {each.stream} was not sealed here")
     return proven
 

@@ -44,6 +44,8 @@ def refusal_of(hello: sync_pb2.Hello, settings: Settings) -> Close | None:
             f"{hello.controller} of domain {hello.domain} is not configured as a peer of "
             f"{settings.controller}",
         )
+    if why := settings.refused.get(hello.controller):
+        return Close(sync_pb2.GOODBYE_REASON_UNKNOWN_PEER, why)
     if settings.admission is not None:
         retry_after_ms = settings.admission.try_admit(hello.controller, hello.backlog_events)
         if retry_after_ms is not None:

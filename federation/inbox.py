@@ -5,30 +5,30 @@ A frame refers to streams by number. Each number is announced once per session, 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from federation.codec import stream_from_message, stream_to_message
 from federation.errors import PeerError
 from federation.identifiers import StreamId
+from federation.link_scope import LinkScope
 from souverix.internal.v1 import event_pb2, sync_pb2
 
-#: Largest number of streams in one session. This is more than any known domain tree has, and too few for a hostile peer
-#: to fill the memory.
+#: Largest number of streams that a session remembers beyond those in the log, so that a hostile peer cannot fill the
+#: memory.
 MAX_STREAMS = 100_000
 
 
 class Inbox:
     """The receiving direction of one session."""
 
-    def __init__(self, may_bring: Callable[[StreamId], bool]) -> None:
-        self._may_bring = may_bring
+    def __init__(self, scope: LinkScope) -> None:
+        self._scope = scope
         self._streams: list[StreamId] = []
         self._index: dict[StreamId, int] = {}
 
     def take(self, runs: sync_pb2.Runs) -> list[tuple[StreamId, event_pb2.Run]]:
         """Returns the runs of a frame with their stream names. Raises `PeerError` and `InvalidWrite`."""
+        most = len(self._scope.state.streams) + MAX_STREAMS
         for intern in runs.interns:
-            if intern.index != len(self._streams) or intern.index >= MAX_STREAMS:
+            if intern.index != len(self._streams) or intern.index >= most:
                 raise PeerError(f"stream number {intern.index} is not the next")
             stream = stream_from_message(intern.stream)
             self._index[stream] = intern.index
@@ -46,7 +46,7 @@ class Inbox:
         if run.stream_index >= len(self._streams):
             raise PeerError(f"stream number {run.stream_index} was not named")
         stream = self._streams[run.stream_index]
-        if not self._may_bring(stream):
+        if self._scope.is_forbidden(stream):
             raise PeerError(f"the peer may not bring events of domain {stream.domain}")
         named = event_pb2.Run(
             stream=stream_to_message(stream),

@@ -6,6 +6,8 @@ controller's own events are also sent back to it and to those above it, because 
 
 A domain can keep its observations (`federation.data_policy`). Then its telemetry streams are not sent up at all: a
 stream without some of its events would have no valid chain.
+
+The streams of a domain that is declined on the link (`federation.names`) are sent in neither direction.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from dataclasses import dataclass
 from federation.authority import AuthorityTable
 from federation.data_policy import OBSERVATIONS, keeper_of
 from federation.identifiers import Lane, StreamId
+from federation.names import is_declined, is_stranded
 from federation.session_settings import PeerRole
 from federation.state import State
 
@@ -38,14 +41,43 @@ class LinkScope:
         """The domain tree."""
         return self.state.authority
 
+    @property
+    def link(self) -> str:
+        """The domain of the link's child."""
+        return self.own_domain if self.peer_role is PeerRole.PARENT else self.peer_domain
+
+    @property
+    def above(self) -> tuple[str, ...]:
+        """The domains above the child, as far as known. A log that was set back may not know the child's domain."""
+        path = self.table.path_of(self.link)
+        return path[:-1] if path else self.table.path_of(self.own_domain) or ()
+
     def is_shared(self, domain: str) -> bool:
         """Tells whether a domain's events are sent on this link, in either direction."""
-        child = self.own_domain if self.peer_role is PeerRole.PARENT else self.peer_domain
-        path = self.table.path_of(child) or (child,)
-        return domain in path or self.table.is_within(domain, child)
+        return self._is_in_line(domain) and not is_declined(self.state, self.link, domain)
+
+    def _is_in_line(self, domain: str) -> bool:
+        """Tells whether a domain is the child's, above it or below it."""
+        child = self.link
+        return domain in (self.table.path_of(child) or ()) or self.table.is_within(domain, child)
+
+    def is_foreign(self, domain: str) -> bool:
+        """Tells whether the peer is a child, and a domain with this id is in another subtree."""
+        return (
+            self.peer_role is PeerRole.CHILD
+            and not self._is_in_line(domain)
+            and domain not in self.above
+            and self.table.path_of(domain) is not None
+        )
+
+    def may_hold(self, domain: str) -> bool:
+        """Tells whether the peer can mean the same domain by this id as this controller does."""
+        return not (self.is_foreign(domain) or is_declined(self.state, self.link, domain))
 
     def is_sent(self, stream: StreamId) -> bool:
         """Tells whether a stream is sent to the peer."""
+        if is_declined(self.state, self.link, stream.domain) or is_stranded(self.state, stream):
+            return False
         if stream.origin.controller == self.peer:
             return self.is_shared(stream.domain)
         if self.peer_role is PeerRole.PARENT:
@@ -68,12 +100,18 @@ class LinkScope:
         return domain is not None and self.table.is_within(domain, self.peer_domain)
 
     def may_bring(self, stream: StreamId) -> bool:
-        """Tells whether the peer may send a stream: a child only its subtree. `federation.acceptance` checks streams
-        from a parent, and of domains that are unknown yet.
+        """Tells whether a stream is taken from the peer: from a child only its subtree. `federation.acceptance` checks
+        streams from a parent, and of domains that are unknown yet.
+        """
+        return self.may_hold(stream.domain) and not self.is_forbidden(stream)
+
+    def is_forbidden(self, stream: StreamId) -> bool:
+        """Tells whether a peer that sends a stream violates the protocol, whatever its log holds.
+
+        A child knows the domains above it. Of their streams, it only gives back what this controller wrote.
         """
         return (
-            self.peer_role is PeerRole.PARENT
-            or stream.origin.controller == self.own_controller
-            or self.table.is_within(stream.domain, self.peer_domain)
-            or self.table.path_of(stream.domain) is None
+            self.peer_role is PeerRole.CHILD
+            and stream.origin.controller != self.own_controller
+            and stream.domain in self.above
         )

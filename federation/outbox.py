@@ -19,6 +19,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import NamedTuple
 
 from federation.chain import REMOVED
@@ -342,7 +343,10 @@ class Outbox:
             or held.size + size > MAX_JOINED_BYTES
             or len(held.events) + len(events) > self._batch_events
         ):
-            self._flush(joined, stream, overtaking)
+            # No run overtakes the declaration of its domain, by which the peer finds a clash of names.
+            earlier = takewhile(stream.__ne__, joined)
+            for each in [*(s for s in earlier if s.lane is Lane.CONTROL), stream]:
+                self._flush(joined, each, overtaking)
             held = None
         if held is None:
             held = joined[stream] = _Joined(stream, first, seal, lacks_events=lacks_events)

@@ -26,6 +26,7 @@ from federation.codec import ASPECTS, Write, dot_to_message
 from federation.errors import NotFound, WrongState
 from federation.identifiers import Key, Lane, StreamId
 from federation.merge import context_of
+from federation.node_chains import chain_id_of, chains_of
 from federation.proposal import Proposal
 from federation.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -83,7 +84,8 @@ def move_node(
     reason: str = "",
 ) -> facts_pb2.Placement:
     """Drafts a move at the common ancestor and returns the new placement. Raises `NotFound` if the node has none in the
-    old domain, and `WrongState` while events of that domain wait to take effect here.
+    old domain, and `WrongState` while events of that domain wait to take effect here, or if the new domain has another
+    node with its id.
     """
     present = proposal.winner(Key(old_domain, subject, "placement"))
     if present is None:
@@ -94,6 +96,7 @@ def move_node(
             "effect",
             domain=old_domain,
         )
+    _require_no_other(proposal, subject, old_domain, new_domain)
     for aspect in CARRIED_ASPECTS:
         old_key = Key(old_domain, subject, aspect)
         siblings = proposal.siblings(old_key)
@@ -110,6 +113,7 @@ def move_node(
         domain=new_domain,
         epoch=present.body().epoch + 1,
         moved_from_domain=old_domain,
+        chain_id=chain_id_of(old_domain, present),
         reason=reason,
     )
     placement.time.FromMilliseconds(proposal.wall_ms)
@@ -125,6 +129,18 @@ def move_node(
             unconfirmed=unconfirmed,
         )
     return placement
+
+
+def _require_no_other(proposal: Proposal, subject: str, old_domain: str, new_domain: str) -> None:
+    """Raises `WrongState` if another node with this id has lived in the new domain: the two would become one."""
+    state = proposal.state
+    for chain in chains_of(state, proposal, subject, state.domains_of_subject.get(subject, ())):
+        if chain.claims and new_domain in chain.domains and old_domain not in chain.domains:
+            raise WrongState(
+                f"another node with the id of {subject} lives in domain {new_domain}, or has lived there; choose "
+                "another domain",
+                domain=new_domain,
+            )
 
 
 def moved_away(state: State, controller: str, subject: str) -> Iterator[tuple[str, Write]]:

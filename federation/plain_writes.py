@@ -29,6 +29,7 @@ CORE_ASPECTS = frozenset(
         "genesis",
         "root_succession",
         "existence",
+        "name_clash",
         "conflict",
         "confirmation",
     }

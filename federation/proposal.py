@@ -144,6 +144,10 @@ class Proposal:
         """
         return self.size >= FULL_BYTES or self._grants or bool(self.repair.truncations)
 
+    def close(self) -> None:
+        """Makes the proposal `full`, because later decisions depend on what it has received."""
+        self._grants = True
+
     def siblings(self, key: Key) -> Siblings:
         """Returns the concurrent values of a key, including this commit's local writes."""
         held = self._overlay.get(key)

@@ -35,8 +35,8 @@ MAX_RUN_BYTES = 512 * 1024
 #: Bytes of one stream that are held without effect: some ten thousand events. The sender keeps the rest.
 MAX_HELD_BYTES = 8 * 1024 * 1024
 
-#: Largest number of streams held without effect. Above it no new one is taken, because a peer can invent any number of
-#: names.
+#: Largest number of streams held without effect. Above it, each known writer has room for one, because a peer can
+#: invent any number of names.
 MAX_HELD_STREAMS = 1_024
 
 
@@ -54,6 +54,8 @@ class Receipt(enum.Enum):
     NO_ROOM = "NO_ROOM"
     #: The receiver's own events came back before the grant of their key; nothing was taken.
     KEY_AWAITED = "KEY_AWAITED"
+    #: Its domain has lost a name (see `federation.name_claims`); nothing was taken, and nothing may be acknowledged.
+    DECLINED = "DECLINED"
 
 
 class Head(NamedTuple):
@@ -124,9 +126,17 @@ def judge(
         return Judgement(Receipt.QUARANTINED, run, ended)
     if stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_HELD_BYTES:
         return Judgement(Receipt.NO_ROOM, run)
-    if len(state.blocked) >= MAX_HELD_STREAMS and stream not in state.streams:
+    if stream not in state.streams and not _has_room(stream, state, verified=verified):
         return Judgement(Receipt.NO_ROOM, run)
     return Judgement(Receipt.TAKEN, run, "", findings.writes, verified)
+
+
+def _has_room(stream: StreamId, state: State, *, verified: bool) -> bool:
+    """Tells whether a new stream can be taken. A known writer is not kept out by what others have left waiting."""
+    if len(state.blocked) < MAX_HELD_STREAMS:
+        return True
+    writer = stream.origin.controller
+    return verified and all(each.origin.controller != writer for each in state.blocked)
 
 
 def _judge_repeated(

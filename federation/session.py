@@ -15,7 +15,7 @@ can continue where another one stopped.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 
 from federation.acknowledgement import Acknowledgements
 from federation.backlog import SyncDebt
@@ -24,13 +24,13 @@ from federation.codec import stream_from_message
 from federation.comparison import Comparison
 from federation.credit import Credit
 from federation.errors import InvalidWrite, PeerError
-from federation.fork_search import PeerPosition, is_compared, peer_position
 from federation.handshake import REMOVED_EVENTS_VERSION, hello_of, refusal_of
-from federation.identifiers import StreamId
+from federation.identifiers import Lane, StreamId
 from federation.inbox import MAX_STREAMS, Inbox
 from federation.link_scope import LinkScope
 from federation.outbox import LogReading, Outbox
 from federation.peer_clock import PeerClock
+from federation.session_doubts import Doubts
 from federation.session_effects import (
     Acknowledged,
     Close,
@@ -79,12 +79,13 @@ class Session:
         self.last_level_ms: int | None = None
         self._state = state
         self._settings = settings
-        self._scope = LinkScope(state, settings.domain, settings.controller, settings.peer_role)
-        self._intake = Intake(state, self._scope, settings.budget_of)
-        self._comparison = Comparison(state, self._scope.is_shared)
+        #: Which streams travel on this link.
+        self.scope = LinkScope(state, settings.domain, settings.controller, settings.peer_role)
+        self._intake = Intake(state, self.scope, settings.budget_of)
+        self._comparison = Comparison(state, self.scope.is_shared)
         self._outbox = Outbox(
             state,
-            self._scope.is_sent,
+            self._is_sent_now,
             settings.batch_events,
             MAX_PUT_BY_BYTES[settings.peer_role],
         )
@@ -94,22 +95,16 @@ class Session:
         self._control_live_until_ms = 0
         #: Events still to come of the backlog that the peer announced. At 0 the peer's place among the replays is free.
         self._replay_events = 0
-        self._inbox = Inbox(self._scope.may_bring)
+        self._inbox = Inbox(self.scope)
         self._acknowledgements = Acknowledgements(
             state,
             settings.domain,
-            self._scope,
+            self.scope,
             self._outbox,
             self._inbox,
             keeps_values=settings.keeps_values,
         )
-        #: Positions that differ at the peer, of streams whose valid version this controller decides.
-        self._differing: list[PeerPosition] = []
-        #: Streams that a child holds further than this log, by writers unknown here. A writer may be above or below the
-        #: child.
-        self._of_strangers: set[StreamId] = set()
-        #: Keys of this controller that are not known yet, but signed events that the peer returned.
-        self._awaited_keys: set[str] = set()
+        self._doubts = Doubts(self.scope)
         #: Frames that arrived during the comparison; None if none is running. The peer's credit limits their size.
         self._kept_frames: list[sync_pb2.Frame] | None = None
         self._last_sent_ms = 0
@@ -169,8 +164,7 @@ class Session:
         """Handles new commits in the log."""
         if self.phase is not Phase.SYNCING:
             return []
-        keys, me = self._state.keys, self._state.controller
-        if self._is_due_from_child() or any(keys.knows(me, each) for each in self._awaited_keys):
+        if self._doubts.can_be_settled(tree_changed=tree_changed):
             message = "who wrote what the peer holds is known now; positions are compared anew"
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
         if tree_changed:
@@ -187,21 +181,22 @@ class Session:
             effects.extend(self.received(frame, now_ms, clock))
         return self._out(effects, now_ms)
 
-    def ingested(self, streams: Iterable[StreamId], size: int, now_ms: int) -> list[Effect]:
+    def ingested(self, streams: Collection[StreamId], size: int, now_ms: int) -> list[Effect]:
         """Acknowledges the runs of an `Ingest`, which are now durable here, and returns their credit."""
         if self.phase is Phase.CLOSED:
             return []
+        self._doubts.note_ingested(streams)
         self._credit.gave_back(size)
         credit = self._intake.credit(size, now_ms)
         return self._out(sends([*self._acknowledgements.frames(streams), credit]), now_ms)
 
     def await_key(self, key_id: str) -> None:
         """Ends the session once this key of this controller is known, so that the peer sends again what it signed."""
-        self._awaited_keys.add(key_id)
+        self._doubts.awaited_keys.add(key_id)
 
     def shares(self, domain: str) -> bool:
         """Tells whether the data of a domain travels on this link."""
-        return self._scope.is_shared(domain)
+        return self.scope.is_shared(domain)
 
     def hold(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
         """Delays the acknowledgement of a telemetry event until the missing chunks that it names are settled."""
@@ -281,11 +276,8 @@ class Session:
     @property
     def has_given_back(self) -> bool:
         """Tells whether this controller has received all its own events that the peer held when the session began."""
-        return (
-            self.phase is Phase.SYNCING
-            and self._kept_frames is None
-            and all(self._state.received(s) >= sequence for s, sequence, *_ in self._differing)
-        )
+        is_live = self.phase is Phase.SYNCING and self._kept_frames is None
+        return is_live and self._doubts.is_given_back
 
     @property
     def acked(self) -> Mapping[StreamId, int]:
@@ -337,7 +329,7 @@ class Session:
         self.peer = hello.controller
         self.peer_domain = hello.domain
         self.peer_replica = hello.replica
-        self._scope.peer, self._scope.peer_domain = hello.controller, hello.domain
+        self.scope.peer, self.scope.peer_domain = hello.controller, hello.domain
         self._outbox.may_lack_events = REMOVED_EVENTS_VERSION in hello.versions
         self._credit.opened(hello.credit_bytes)
         self._intake.opened(hello.controller)
@@ -359,41 +351,19 @@ class Session:
         return [Send(sync_pb2.Frame(have_positions=page)) for page in self._comparison.positions()]
 
     def _on_positions(self, have: sync_pb2.HavePositions, now_ms: int) -> list[Effect]:
-        if len(self._outbox.sent) + len(have.positions) > MAX_STREAMS:
-            raise PeerError(f"more than {MAX_STREAMS} streams were named")
         for position in have.positions:
             stream = stream_from_message(position.stream)
-            self._acknowledgements.position(stream, position.sequence)
-            self._note_difference(stream, position)
+            has_room = stream in self._state.streams or len(self._outbox.sent) < MAX_STREAMS
+            if has_room and self.scope.may_hold(stream.domain):
+                self._acknowledgements.position(stream, position.sequence)
+                self._doubts.note_position(stream, position)
         if not have.last:
             return []
         self._take(Step.POSITIONED)
-        if self._differing:
+        if self._doubts.differing:
             self._kept_frames = []
-            return [Compare(self._differing)]
+            return [Compare(self._doubts.differing)]
         return self._goes_live(now_ms)
-
-    def _note_difference(self, stream: StreamId, position: sync_pb2.StreamPosition) -> None:
-        state = self._state
-        here = state.received(stream), state.chain_hash(stream)
-        with_parent = self._settings.peer_role is PeerRole.PARENT
-        is_known = bool(state.keys.domains_of(stream.origin.controller))
-        if not with_parent and position.sequence > here[0] and not is_known:
-            self._of_strangers.add(stream)
-        if (position.sequence, position.chain_hash) != here and is_compared(
-            state, stream, self.peer, with_parent=with_parent
-        ):
-            self._differing.append(peer_position(stream, position))
-
-    def _is_due_from_child(self) -> bool:
-        """Tells whether a writer that was unknown is known now and is not below the child.
-
-        Then only the child's log may hold what that writer wrote.
-        """
-        state, of_strangers = self._state, self._of_strangers
-        known = {s for s in of_strangers if state.keys.domains_of(s.origin.controller)}
-        of_strangers -= known
-        return any(is_compared(state, stream, self.peer, with_parent=False) for stream in known)
 
     def _goes_live(self, now_ms: int) -> list[Effect]:
         self._outbox.reposition()
@@ -425,10 +395,24 @@ class Session:
             self._outbox.hold_back(lanes_of(self.waits), self._acknowledgements.acked)
 
     def _on_ack(self, ack: sync_pb2.Ack, now_ms: int) -> list[Effect]:
+        known = len(self.acked)
         positions = self._acknowledgements.take(ack, self.peer_domain, now_ms)
-        return [Acknowledged(ack.durable_at, positions)]
+        effects: list[Effect] = [Acknowledged(ack.durable_at, positions)]
+        if len(self.acked) > known and self.peer_role is PeerRole.PARENT:
+            self._outbox.reposition()
+            effects += self._pump(now_ms)
+        return effects
 
     # Decisions.
+
+    def _is_sent_now(self, stream: StreamId) -> bool:
+        """The other lanes of a new domain wait until the parent has taken its declaration: it may decline it."""
+        return self.scope.is_sent(stream) and (
+            self.peer_role is PeerRole.CHILD
+            or stream.lane is Lane.CONTROL
+            or self._acknowledgements.agree_on(stream.domain)
+            or stream.domain in (self.scope.link, *self.scope.above)
+        )
 
     def _pump(self, now_ms: int) -> list[Effect]:
         """Sends what the credit allows. Reads more of the log when nothing urgent waits."""

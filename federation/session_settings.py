@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from federation.child_limits import ChildBudget
@@ -41,6 +41,8 @@ class Settings:
     peer_role: PeerRole
     #: Allowed peers: controller -> domain that it serves. An empty domain allows any.
     peers: Mapping[str, str]
+    #: Configured peers that may not connect: controller -> why.
+    refused: Mapping[str, str] = field(default_factory=dict)
     #: True in continuous mode. False if the session ends when both sides are in sync.
     keep_open: bool = True
     batch_events: int = 0

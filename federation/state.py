@@ -35,6 +35,7 @@ from federation.merge import (
     weight_of,
     winner_of,
 )
+from federation.names import placements_that_may_turn
 from federation.plain_writes import merge_plain
 from federation.progress import Merges, Progress
 from federation.requests import RememberedRequests
@@ -421,6 +422,9 @@ class State:
         if aspect == "admission":
             capped = self.admissions.put(stream.domain, write.body())
             self._rivals_may_turn(capped, applied)
+            return
+        if aspect == "name_clash":
+            applied.keys += placements_that_may_turn(self, key)
             return
         if aspect == "authority":
             self._put_authority(key, applied)

@@ -14,6 +14,7 @@ from controller.config.history import KeptHistory
 from controller.eventlog.errors import LogError
 from controller.fleet.facts import optional_timestamp, set_span, timestamp
 from controller.fleet.twin.fields import check_domain_filter
+from controller.replica.children import refused_children
 from controller.replica.replica import Replica
 from controller.replica.retention import history_of
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -179,7 +180,8 @@ class ControllerService(Part):
     async def _peer(self, view: PeerView) -> controller_pb2.Peer:
         exchanged = await asyncio.to_thread(self._ledger.peer, view.controller)
         debt, now_ms = view.debt, wall_clock_ms()
-        if debt is None and exchanged is not None:
+        is_refused = view.controller in refused_children(self._replica.config, self._replica.state)
+        if debt is None and exchanged is not None and not is_refused:
             debt = self._debt_by_bundle(view.controller, now_ms)
         peer = controller_pb2.Peer(
             controller=view.controller,

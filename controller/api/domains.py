@@ -71,6 +71,7 @@ from federation.errors import (
     WrongState,
 )
 from federation.identifiers import Key
+from federation.names import lost_in
 from federation.state import Applied, State
 from federation.transfers import authority_key, transfer, transferable, unknown_target
 from souverix.internal.v1 import facts_pb2
@@ -441,7 +442,9 @@ def _require_children(spec: domain_pb2.DomainSpec, children: Container[str]) -> 
 
 def _require_new(facts: Facts, domain: str) -> None:
     subject = f"domains/{domain}"
-    if domain in state_of(facts).authority.records or facts.siblings(authority_key(domain)):
+    state = state_of(facts)
+    is_taken = domain in state.authority.records or lost_in(state, subject)
+    if is_taken or facts.siblings(authority_key(domain)):
         raise AlreadyExists(
             f"{subject} is taken, or was once; ids are never used again", subject=subject
         )

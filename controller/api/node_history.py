@@ -11,7 +11,7 @@ from controller.api.node_past import OutOfReach, PastReader, Walk
 from controller.api.paging import Room, bad_token, page_of
 from controller.api.services import Part
 from controller.auth.caller import Caller
-from controller.fleet.facts import effective_ms, home_of, set_time
+from controller.fleet.facts import domains_of, effective_ms, home_of, set_time
 from controller.fleet.twin.fields import id_in_name
 from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
 from controller.readmodel.lineage import Place, places_of
@@ -133,7 +133,7 @@ def _newest(state: State, subject: str, aspects: frozenset[str]) -> list[Place]:
     """Returns the current events of a node, in every domain it lived in. The search for older events starts there."""
     return [
         place
-        for domain in state.domains_of_subject.get(subject, ())
+        for domain in domains_of(state, subject)
         for aspect, siblings in state.table.glance(domain, subject).items()
         if aspect in aspects
         for place in places_of(Key(domain, subject, aspect), siblings)

@@ -15,6 +15,7 @@ import grpc
 
 from controller.auth.authorizer import Sees
 from controller.errors.exceptions import ServiceError
+from controller.fleet.facts import domains_of
 from controller.fleet.resource import POLICY
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -250,7 +251,7 @@ async def facts_at(
     Raises `ServiceError` or `LogError`.
     """
     state = replica.state
-    domains = {d for subject in subjects for d in state.domains_of_subject.get(subject, ())}
+    domains = {d for subject in subjects for d in domains_of(state, subject)}
     above = _with_those_above(state, domains)
     told = subjects[0] if len(subjects) == 1 else f"one of {len(subjects)} nodes"
     keys = _keys_behind(state, subjects, above)
@@ -408,7 +409,7 @@ def _keys_behind(state: State, subjects: Iterable[str], above: Iterable[str]) ->
     keys = [
         Key(domain, subject, aspect)
         for subject in subjects
-        for domain in state.domains_of_subject.get(subject, ())
+        for domain in domains_of(state, subject)
         for aspect in NODE_ASPECTS
     ]
     for domain in above:

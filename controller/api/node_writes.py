@@ -9,7 +9,7 @@ from controller.api.kept_data import leave_out_kept
 from controller.api.services import Part
 from controller.api.writes import made_id, write
 from controller.auth.caller import Caller
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, body_of, forwarded_from, timestamp
 from controller.fleet.rollout.attempts import IN_PROGRESS, State, attempt_key
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.domain import check_domain
@@ -241,12 +241,13 @@ def change_of(
     """Returns a write of an existing node, which must have the requested etag. Raises `InvalidWrite`, `NotFound`."""
     named = request.node if isinstance(request, node_pb2.UpdateNodeRequest) else request
     subject = f"nodes/{id_in_name(named.name, 'nodes')}"
+    within = forwarded_from(replica.state, caller.via)
     # A repeated request goes to the domain of the first one: the node may be deleted or moved since.
     earlier = replica.state.requests.get((caller.principal, request.request_id))
     domain = (
         earlier.stream.domain
         if earlier is not None and earlier.subject == subject
-        else required_node(replica.state, subject).home.domain
+        else required_node(replica.state, subject, within).home.domain
     )
 
     def check_and_decide(draft: WriteContext) -> None:
@@ -266,7 +267,7 @@ async def write_node(
     def show(facts: Facts, reply: Any) -> None:
         if "node" not in reply.DESCRIPTOR.fields_by_name:
             return
-        at = find_node(facts, change.subject, also_in=change.domain)
+        at = find_node(facts, change.subject, within=change.domain)
         if at is None:  # Deleted since: the reply has the receipt only.
             return
         freshness = freshness_of(replica)

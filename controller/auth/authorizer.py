@@ -15,6 +15,7 @@ from controller.auth.methods import METHODS, OPEN_SERVICES
 from controller.auth.roles import Role
 from controller.auth.scope import NOT_KNOWN, Place, domains_of, root_of, stated_domains
 from controller.errors.exceptions import AccessDenied
+from controller.fleet.facts import forwarded_from
 from federation.state import Applied, State
 
 #: How many domains the message of a denial names.
@@ -80,7 +81,8 @@ class Authorizer:
                 raise _denied(method, caller.principal, text)
             return
         bearing = self.bearing_of(caller)
-        domains = domains_of(rule.place, request, self._state, self._own_domain)
+        within = forwarded_from(self._state, caller.via)
+        domains = domains_of(rule.place, request, self._state, self._own_domain, within)
         if not domains and rule.place is Place.LISTED:
             self._narrow(method, request, bearing, rule.role)
             return
@@ -201,7 +203,7 @@ class Authorizer:
         """Returns who calls, and the limits of its grants: the subtrees of its issuer and of who forwarded it."""
         bounds = [caller.issued_by] if caller.issued_by else []
         if caller.via:
-            bounds.append(self._state.authority.domain_served_by(caller.via[0]) or "")
+            bounds.append(forwarded_from(self._state, caller.via))
         return Bearing(caller.principal, tuple(bounds), caller.groups)
 
     def grants(self) -> Grants:

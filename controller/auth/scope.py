@@ -75,8 +75,13 @@ def place_of(method: MethodDescriptor, scope: int) -> Place:
     return next((place for field, place in _BY_FIELD.items() if field in fields), Place.OWN)
 
 
-def domains_of(place: Place, request: Any, state: State, own_domain: str) -> set[str]:
-    """Returns the domains in which a request acts. Empty for `ANYWHERE`, and for a list of all domains."""
+def domains_of(
+    place: Place, request: Any, state: State, own_domain: str, within: str = ""
+) -> set[str]:
+    """Returns the domains in which a request acts. Empty for `ANYWHERE`, and for a list of all domains.
+
+    `within` is the subtree from which it was forwarded. A request about one node means the node there.
+    """
     match place:
         case Place.ANYWHERE:
             return set()
@@ -87,13 +92,16 @@ def domains_of(place: Place, request: Any, state: State, own_domain: str) -> set
         case Place.LISTED:
             return {request.domain} if request.domain else set()
         case Place.NAME:
-            return _domains_named(request.name, state, own_domain)
+            return _domains_named(request.name, state, own_domain, within)
         case Place.UPDATED:
-            return _domains_named(updated(request).name, state, own_domain)
+            return _domains_named(updated(request).name, state, own_domain, within)
         case Place.NODE:
             return _domains_named(_node_name(request.node), state, own_domain)
         case Place.NAME_AND_DOMAIN:
-            return {*_domains_named(request.name, state, own_domain), request.domain or own_domain}
+            return {
+                *_domains_named(request.name, state, own_domain, within),
+                request.domain or own_domain,
+            }
         case Place.PARENT:
             return {_parent_in(request, state, own_domain)}
         case Place.ITEMS:
@@ -135,12 +143,12 @@ def root_of(state: State, own_domain: str) -> str:
     return path[0] if path else own_domain
 
 
-def _domains_named(name: str, state: State, own_domain: str) -> set[str]:
+def _domains_named(name: str, state: State, own_domain: str, within: str = "") -> set[str]:
     kind, _, rest = name.partition("/")
     if kind == "domains":
         return {rest.partition("/")[0] or own_domain}
     if kind == "nodes":
-        home = home_of(state, name)
+        home = home_of(state, name, within)
         return {home.domain if home is not None else NOT_KNOWN}
     return set(state.domains_of_subject.get(name, ())) or {NOT_KNOWN}
 

@@ -20,6 +20,7 @@ from federation.codec import Write
 from federation.conflicts import ConflictLedger
 from federation.identifiers import Key, as_key
 from federation.merge import Siblings, concurrent_writes, winner_of
+from federation.node_chains import chains_of
 from federation.scan import Scan
 from federation.state import State
 from federation.streams import own_stream
@@ -28,7 +29,7 @@ from souverix.internal.v1 import event_pb2
 #: Length of an etag in hexadecimal digits, the same as in `federation/`.
 ETAG_DIGITS = 20
 
-#: Size of the caches for decoded placements and existences. Every call about a node needs both. The key is the event's
+#: Size of the cache for decoded existences. Every call about a node needs one. The key is the event's
 #: bytes, which never change. There is room for as many nodes as the store keeps in memory; each takes about 700 bytes.
 REMEMBERED_FACTS = 20_000
 
@@ -48,7 +49,7 @@ class Home(NamedTuple):
 
     domain: str
     epoch: int
-    #: True if more than one domain claims the node: two controllers that could not reach each other used the same id.
+    #: True if more than one domain claims the node: two controllers that could not reach each other have moved it.
     disputed: bool = False
 
 
@@ -78,30 +79,34 @@ def body_of(facts: Facts, key: Key) -> Any:
 
 
 def domains_of(facts: Facts, subject: str) -> list[str]:
-    """Returns the domains in which events about the subject are known."""
-    return list(state_of(facts).domains_of_subject.get(subject, ()))
+    """Returns the domains in which events about the subject are known, without those of another node with its id."""
+    state = state_of(facts)
+    domains = state.domains_of_subject.get(subject, ())
+    if len(domains) < 2 or not subject.startswith("nodes/"):
+        return list(domains)
+    chains = chains_of(state, state, subject, domains)
+    return list(chains[0].domains if chains else domains)
 
 
-def home_of(facts: Facts, subject: str, also_in: str = "") -> Home | None:
-    """Returns the domain a node lives in, or None if no placement is known here.
+def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "") -> Home | None:
+    """Returns the domain a node lives in, or None if that is not known here (see `federation.node_chains`).
 
-    `also_in` names one more domain to search, for a node that has no committed event there yet. If several domains
-    claim the node, the placement with the highest epoch wins, then the oldest. All controllers that know the same
-    claims choose the same domain.
+    Of several nodes with one id, the owner is meant, unless another one lives in the subtree `within`, or has
+    `lived_in` a domain. The node may have no committed event in `within` yet.
     """
-    domains = state_of(facts).domains_of_subject.get(subject, ())
-    best: tuple[int, int, str] | None = None
-    claims = 0
-    for domain in (*domains, also_in) if also_in and also_in not in domains else domains:
-        winner = facts.winner(as_key((domain, subject, "placement")))
-        if winner is None:
-            continue
-        epoch, placed_in = _placement_in(winner.raw)
-        claims += placed_in == domain
-        claim = (epoch, -winner.stamp, placed_in)
-        if best is None or claim > best:
-            best = claim
-    return Home(best[2], best[0], claims > 1) if best is not None else None
+    state = state_of(facts)
+    domains = state.domains_of_subject.get(subject, ())
+    if within and within not in domains:
+        domains = (*domains, within)
+    for chain in chains_of(state, facts, subject, domains, within):
+        if not lived_in or lived_in in chain.domains:
+            return Home(chain.home, chain.epoch, chain.claims > 1) if chain.home else None
+    return None
+
+
+def forwarded_from(state: State, via: Sequence[str]) -> str:
+    """Returns the subtree in which a forwarded request means its ids, or an empty string. `via` is its way."""
+    return (state.authority.domain_served_by(via[0]) or "") if via else ""
 
 
 def resource_name(domain: str, subject: str) -> str:
@@ -113,13 +118,6 @@ def exists(facts: Facts, domain: str, subject: str) -> bool:
     """Tells whether the subject exists in the domain."""
     winner = facts.winner(as_key((domain, subject, "existence")))
     return winner is not None and _existence_in(winner.raw)
-
-
-@functools.lru_cache(maxsize=REMEMBERED_FACTS)
-def _placement_in(raw: bytes) -> tuple[int, str]:
-    """Returns the epoch and the domain of a placement event."""
-    placement = event_pb2.Event.FromString(raw).placement
-    return placement.epoch, placement.domain
 
 
 @functools.lru_cache(maxsize=REMEMBERED_FACTS)

@@ -33,12 +33,14 @@ from controller.fleet.attention.controllers import (
     judge_root,
     judge_streams,
 )
+from controller.fleet.attention.names import judge_children
 from controller.fleet.attention.queue import AttentionQueue
 from controller.fleet.attention.rules import Limits, Weights
 from controller.fleet.attention.sources import FactSources
 from controller.fleet.facts import home_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.readmodel.attention_candidates import attesting, run_out, suspects
+from controller.replica.children import refused_children
 from controller.replica.replica import Replica
 from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -256,6 +258,7 @@ class AttentionFeed:
             found += (judge_backlog(each, limits) for each in self._backlogs(now_ms))
         found += judge_streams(state, domain, limits, now_ms)
         found += judge_root(state, state.controller, domain, now_ms)
+        found += judge_children(refused_children(self._replica.config, state), domain, now_ms)
         found += self._room(now_ms)
         backups = self._replica.backups
         if backups is not None:

@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError
 from controller.config.sections import ChildSection, ConfigError
 from controller.pki.root_of_trust import is_genesis_waiting
 from controller.reconcilers.trust_anchors import TrustAnchors
+from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
@@ -123,8 +124,11 @@ def _write_genesis(proposal: Proposal, genesis: facts_pb2.Genesis, principal: st
 def _declare_child(
     proposal: Proposal, child: ChildSection, replica: Replica, principal: str
 ) -> None:
-    """Declares a child's domain. If the domain exists, grants the child's key if it is new."""
+    """Declares a child's domain, or grants a new key in it. Does neither for a child whose ids are taken."""
     state = replica.state
+    if why := refused_children(replica.config, state).get(child.controller):
+        _log.error("a child is refused", extra={"child": child.controller, "reason": why})
+        return
     public_key = bytes.fromhex(child.public_key)
     record = audit_pb2.AuditRecord(
         principal=principal,

@@ -10,6 +10,7 @@ from controller.fleet.connectivity.peer_links import Contact, PeerChange, PeerLi
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.facts import body_of, timestamp
 from controller.fleet.twin.hops import Hop, link_key
+from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.patient_commits import commit
 from controller.replica.replica import Replica
@@ -53,7 +54,8 @@ class PeerLinkRecorder:
         if config.parent is not None:
             yield Hop(me, config.parent.controller, config.controller.domain)
         domains = {child.controller: child.domain for child in config.children}
-        for controller in sorted(domains.keys() | self._links.children.keys()):
+        refused = refused_children(config, self._replica.state)
+        for controller in sorted((domains.keys() | self._links.children.keys()) - refused.keys()):
             domain = domains.get(controller) or table.domain_served_by(controller)
             if domain is not None and table.path_of(domain) is not None:
                 yield Hop(me, controller, domain)

@@ -18,6 +18,7 @@ from controller.pki.authority_files import (
     read_authorities,
 )
 from controller.reconcilers.reconciler import Outcome, Reconciler
+from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
@@ -48,7 +49,7 @@ class TrustAnchors(Reconciler[AuthorityFile]):
 
     async def state_all(self, journal: Journal) -> None:
         """Publishes the authorities that are not published yet. Raises `ConfigError` and journal errors."""
-        for file in self._files:
+        for file in filter(self._is_published, self._files):
             certificates = await self._read(file)
             await journal.submit(
                 partial(self._write, domain=file.domain, certificates=certificates)
@@ -57,7 +58,7 @@ class TrustAnchors(Reconciler[AuthorityFile]):
     async def reconcile(self, key: AuthorityFile) -> Outcome:
         """See `Reconciler.reconcile`."""
         stamp = stamp_of(key.path)
-        if key in self._stamps and stamp == self._stamps[key]:
+        if (key in self._stamps and stamp == self._stamps[key]) or not self._is_published(key):
             return LOOK_S
         certificates = await self._read(key)
         stated = self.state.winner(_fact_of(key.domain))
@@ -65,6 +66,12 @@ class TrustAnchors(Reconciler[AuthorityFile]):
             return partial(self._write, domain=key.domain, certificates=certificates)
         self._stamps[key] = stamp
         return LOOK_S
+
+    def _is_published(self, file: AuthorityFile) -> bool:
+        """The authority of a refused child must not replace that of the domain that owns the id."""
+        config = self.replica.config
+        refused = refused_children(config, self.state)
+        return all(c.domain != file.domain for c in config.children if c.controller in refused)
 
     async def _read(self, file: AuthorityFile) -> tuple[bytes, ...]:
         held, own = self.replica.credentials, self.replica.config.controller.domain

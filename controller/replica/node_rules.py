@@ -55,11 +55,11 @@ def freshness_of(replica: Replica) -> Freshness:
     )
 
 
-def required_node(facts: Facts, subject: str) -> NodeAt:
-    """Returns the node. Raises `NotFound`, which names the node's present domain if it is known."""
-    at = find_node(facts, subject)
+def required_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
+    """Returns the node; `within` is as for `home_of`. Raises `NotFound`, which names its domain if that is known."""
+    at = find_node(facts, subject, within)
     if at is None:
-        home = home_of(facts, subject)
+        home = home_of(facts, subject, within)
         metadata = {"subject": subject}
         where = "is not known here"
         if home is not None:
@@ -77,7 +77,7 @@ def required_node(facts: Facts, subject: str) -> NodeAt:
 
 def node_in(facts: Facts, subject: str, domain: str) -> NodeAt:
     """Returns the node if it still lives in the domain to which the write was sent. Raises `NotFound`, `WrongState`."""
-    at = required_node(facts, subject)
+    at = required_node(facts, subject, domain)
     if at.home.domain != domain:
         raise WrongState(
             f"{subject} was moved to domain {at.home.domain} just now; repeat the request",

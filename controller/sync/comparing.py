@@ -80,7 +80,12 @@ class StreamComparison:
             found = await self._run(fork_search.answer(state, frame.find_fork))
             self._send(sync_pb2.Frame(fork_found=found))
         elif frame.HasField("show_run"):
-            self._check_kept(stream_from_message(frame.show_run.after.stream))
+            stream = stream_from_message(frame.show_run.after.stream)
+            self._check_kept(stream)
+            if self._session.peer_role is PeerRole.CHILD and not self._session.scope.is_sent(
+                stream
+            ):
+                raise PeerError(f"{stream} is not for this child to see")
             shown = await self._run(fork_search.show(state, frame.show_run))
             self._send(sync_pb2.Frame(run_shown=shown))
         elif frame.HasField("truncate"):

@@ -19,6 +19,7 @@ from controller.scheduling.tasks import end
 from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
 from federation.backoff import Backoff
+from federation.names import is_declined
 from federation.session import Session
 from federation.session_effects import Close
 from federation.session_settings import HEARTBEAT_MS, PeerRole, Settings
@@ -255,6 +256,7 @@ class Dialer:
             max(0, held.received - durability.reached(parent, stream))
             for stream, held in state.streams.items()
             if state.authority.is_within(stream.domain, own)
+            and not is_declined(state, own, stream.domain)
         )
 
     async def _pause(self, pause_s: float) -> None:

@@ -27,6 +27,7 @@ from controller.telemetry.sessions import SessionTrace
 from federation.codec import stream_from_message
 from federation.errors import InvalidWrite, PeerError
 from federation.identifiers import StreamId
+from federation.name_claims import receive_on_link
 from federation.outbox import LogReading
 from federation.proposal import Proposal
 from federation.receipt import Receipt
@@ -301,12 +302,12 @@ class SessionDriver:
         """Submits runs to the journal, and acknowledges them once they are durable. A gap ends the session, so that the
         next one compares positions again.
         """
-        peer = self.session.peer
-        self._links.arriving(self, effect.runs)
+        scope = self.session.scope
+        self._links.arriving(self, [r for r in effect.runs if scope.may_hold(r.stream.domain)])
         examined = [self._examiner.examine(run) for run in effect.runs]
 
         def receive(proposal: Proposal) -> list[Receipt]:
-            return [proposal.receive(peer, findings.run, findings) for findings in examined]
+            return [receive_on_link(proposal, scope, each.run, each) for each in examined]
 
         try:
             with self._trace.ingest(effect.runs, effect.size) as span:
@@ -316,7 +317,7 @@ class SessionDriver:
             return
         streams = [stream_from_message(run.stream) for run in effect.runs]
         for stream, run, receipt in zip(streams, effect.runs, committed.value, strict=True):
-            if receipt in (Receipt.QUARANTINED, Receipt.NO_ROOM, Receipt.KEY_AWAITED):
+            if receipt not in (Receipt.TAKEN, Receipt.REPEATED, Receipt.GAP):
                 self._quarantined.add(stream)
                 if receipt is Receipt.NO_ROOM:
                     self._no_room.add(stream)

@@ -12,6 +12,7 @@ import grpc
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import current_client
 from controller.errors.exceptions import JournalClosed
+from controller.replica.children import refused_children
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
 from controller.sync.driver import FAREWELL_S, SessionDriver
@@ -100,6 +101,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 keeps_values=True,
                 peer_role=PeerRole.CHILD,
                 peers=self._possible_peers(),
+                refused=refused_children(config, self._replica.state),
                 admission=admission,
                 budget_of=self._links.budgets.of,
             ),

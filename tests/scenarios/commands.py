@@ -364,7 +364,7 @@ class Commands:
         self._output.tell(
             f"{at} => {to}", f"volume {volume}: {words.events_in(runs) or 'no events'}"
         )
-        follower = Follower(importer.state, back.may_bring)
+        follower = Follower(back)
         for run in runs:
             follower.stand(run)
         if follower.missing:

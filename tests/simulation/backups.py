@@ -25,6 +25,7 @@ from federation.proposal import Proposal
 from federation.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import node_pb2
+from tests.simulation.history import SHARED_IDS
 from tests.simulation.network import DOWN, SLOW_MS, UP
 from tests.simulation.world import InvariantViolated
 
@@ -200,8 +201,8 @@ class Backups:
         overlay: dict[Key, tuple[Write, ...]] = {}
         self._repairs += bool(built.commit.repair.truncations)
         for (stream, _), run in built.prepared.items():
-            if stream.origin != origin:
-                continue  # It came from another controller.
+            if stream.origin != origin or stream.domain in SHARED_IDS:
+                continue  # It came from another controller, or may never reach the root.
             for write in run.writes:
                 assert write is not None
                 event = _event(stream.domain, write)

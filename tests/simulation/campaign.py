@@ -64,7 +64,8 @@ class Summary:
             f"writes={figures.writes} conflicts={figures.conflicts} transfers={figures.transfers} "
             f"crashes={figures.crashes} cuts={figures.cuts} rotations={figures.rotations} "
             f"expulsions={figures.expulsions} forgeries={figures.forgeries} restores={figures.restores} "
-            f"dropped={figures.dropped} removed={figures.removed} failures={len(self.failures)}"
+            f"dropped={figures.dropped} removed={figures.removed} "
+            f"clashes={figures.clashes} failures={len(self.failures)}"
         )
 
 

@@ -4,6 +4,7 @@ and claims authority, records conflicts. `tests/scenarios` uses the `write_…` 
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from federation.confirmations import confirm, confirmations_due
@@ -11,6 +12,8 @@ from federation.conflicts import conflict_record, conflicts_due
 from federation.deletions import lost_changes_due, show_lost_changes
 from federation.domains import DomainDeclaration, declare_domain
 from federation.dropped_events import drops_due
+from federation.name_claims import give_up, giving_up_due
+from federation.node_chains import clashes_due, record_clashes
 from federation.proposal import Proposal
 from federation.repair import reappend_overlooked
 from federation.state import Applied
@@ -47,6 +50,10 @@ def perform(replica: Replica, applied: Applied | None) -> None:
         replica.submit(show_lost_changes, _ignore)
     if any(confirmations_due(state, replica.controller.name)):
         replica.submit(confirm, _ignore)
+    if giving_up_due(state, replica.controller.domain):
+        replica.submit(give_up, _ignore)
+    if clashes_due(state, "nodes/twin"):
+        replica.submit(partial(record_clashes, subject="nodes/twin"), _ignore)
     replica.controller.fleet.rollouts.perform(replica)
 
 

@@ -9,6 +9,7 @@ from federation import fork_search
 from federation.codec import stream_from_message, stream_to_message
 from federation.errors import PeerError
 from federation.identifiers import StreamId
+from federation.name_claims import receive_on_link
 from federation.outbox import LogReading
 from federation.proposal import Proposal
 from federation.receipt import Receipt
@@ -231,11 +232,11 @@ class Endpoint:
         return self.session.read(commits, self._now())
 
     def _ingest(self, effect: Ingest) -> None:
-        peer = self.session.peer
+        peer, scope = self.session.peer, self.session.scope
         examined = [self._examine(run) for run in effect.runs]
 
         def receive(proposal: Proposal) -> list[Receipt]:
-            return [proposal.receive(peer, findings.run, findings) for findings in examined]
+            return [receive_on_link(proposal, scope, each.run, each) for each in examined]
 
         def answer(receipts: list[Receipt] | None, error: Exception | None) -> None:
             if not self.open:
@@ -253,6 +254,8 @@ class Endpoint:
                             "I11" if forged else "I15",
                             f"{self.replica.name} refuses an honest run of {stream} by {peer}",
                         )
+                elif receipt is Receipt.DECLINED:
+                    self._quarantined.add(stream)
                 elif receipt is Receipt.KEY_AWAITED:
                     self._quarantined.add(stream)
                     self.session.await_key(run.seal.key_id)

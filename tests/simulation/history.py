@@ -20,6 +20,10 @@ from tests.simulation.world import InvariantViolated
 Place = tuple[StreamId, int]
 
 
+#: Ids that several controllers give to domains. Only `tests.simulation.namesakes` checks what is in those domains.
+SHARED_IDS = ("staging", "testing", "edge")
+
+
 class Mastership(NamedTuple):
     """The mastership under which a write was made: where it began, whether the writer had it, and whether the writer
     knew last-write-wins as the domain's conflict strategy.
@@ -53,6 +57,7 @@ class Figures:
     #: Messages that told a child to wait, because it had reached its limit.
     waits: int = 0
     removed: int = 0
+    clashes: int = 0
 
     def add(self, other: Figures) -> None:
         """Adds the numbers of another simulation."""
@@ -101,6 +106,9 @@ class History:
                     if not self.figures.restores:
                         raise InvariantViolated("I3", f"{place} was written twice")
                     self.rewritten[place].append(self.writes[place])
+                if stream.domain in SHARED_IDS:
+                    self.writes[place] = write
+                    continue
                 limit = stamp_of(built.commit.time_ms + MAX_AHEAD_MS + 1)
                 # Lost events that are appended again keep their timestamp.
                 if write.stamp > limit and not self.figures.restores:

@@ -11,7 +11,7 @@ from federation.identifiers import StreamId
 from federation.state import Applied, State
 from federation.streams import ReceivedRun
 from souverix.internal.v1 import event_pb2
-from tests.simulation.history import History
+from tests.simulation.history import SHARED_IDS, History
 from tests.simulation.world import InvariantViolated
 
 
@@ -98,6 +98,8 @@ class ObservedState(State):
         if write.aspect == "genesis":
             self._granted.add(body.key.controller)
         self._terms[stream.domain] = max(self._terms.get(stream.domain, 0), record.term)
+        if stream.domain in SHARED_IDS:
+            return
         known = self._history.masters.setdefault(
             (stream.domain, tuple(record.since)), record.master_of_record
         )

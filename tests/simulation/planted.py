@@ -11,6 +11,8 @@ from typing import Any
 from unittest.mock import patch
 
 import federation.fork_search as fork_search_module
+import federation.name_claims as name_claims_module
+import federation.node_chains as node_chains_module
 import federation.progress as progress_module
 import federation.receipt as receipt_module
 import federation.state as state_module
@@ -26,6 +28,7 @@ from federation.conflicts import ConflictLedger
 from federation.domains import KnownStrategies
 from federation.forwarded_requests import ForwardedRequests
 from federation.keys import KeyRing
+from federation.link_scope import LinkScope
 from federation.merge import Siblings, Weight, weight_of
 from federation.outbox import Outbox
 from federation.progress import Progress
@@ -232,6 +235,14 @@ def _remove_current_values(original: Callable[..., Any]) -> Callable[..., Any]:
     return look_at
 
 
+def _forbid_foreign_domains(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda scope, stream: original(scope, stream) or scope.is_foreign(stream.domain)
+
+
+def _link_all_placements(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda state, placements: [tuple(placements)] if placements else []
+
+
 PLANTED: dict[str, PlantedBug] = {
     "last-come-wins": PlantedBug("I1", State, "winner", _last_come_wins),
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
@@ -279,6 +290,10 @@ PLANTED: dict[str, PlantedBug] = {
     "places-given-twice": PlantedBug("I18", Ledger, "free", _forget_given_places),
     "places-never-freed": PlantedBug("I19", run_module, "free_written_off", _always(None)),
     "waves-not-awaited": PlantedBug("I20", course_module, "why_not_next", _always("")),
+    "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
+    "parents-uncompared": PlantedBug("I21", name_claims_module, "_parents_of", _always(())),
+    "epochs-across-chains": PlantedBug("I21", node_chains_module, "_linked", _link_all_placements),
+    "nodes-fall-to-winner": PlantedBug("I21", node_chains_module, "_is_meant", _always(True)),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", Progress, "advance", _leave_blocked),
 }

@@ -22,7 +22,7 @@ from federation.state import Applied, State
 from souverix.internal.v1 import event_pb2
 from tests.simulation import duties
 from tests.simulation.endpoint import Endpoint
-from tests.simulation.history import Place
+from tests.simulation.history import SHARED_IDS, Place
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.observed_state import ObservedState
 from tests.simulation.world import InvariantViolated
@@ -389,7 +389,7 @@ class Replica:
 
     def _tell(self, applied: Applied) -> None:
         for stream, reason in applied.quarantined:
-            if reason not in EXPECTED:
+            if reason not in EXPECTED and stream.domain not in SHARED_IDS:
                 forged = stream in self.controller.fleet.history.forged
                 raise InvariantViolated(
                     "I11" if forged else "I15", f"{self.name} quarantines {stream}: {reason}"

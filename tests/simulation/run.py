@@ -11,6 +11,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.fleet import TICK_MS, Fleet
 from tests.simulation.history import Figures
 from tests.simulation.intrigue import Intrigue
+from tests.simulation.namesakes import Namesakes
 from tests.simulation.retention import Retention
 from tests.simulation.world import InvariantViolated, World
 
@@ -36,6 +37,10 @@ LIMITED = 0.25
 #: Share of runs in which controllers remove old events. They have neither restores nor revocations, because these reach
 #: further back than the history of a simulated fleet.
 SHORTENED = 0.25
+
+#: Share of runs in which controllers give the same ids. They have no revocations, because these void the domains that
+#: the revoking controller does not know.
+NAMESAKES = 0.25
 
 #: Shares of runs without key changes.
 UNTROUBLED = 0.4
@@ -63,7 +68,11 @@ def _play(world: World) -> Fleet:
     _plan(world, clients, faults)
     for _ in range(world.between(1, 4) if world.happens(LIMITED) else 0):
         world.after(world.between(0, FAULTY_MS), fleet.change_child_limit)
+    namesakes = Namesakes(fleet)
     fate = world.chance.random()
+    has_namesakes = world.happens(NAMESAKES)
+    if has_namesakes:
+        namesakes.plan(300, FAULTY_MS - 100)
     if fate < RESTORED:
         fleet.backups = Backups(fleet)
         fleet.backups.plan(300, FAULTY_MS - 100)
@@ -73,7 +82,7 @@ def _play(world: World) -> Fleet:
         for _ in range(world.between(10, 30)):
             world.after(world.between(0, FAULTY_MS - 100), clients.report)
     else:
-        _plan_intrigue(world, Intrigue(fleet), expels=True)
+        _plan_intrigue(world, Intrigue(fleet), expels=not has_namesakes)
     world.run_until(FAULTY_MS)
     faults.heal()
     world.trace("the fleet is healed")
@@ -83,6 +92,7 @@ def _play(world: World) -> Fleet:
     come_to_rest(world, fleet)
     fleet.rollouts.check()
     invariants.check(fleet)
+    namesakes.check()
     fleet.history.figures.events = world.events
     return fleet
 

@@ -27,7 +27,7 @@ AFTER_A_RESTORE = {"not-reappended", "old-versions-return", "versions-refused"}
 ROOT = Path(__file__).resolve().parents[2]
 
 #: The invariants that this simulation checks. Other tests check the rest.
-INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 21))}
+INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15, 22))}
 
 
 def check(summary: Summary, seeds: int) -> None:
@@ -45,6 +45,7 @@ def check(summary: Summary, seeds: int) -> None:
     assert summary.figures.full_logs > seeds / 4
     assert summary.figures.restores > seeds / 8
     assert summary.figures.waits > seeds / 8
+    assert summary.figures.clashes > seeds / 8
     assert summary.figures.removed > seeds / 2
 
 

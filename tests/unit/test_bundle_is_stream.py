@@ -155,7 +155,7 @@ def written(runs: Sequence[event_pb2.Run], directory: Path, chance: random.Rando
 def taken_in(data: bytes, observer: Observer) -> bool:
     """Takes a file in, unless something before it is missing."""
     reader = BundleReader(io.BytesIO(data), AnyKey())
-    follower = Follower(observer.state, lambda stream: True)
+    follower = Follower(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
     standings = [follower.stand(run) for content in reader.contents() for run in content.runs]
     assert set(standings) <= {Standing.NEW, Standing.APPLIED, Standing.GAP}
     if Standing.GAP in standings:

@@ -54,6 +54,8 @@ class Kind(enum.IntEnum):
     DISK_FULL = 50
     BACKUP_OVERDUE = 55
     CERTIFICATE_ENDING = 45
+    NAME_CLASH = 68
+    CHILD_REFUSED = 69
 
     @property
     def word(self) -> str:
@@ -76,7 +78,7 @@ UNDATED: Final = frozenset({
     Kind.NODE_UNHEALTHY, Kind.NODE_FLAPPING, Kind.NODE_CLOCK_OFF, Kind.NODE_SYNC_DEBT,
     Kind.CONTROLLER_SYNC_DEBT, Kind.CONTROLLER_CLOCK_OFF, Kind.STREAM_QUARANTINED,
     Kind.SUPPLY_CHAIN_VIOLATION, Kind.REVOKED_CALLER, Kind.ROOT_SUPERSEDED, Kind.DISK_FULL,
-    Kind.CHILD_LIMIT,
+    Kind.CHILD_LIMIT, Kind.CHILD_REFUSED,
     Kind.BACKUP_OVERDUE,
 })  # fmt: skip
 
@@ -92,6 +94,7 @@ FROM_FACTS: Final = frozenset(Kind) - {
     Kind.CONTROLLER_SYNC_DEBT,
     Kind.CONTROLLER_CLOCK_OFF,
     Kind.CHILD_LIMIT,
+    Kind.CHILD_REFUSED,
     Kind.STREAM_QUARANTINED,
     Kind.STREAM_WAITING,
     Kind.REVOKED_CALLER,

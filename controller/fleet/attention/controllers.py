@@ -28,6 +28,7 @@ from federation.bounds import STREAM_SEALED
 from federation.chain import key_id_of
 from federation.clock import wall_ms_of
 from federation.identifiers import Key
+from federation.names import is_stranded
 from federation.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2
@@ -210,7 +211,7 @@ def judge_streams(state: State, domain: str, limits: Limits, now_ms: int) -> Ite
     for stream, held in state.streams.items():
         refused = state.evidence.undecided(stream)
         quarantined = held.quarantine_reason not in ("", STREAM_SEALED) or refused > 0
-        if not (held.waiting or quarantined):
+        if not (held.waiting or quarantined) or is_stranded(state, stream):
             continue
         controller, incarnation = stream.origin
         lane = stream.lane.name.lower()

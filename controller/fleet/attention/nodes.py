@@ -309,10 +309,7 @@ class _Judge:
     def identity(self) -> None:
         node, severity = self._node, Severity.HIGH
         if node.claimed_twice_ms is not None:
-            words = (
-                "two domains claim it: its id was given twice while controllers were cut off from "
-                "each other"
-            )
+            words = "two domains claim it: controllers that were cut off from each other have both moved it"
             self._add(Kind.NODE_CLAIMED_TWICE, node.claimed_twice_ms, words, severity=severity)
         if node.refused_ms is not None:
             words = f"an agent that spoke for it was refused: {node.refused_words}"

@@ -67,6 +67,8 @@ GROUP_WORDS = {
     Kind.CONTROLLER_CUT_OFF: "controllers are cut off in {domain}",
     Kind.CONTROLLER_SYNC_DEBT: "controllers are far behind in {domain}",
     Kind.CONTROLLER_CLOCK_OFF: "controllers have a clock that is off in {domain}",
+    Kind.NAME_CLASH: "ids in {domain} have an owner elsewhere",
+    Kind.CHILD_REFUSED: "children of {domain} are refused, because their ids are taken",
     Kind.CHILD_LIMIT: "children have used up most of their limits in {domain}",
     Kind.STREAM_QUARANTINED: "streams have runs in quarantine in {domain}",
     Kind.STREAM_WAITING: "streams wait in {domain}",
@@ -99,6 +101,8 @@ GROUP_STEPS = {
     Kind.CONTROLLER_CUT_OFF: "souverixctl federation peers",
     Kind.CONTROLLER_SYNC_DEBT: "souverixctl federation peers",
     Kind.CONTROLLER_CLOCK_OFF: "souverixctl federation peers",
+    Kind.NAME_CLASH: "souverixctl attention --kind name-clash --domain {domain}",
+    Kind.CHILD_REFUSED: "souverixctl attention --kind child-refused --domain {domain}",
     Kind.CHILD_LIMIT: "souverixctl federation peers",
     Kind.STREAM_QUARANTINED: "souverixctl federation streams",
     Kind.STREAM_WAITING: "souverixctl federation streams",
@@ -336,7 +340,9 @@ class AttentionQueue:
 
 
 def _can_be_told_again(cause: Cause) -> bool:
-    return cause.subject.startswith(NODES) and cause.kind in FROM_FACTS
+    # The source of a clash is its fact, not the node.
+    is_of_node = cause.subject.startswith(NODES) and cause.kind is not Kind.NAME_CLASH
+    return is_of_node and cause.kind in FROM_FACTS
 
 
 def _as_first_seen(condition: Condition, bucket: _Bucket) -> Condition:

@@ -31,6 +31,8 @@ KIND_WEIGHTS: Final[Mapping[Kind, float]] = {
     Kind.NODE_AGENT_REFUSED: 15.0,
     Kind.NODE_REPORTS_DROPPED: 15.0,
     Kind.NODE_CLAIMED_TWICE: 15.0,
+    Kind.NAME_CLASH: 15.0,
+    Kind.CHILD_REFUSED: 15.0,
     Kind.REVOKED_CALLER: 15.0,
     Kind.CONFLICT_OPEN: 12.0,
     Kind.NODE_UNHEALTHY: 12.0,

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from controller.fleet.attention.conditions import Condition, Judgement, Kind, Severity
 from controller.fleet.attention.controllers import judge_drops, judge_hop, judge_set_back
+from controller.fleet.attention.names import judge_clash
 from controller.fleet.attention.nodes import judge_node
 from controller.fleet.attention.rules import Limits
 from controller.fleet.attention.twin_signals import History, TwinSignals
@@ -31,6 +32,7 @@ from controller.fleet.facts import (
 )
 from controller.fleet.pending_audit import SUPERSEDED_WRITE
 from controller.fleet.twin.node import HISTORY_ASPECTS
+from federation import names
 from federation.clock import wall_ms_of
 from federation.codec import Write
 from federation.identifiers import Key
@@ -294,6 +296,8 @@ class FactSources:
                 recorded = conflicts.recorded.get(subject.partition("/")[2])
                 if recorded is not None:
                     yield _conflict(recorded[0])
+        for key in applied.of(names.ASPECT, "existence", "placement"):
+            yield from self._clashes(key.subject.removeprefix(f"{names.COLLECTION}/"))
         if conflicts.open_keys or self._shown_conflicts:
             for key in applied.keys:
                 if key in conflicts.open_keys or key in self._shown_conflicts:
@@ -315,6 +319,12 @@ class FactSources:
                 yield f"rollout/{domain}/{subject}"
             for subject in state.subjects_of(domain, "drops"):
                 yield f"drops/{domain}/{subject}"
+            for subject in state.subjects_of(domain, names.COLLECTION):
+                yield f"clash/{domain}/{subject.partition('/')[2]}"
+
+    def _clashes(self, subject: str) -> Iterator[str]:
+        """Yields the sources about the id of a domain or a node."""
+        return (f"clash/{at}/{subject}" for at in names.lost_in(state_of(self._facts), subject))
 
     def of_authority(self) -> Iterator[str]:
         """Yields the sources that depend on the domain tree and the authority in it."""
@@ -357,6 +367,8 @@ class FactSources:
                 judged = judge_enrollment(facts, domain, subject, now_ms)
             case "rollout":
                 judged = judge_rollout(facts, domain, subject)
+            case "clash":
+                judged = judge_clash(facts, self._own_domain, domain, subject)
             case "transfer":
                 judged = judge_transfer(facts, domain, limits, now_ms)
             case "hop":

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 
+from controller.fleet.facts import domains_of
 from controller.fleet.twin.updates import tells_installation
 from federation.applied import Applied
 from federation.codec import Write
@@ -84,7 +85,7 @@ class Histories:
 
     def _all(self, subject: str) -> Iterable[tuple[str, Write]]:
         """Yields all known transitions of a subject, each with its domain."""
-        for domain in self._state.domains_of_subject.get(subject, ()):
+        for domain in domains_of(self._state, subject):
             at = (domain, subject)
             past = self._past(*at) if self._past is not None else []
             known = {(write.origin, write.sequence, write.aspect) for write in past}

@@ -234,9 +234,9 @@ class NodeAt(NamedTuple):
         return self.subject.partition("/")[2]
 
 
-def find_node(facts: Facts, subject: str, also_in: str = "") -> NodeAt | None:
-    """Returns a node, or None if it is deleted, or not known here. `also_in` is as for `home_of`."""
-    home = home_of(facts, subject, also_in)
+def find_node(facts: Facts, subject: str, within: str = "") -> NodeAt | None:
+    """Returns a node, or None if it is deleted, or not known here. `within` is as for `home_of`."""
+    home = home_of(facts, subject, within)
     if home is None or not exists(facts, home.domain, subject):
         return None
     return NodeAt(subject, home)

@@ -29,11 +29,13 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import finish
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.own_streams import OwnStreams
-from controller.sync.bundle.peers import BundlePeer, RingKeys, peer_of
+from controller.sync.bundle.peers import BundlePeer, RingKeys, link_with, peer_of
 from federation.bundles import Follower, Reread, Standing, held_positions
 from federation.clock import wall_ms_of
 from federation.codec import stream_from_message, stream_to_message
 from federation.errors import InvalidWrite
+from federation.link_scope import LinkScope
+from federation.name_claims import receive_on_link
 from federation.proposal import Proposal
 from federation.receipt import Receipt
 from federation.root_succession import Difference
@@ -67,7 +69,7 @@ _REFUSED = {
     ),
     Standing.OUT_OF_SCOPE: (
         "BUNDLE_OUT_OF_SCOPE",
-        "holds events of a domain that its exporter does not speak for. Nothing was taken in",
+        "holds events of a domain above its exporter. Nothing was taken in",
     ),
 }
 
@@ -141,12 +143,13 @@ class Importer:
             reader = await asyncio.to_thread(BundleReader, file, keys)
             manifest = reader.manifest
             peer = self._addressed(manifest)
+            scope = link_with(self._replica.config, self._replica.state, peer.controller)
             self._check_roots(manifest)
             own = None
             if peer.is_parent and not check_only:
                 own = OwnStreams(self._replica, peer.controller)
                 await own.check_held(manifest.held)
-            follower = Follower(self._replica.state, peer.scope.may_bring)
+            follower = Follower(scope)
             result = self.imported = await self._judge(reader, peer, follower, own)
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
@@ -160,7 +163,7 @@ class Importer:
                 contents = reader.contents(self._private)
                 for part in manifest.payloads:
                     await self._take_payload(reader, contents, part)
-                await self._take(reader, contents, peer, follower.read_again(), result)
+                await self._take(reader, contents, scope, follower.read_again(), result)
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._payloads_of(manifest))
@@ -233,7 +236,7 @@ class Importer:
         while (content := await asyncio.to_thread(next, contents, None)) is not None:
             for run in content.runs:
                 standing = _stand(follower, run)
-                if own is not None and own.covers(run):
+                if own is not None and own.covers(run) and standing is not Standing.DECLINED:
                     await own.take(run)
                     standing = Standing.APPLIED if standing is Standing.ROLLBACK else standing
                 if standing in _REFUSED:
@@ -258,12 +261,14 @@ class Importer:
         parts = [*zip(manifest.payloads, result.payloads, strict=True)]
         if result.missing or any(held.held_bytes < part.offset for part, held in parts):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GAP
-        elif follower.new_events or any(
-            held.held_bytes < part.offset + part.length for part, held in parts
+        elif (
+            follower.new_events
+            or follower.shows_clash
+            or any(held.held_bytes < part.offset + part.length for part, held in parts)
         ):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GOOD
         events = sum(segment.events for segment in manifest.segments)
-        result.events_repeated = events - follower.new_events
+        result.events_repeated = events - follower.new_events - follower.declined_events
         return result
 
     async def _payloads_of(self, manifest: bundle_pb2.Manifest) -> list[payload_pb2.Payload]:
@@ -304,7 +309,7 @@ class Importer:
         self,
         reader: BundleReader,
         contents: _Contents,
-        peer: BundlePeer,
+        scope: LinkScope,
         reread: Reread,
         result: controller_pb2.ImportResult,
     ) -> None:
@@ -312,11 +317,11 @@ class Importer:
         under_way: deque[_Proposed] = deque()
         try:
             while (content := await asyncio.to_thread(next, contents, None)) is not None:
-                await self._keep_values(content, peer)
+                await self._keep_values(content, scope)
                 for runs in _portions(content.runs):
                     if len(under_way) >= PROPOSALS_UNDER_WAY:
                         await self._settle_first(under_way, result)
-                    propose = self._propose(peer, reread, runs)
+                    propose = self._propose(scope, reread, runs)
                     under_way.append(asyncio.create_task(propose))
                     # Let the task start now, so that the proposals reach the journal in this order.
                     await asyncio.sleep(0)
@@ -328,19 +333,19 @@ class Importer:
             await finish(_settle(under_way, result))
 
     async def _propose(
-        self, peer: BundlePeer, reread: Reread, runs: Sequence[event_pb2.Run]
+        self, scope: LinkScope, reread: Reread, runs: Sequence[event_pb2.Run]
     ) -> Committed[list[_Taken]]:
         """Submits runs in the same way as a sync session. Leaves out those that the log already holds."""
         state = self._replica.state
         findings = []
         for run in runs:
             held = max(state.received(stream_from_message(run.stream)), run.first_sequence - 1)
-            if run.seal.sequence > held:
+            if run.seal.sequence > held or not scope.may_hold(run.stream.domain):
                 findings.append((run, reread.examine(run), run.seal.sequence - held))
 
         def receive(proposal: Proposal) -> list[_Taken]:
             return [
-                _Taken(proposal.receive(peer.controller, run, found), new_events)
+                _Taken(receive_on_link(proposal, scope, run, found), new_events)
                 for run, found, new_events in findings
             ]
 
@@ -365,11 +370,14 @@ class Importer:
                 "unapplied batches, and import the volume again when they are dealt with",
             )
 
-    async def _keep_values(self, content: bundle_pb2.Content, peer: BundlePeer) -> None:
-        """Stores blobs before the events that name them."""
+    async def _keep_values(self, content: bundle_pb2.Content, scope: LinkScope) -> None:
+        """Stores blobs before the events that name them, except those of declined domains."""
         for chunk in content.values:
+            domain = chunk.domain or scope.peer_domain
+            if not scope.may_hold(domain):
+                continue
             try:
-                await self._values.put(chunk.digest, chunk.data, chunk.domain or peer.domain)
+                await self._values.put(chunk.digest, chunk.data, domain)
             except ValueStoreError as error:
                 raise ServiceError(
                     grpc.StatusCode.FAILED_PRECONDITION,

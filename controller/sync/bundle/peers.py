@@ -9,8 +9,9 @@ from typing import Protocol
 
 from airgap.layout import AUDITORS
 from controller.config.sections import ControllerConfig, ParentSection
+from controller.replica.children import refused_children
 from federation.chain import key_id_of
-from federation.errors import NotFound
+from federation.errors import NotFound, WrongState
 from federation.identifiers import Lane, StreamId
 from federation.keys import KeyRing
 from federation.link_scope import LinkScope
@@ -57,7 +58,15 @@ AUDITING = BundlePeer(AUDITORS, "", AuditScope())
 
 
 def peer_of(config: ControllerConfig, state: State, controller: str) -> BundlePeer:
-    """Returns the peer with that id. Raises `NotFound`."""
+    """Returns the peer with that id. Raises like `link_with`."""
+    scope = link_with(config, state, controller)
+    return BundlePeer(controller, scope.peer_domain, scope, scope.peer_role is PeerRole.PARENT)
+
+
+def link_with(config: ControllerConfig, state: State, controller: str) -> LinkScope:
+    """Returns which streams are exchanged with a peer. Raises `NotFound`, and `WrongState` for a refused child."""
+    if why := refused_children(config, state).get(controller):
+        raise WrongState(why, controller=controller)
     own = config.controller.domain
     if config.parent is not None and controller == config.parent.controller:
         record = state.authority.records.get(own)
@@ -75,9 +84,7 @@ def peer_of(config: ControllerConfig, state: State, controller: str) -> BundlePe
                 controller=controller[:63],
             )
         role, domain = PeerRole.CHILD, found[0]
-    scope = LinkScope(state, own, config.controller.id, role)
-    scope.peer, scope.peer_domain = controller, domain
-    return BundlePeer(controller, domain, scope, role is PeerRole.PARENT)
+    return LinkScope(state, own, config.controller.id, role, controller, domain)
 
 
 class RingKeys:

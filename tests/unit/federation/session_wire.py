@@ -9,6 +9,7 @@ from typing import Any
 from federation import fork_search
 from federation.codec import stream_from_message
 from federation.identifiers import Key
+from federation.name_claims import receive_on_link
 from federation.outbox import LogReading
 from federation.receipt import Receipt
 from federation.repair import adopt
@@ -148,9 +149,9 @@ class Side:
 
     def ingest(self, effect: Ingest) -> None:
         """Commits received runs, and tells the session."""
-        peer = self.session.peer
+        scope = self.session.scope
         receipts = self.controller.submit(
-            lambda proposal: [proposal.receive(peer, run) for run in effect.runs]
+            lambda proposal: [receive_on_link(proposal, scope, run) for run in effect.runs]
         )
         self.receipts += receipts
         for run, receipt in zip(effect.runs, receipts, strict=True):

@@ -38,7 +38,7 @@ def towards_the_root(region: MemoryController, *, keeps_values: bool = False) ->
     scope = LinkScope(state, "region-a", "region-a-control", PeerRole.PARENT)
     scope.peer_domain = ROOT
     outbox = Outbox(state, scope.is_sent, 0, 1 << 20)
-    inbox = Inbox(scope.may_bring)
+    inbox = Inbox(scope)
     return Acknowledgements(state, "region-a", scope, outbox, inbox, keeps_values=keeps_values)
 
 

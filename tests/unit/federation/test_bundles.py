@@ -138,11 +138,11 @@ def test_runs_are_followed_without_being_taken(
     region.write_policy("region-a", "second")
     runs = list(selected(region, up(region), {}, step=1))
     before = root.state.next_offset
-    follower = Follower(root.state, down(root).may_bring)
+    follower = Follower(down(root))
     assert {follower.stand(run) for run in runs} <= {Standing.NEW, Standing.APPLIED}
     assert root.state.next_offset == before
     take_in(root, region.name, runs)
-    again = Follower(root.state, down(root).may_bring)
+    again = Follower(down(root))
     assert {again.stand(run) for run in runs} == {Standing.APPLIED}
 
 
@@ -152,7 +152,7 @@ def test_a_gap_names_what_is_missing(root: MemoryController, region: MemoryContr
     *_, last = [
         r for r in selected(region, up(region), {}, step=1) if Lane(r.stream.lane) is Lane.CONTROL
     ]
-    follower = Follower(root.state, down(root).may_bring)
+    follower = Follower(down(root))
     assert follower.stand(last) is Standing.GAP
     [missing] = follower.missing.values()
     held = root.state.received(missing.stream)
@@ -168,7 +168,7 @@ def test_other_events_under_the_same_numbers_are_a_rollback(
     run = event_pb2.Run()
     run.CopyFrom(runs[-1])
     run.seal.chain_hash = bytes(32)
-    assert Follower(root.state, down(root).may_bring).stand(run) is Standing.ROLLBACK
+    assert Follower(down(root)).stand(run) is Standing.ROLLBACK
 
 
 def test_a_run_that_does_not_follow_what_is_held_is_a_rollback(
@@ -179,7 +179,7 @@ def test_a_run_that_does_not_follow_what_is_held_is_a_rollback(
     changed = event_pb2.Run()
     changed.CopyFrom(run)
     changed.events[-1] = changed.events[-1] + b"\x30\x01"
-    assert Follower(root.state, down(root).may_bring).stand(changed) is Standing.ROLLBACK
+    assert Follower(down(root)).stand(changed) is Standing.ROLLBACK
 
 
 def test_a_seal_that_a_known_key_did_not_make_is_forged(
@@ -190,7 +190,7 @@ def test_a_seal_that_a_known_key_did_not_make_is_forged(
     changed = event_pb2.Run()
     changed.CopyFrom(run)
     changed.seal.signature = bytes(64)
-    assert Follower(root.state, down(root).may_bring).stand(changed) is Standing.FORGED
+    assert Follower(down(root)).stand(changed) is Standing.FORGED
 
 
 def test_a_child_brings_its_subtree_only(root: MemoryController, region: MemoryController) -> None:
@@ -201,12 +201,14 @@ def test_a_child_brings_its_subtree_only(root: MemoryController, region: MemoryC
         for r in selected(other, scope_of(other, PeerRole.PARENT, "global"), {})
         if r.stream.domain == "region-b" and r.stream.controller == other.name
     ]
-    assert Follower(root.state, down(root).may_bring).stand(run) is Standing.OUT_OF_SCOPE
+    assert Follower(down(root)).stand(run) is Standing.DECLINED
+    run.stream.domain = "global"
+    assert Follower(down(root)).stand(run) is Standing.OUT_OF_SCOPE
 
 
 def test_a_malformed_run_is_the_bringers_fault(root: MemoryController) -> None:
     with pytest.raises(InvalidWrite):
-        Follower(root.state, down(root).may_bring).stand(event_pb2.Run())
+        Follower(down(root)).stand(event_pb2.Run())
 
 
 def test_a_peer_that_holds_another_head_is_sent_that_stream_whole(
@@ -234,7 +236,7 @@ def test_what_a_peer_holds_beyond_ours_counts_as_far_as_we_hold_it(
 
 
 def followed(controller: MemoryController, runs: list[event_pb2.Run]) -> Follower:
-    follower = Follower(controller.state, down(controller).may_bring)
+    follower = Follower(down(controller))
     assert {follower.stand(run) for run in runs} <= {Standing.NEW, Standing.APPLIED}
     return follower
 
@@ -289,7 +291,7 @@ def test_a_seal_whose_key_became_known_in_between_is_judged_by_receipt(
     [forged] = own_runs(region)
     forged.seal.signature = bytes(64)
     observer = MemoryController("observer", "region-a", root.root_signer)
-    follower = Follower(observer.state, lambda stream: True)
+    follower = Follower(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
     assert follower.stand(forged) is Standing.NEW
     observer.receive_from(root)
     found = follower.read_again().examine(forged)

@@ -228,11 +228,10 @@ def test_domain_declared_in_mid_session_flows_from_its_first_event(root: MemoryC
     assert above.closed is None
 
 
-def test_child_that_brings_events_of_a_foreign_domain_is_sent_away(root: MemoryController) -> None:
+def test_child_that_brings_events_of_a_domain_above_is_sent_away(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
-    controller_below(root, "region-b-control", "region-b")
     _, above = connected(region, root)
-    region.write_policy("region-b", "intruding")
+    region.write_policy("global", "intruding")
     intern = sync_pb2.StreamIntern(index=0, stream=region.commits[-1].runs[0].stream)
     runs = sync_pb2.Runs(interns=[intern], runs=[sync_pb2.InternedRun(stream_index=0)])
 
@@ -240,4 +239,4 @@ def test_child_that_brings_events_of_a_foreign_domain_is_sent_away(root: MemoryC
 
     assert above.closed is not None
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
-    assert "region-b" in above.closed.message
+    assert "global" in above.closed.message

@@ -42,6 +42,8 @@ class RandomFleet:
         self.nodes = nodes
         self.homes: dict[str, str] = {}
         self.epochs: dict[str, int] = {}
+        #: Moves of which the old domain has not heard yet. It does before the next move.
+        self._late_placements: dict[str, facts_pb2.Placement] = {}
 
     @property
     def state(self) -> State:
@@ -85,9 +87,18 @@ class RandomFleet:
     def _move(self, subject: str) -> None:
         epoch = self.epochs[subject] = self.epochs.get(subject, 1) + 1
         time = timestamp(self.controller.now_ms)
-        placement = facts_pb2.Placement(domain=self.chance.choice(DOMAINS), epoch=epoch)
+        old = self.homes[subject]
+        placement = facts_pb2.Placement(
+            domain=self.chance.choice(DOMAINS), epoch=epoch, moved_from_domain=old
+        )
+        late = self._late_placements.pop(subject, None)
+        if late is not None and late.moved_from_domain != old:
+            key = (late.moved_from_domain, subject, "placement")
+            self.controller.submit(lambda p: p.write(*key, late, principal="user:a"))
         if self.chance.random() < 0.5:
             self._write(subject, "placement", placement)
+        else:
+            self._late_placements[subject] = placement
         self.homes[subject] = placement.domain
         self._write(subject, "placement", placement)
         self._write(subject, "existence", facts_pb2.Existence(exists=True, time=time))

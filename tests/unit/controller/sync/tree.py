@@ -64,6 +64,7 @@ class Place:
     parent: str
     config: ControllerConfig
     signer: Ed25519Signer
+    feeds_attention: bool = False
     log: LeasedLog = field(init=False)
     replica: Replica = field(init=False)
     links: Links = field(init=False)
@@ -91,9 +92,11 @@ class Place:
         life = asyncio.create_task(self.replica.run())
         serving = asyncio.create_task(application.serve_when_replayed())
 
+        feeds = [asyncio.create_task(application.attention.run())] if self.feeds_attention else []
+
         async def stop() -> None:
             await application.stop()
-            await end(serving, life)
+            await end(*feeds, serving, life)
 
         self._stack.push_async_callback(stop)
         self.channel = grpc.aio.insecure_channel(self.address)
@@ -140,6 +143,8 @@ class Tree:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = Ed25519Signer.generate()
+        #: Whether the controllers that are added from now on have items in their attention queues.
+        self.feeds_attention = False
         self.places: dict[str, Place] = {}
 
     def __getitem__(self, domain: str) -> Place:
@@ -153,18 +158,21 @@ class Tree:
         master: str = "",
         sync: SyncSection | None = None,
         dial: str = "",
+        controller: str = "",
+        directory_name: str = "",
     ) -> Place:
         """Adds a controller. `dial` is an address instead of its parent's."""
-        directory = self.directory / domain
+        controller = controller or f"{domain}-control"
+        directory = self.directory / (directory_name or domain)
         directory.mkdir(parents=True)
         signer = Ed25519Signer.generate()
         signer.save(directory / "key.pem")
         genesis = directory / "genesis.bin"
         if not parent:
-            signed = make_genesis(self.root, signer, f"{domain}-control", domain)
+            signed = make_genesis(self.root, signer, controller, domain)
             genesis.write_bytes(signed.SerializeToString())
         config = ControllerConfig(
-            ControllerSection(f"{domain}-control", domain, directory),
+            ControllerSection(controller, domain, directory),
             TrustSection(
                 directory / "key.pem", self.root.public_key.hex(), "" if parent else str(genesis)
             ),
@@ -179,7 +187,7 @@ class Tree:
         if parent:
             above = self.places[parent]
             child = ChildSection(
-                f"{domain}-control",
+                controller,
                 domain,
                 signer.public_key.hex(),
                 master_of_record=master,
@@ -189,7 +197,7 @@ class Tree:
             above.config = dataclasses.replace(
                 above.config, children=(*above.config.children, child)
             )
-        place = Place(domain, parent, config, signer)
+        place = Place(domain, parent, config, signer, self.feeds_attention)
         self.places[domain] = place
         return place
 

@@ -201,7 +201,8 @@ def test_a_node_that_two_domains_claim_is_dated_by_the_later_claim() -> None:
     root = a_node()
     root.declare("edge-a1", ROOT)
     root.now_ms += 5
-    put(root, "placement", facts_pb2.Placement(domain="edge-a1", epoch=1), "edge-a1")
+    moved = facts_pb2.Placement(domain="edge-a1", epoch=2, moved_from_domain=ROOT)
+    put(root, "placement", moved, "edge-a1")
     put(root, "existence", facts_pb2.Existence(exists=True), "edge-a1")
     assert known(root).claimed_twice_ms == START_MS + 5
 

@@ -114,7 +114,7 @@ def test_overlay_of_a_proposal_is_read_like_committed_facts() -> None:
         placement = facts_pb2.Placement(domain="global", epoch=1)
         p.write("global", NODE, "placement", placement, principal="u:a")
         assert find_node(p, NODE) is None
-        assert find_node(p, NODE, also_in="global") is not None
+        assert find_node(p, NODE, within="global") is not None
 
     root.submit(decide)
 
@@ -167,7 +167,7 @@ def test_node_is_out_of_sight_where_it_moved_away_from() -> None:
     assert (home.domain, home.epoch) == ("edge-a2", 2)
 
 
-def test_id_given_twice_while_cut_off_is_one_node_everywhere_and_marked() -> None:
+def test_id_given_twice_while_cut_off_means_the_first_node_and_leaves_it_as_it_is() -> None:
     root = root_controller()
     zones = [controller_below(root, f"edge-a{i}-control", f"edge-a{i}") for i in (1, 2)]
     for number, zone in enumerate(zones):
@@ -179,5 +179,5 @@ def test_id_given_twice_while_cut_off_is_one_node_everywhere_and_marked() -> Non
     node = compose(root)
 
     assert node.domain == "edge-a1"
-    assert list(node.conflicted_aspects) == ["placement"]
+    assert not node.conflicted_aspects
     assert root.state.winner(Key("edge-a2", NODE, "node_spec")) is not None

@@ -1,0 +1,48 @@
+"""Decides whether a configured child may have the ids that the configuration gives it.
+
+An id that is taken is no reason to stay down: a subtree can take one at any time. Only that child is refused.
+"""
+
+from __future__ import annotations
+
+from controller.config.sections import ChildSection, ControllerConfig
+from controller.fleet.twin.domain import is_known
+from federation.chain import key_id_of
+from federation.name_claims import serves_another
+from federation.names import lost_in
+from federation.state import State
+
+
+def refused_children(config: ControllerConfig, state: State) -> dict[str, str]:
+    """Returns the configured children that get neither a key nor any event: controller -> why, and the way out."""
+    own = config.controller.domain
+    if state.authority.path_of(own) is None:
+        return {}
+    return {
+        child.controller: f"{why}; set {child.controller} up again with a new id, and change [[children]] of "
+        f"{config.controller.id}"
+        for child in config.children
+        if (why := _why_refused(state, own, child))
+    }
+
+
+def _why_refused(state: State, own_domain: str, child: ChildSection) -> str:
+    table, domain = state.authority, child.domain
+    record = table.records.get(domain)
+    if record is not None:
+        if not table.is_within(record.parent, own_domain):
+            return f"the id of domain {domain} belongs to a domain above"
+        key_id = key_id_of(bytes.fromhex(child.public_key))
+        if domain in state.keys.domains_of_key(child.controller, key_id):
+            return ""
+        if table.controllers_above(record.parent) != table.controllers_above(own_domain):
+            return f"the id of domain {domain} belongs to a domain below another child"
+        if not is_known(state, domain):
+            return f"domain {domain} is deleted, and ids are never used again"
+    elif own_domain in lost_in(state, f"domains/{domain}"):
+        return f"the id of domain {domain} belongs to a domain elsewhere"
+    if serves_another(state, child.controller, domain):
+        return (
+            f"the id of controller {child.controller} belongs to the controller of another domain"
+        )
+    return ""

@@ -1,0 +1,214 @@
+"""Controllers give the same ids to domains, controllers and nodes, without knowing of each other.
+
+Invariant I21: an id has one owner. No controller has in effect what was written about another domain with the same id.
+A domain reaches each controller above it, unless a link between them has recorded the clash. Of the nodes with one id,
+all but one are recorded as having lost it, and each controller means its own. That every link stays up is part of I15.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import NamedTuple
+
+from controller.fleet.facts import body_of, exists, home_of
+from federation.domains import DomainDeclaration, declare_domain
+from federation.identifiers import Key
+from federation.name_claims import serves_another
+from federation.names import is_stranded, lost_in
+from federation.placement import move_node
+from federation.proposal import Proposal
+from federation.state import State
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
+from tests.simulation.fleet import Controller, Fleet
+from tests.simulation.history import SHARED_IDS
+from tests.simulation.keys import signer_of
+from tests.simulation.world import InvariantViolated
+
+NODE = "nodes/twin"
+POLICY = "policies/mine"
+PRINCIPAL = "user:namer"
+
+#: Share of the domains that get a controller. It never connects.
+SERVED = 0.4
+
+
+class Declared(NamedTuple):
+    """One domain: who declared it, and its path from the root."""
+
+    by: Controller
+    path: tuple[str, ...]
+
+
+class Namesakes:
+    """What the operators of one fleet do with the ids that they all like."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self._world = fleet.world
+        #: Also those whose commit failed.
+        self._declared: list[Declared] = []
+        #: Controllers that have tried to create the node.
+        self._creators: set[str] = set()
+
+    def plan(self, first_ms: int, last_ms: int) -> None:
+        """Plans the work of the operators at random controllers."""
+        world = self._world
+        steps = (self._declare, self._create_node, self._use, self._move_node, self._delete)
+        for step, most in zip(steps, (8, 5, 8, 5, 1), strict=True):
+            for _ in range(world.between(most // 2, most)):
+                world.after(world.between(first_ms, last_ms), self._submit, step)
+
+    def _submit(self, step: Callable[[Controller, Proposal], None]) -> None:
+        controller = self._world.chance.choice(self._fleet.controllers)
+        if controller.master is not None:
+            controller.master.submit(partial(step, controller), lambda value, error: None)
+
+    def _declare(self, controller: Controller, proposal: Proposal) -> None:
+        world, state = self._world, proposal.state
+        table, domain = state.authority, world.chance.choice(SHARED_IDS)
+        parents = [d for d in table.records if table.is_decided_by(controller.name, d)]
+        # After a restore, a controller may not know any more that it has used the id.
+        is_used = any(by is controller and path[-1] == domain for by, path in self._declared)
+        if not parents or is_used or domain in table.records or lost_in(state, f"domains/{domain}"):
+            return
+        parent = world.chance.choice(parents)
+        served_by = "shared-control" if world.happens(SERVED) else ""
+        if (path := table.path_of(parent)) is None or serves_another(state, served_by, domain):
+            return
+        declaration = DomainDeclaration(
+            domain=domain,
+            spec=domain_pb2.DomainSpec(parent=parent),
+            master_of_record=controller.name,
+            level=authority_pb2.AUTHORITY_LEVEL_LOCAL,
+            controller=served_by,
+            public_key=signer_of(f"below {parent}").public_key if served_by else b"",
+        )
+        write = partial(proposal.write, principal=PRINCIPAL)
+        declare_domain(write, declaration, table.term_of(parent), proposal.wall_ms)
+        self._declared.append(Declared(controller, (*path, domain)))
+        world.trace(f"{controller.name} declares {domain} below {parent} {served_by}")
+
+    def _own_domains(self, controller: Controller, state: State) -> Iterator[str]:
+        for by, path in self._declared:
+            if by is controller and state.authority.path_of(path[-1]) == path:
+                yield path[-1]
+
+    def _use(self, controller: Controller, proposal: Proposal) -> None:
+        """Writes in both lanes of the controller's domains. Each value names the domain that it is meant for."""
+        for domain in self._own_domains(controller, proposal.state):
+            meant = _name_of(proposal.state, domain)
+            policy, report = (
+                policy_pb2.PolicySpec(version=meant),
+                node_pb2.ActualState(reported_version=meant),
+            )
+            proposal.write(domain, POLICY, "policy", policy, principal=PRINCIPAL)
+            proposal.write(domain, "nodes/n0", "actual_state", report, principal="node:n0")
+
+    def _delete(self, controller: Controller, proposal: Proposal) -> None:
+        for domain in self._own_domains(controller, proposal.state):
+            gone = facts_pb2.Existence(exists=False)
+            proposal.write(domain, f"domains/{domain}", "existence", gone, principal=PRINCIPAL)
+
+    def _create_node(self, controller: Controller, proposal: Proposal) -> None:
+        state, domain = proposal.state, controller.domain
+        is_new = NODE not in state.domains_of_subject and controller.name not in self._creators
+        if is_new and state.authority.path_of(domain) is not None:
+            self._creators.add(controller.name)
+            write = partial(proposal.write, domain, NODE, principal=PRINCIPAL)
+            write("existence", facts_pb2.Existence(exists=True))
+            write("placement", facts_pb2.Placement(domain=domain, epoch=1))
+            write("node_spec", node_pb2.NodeSpec(display_name=controller.name))
+            self._world.trace(f"{controller.name} creates {NODE}")
+
+    def _move_node(self, controller: Controller, proposal: Proposal) -> None:
+        """Moves the controller's own node into a domain that it has declared directly below its own."""
+        state, own = proposal.state, controller.domain
+        placement = body_of(proposal, Key(own, NODE, "placement"))
+        for domain in self._own_domains(controller, state):
+            record = state.authority.records[domain]
+            is_served_here = record.parent == own and not record.controller
+            if is_served_here and placement is not None and placement.domain == own:
+                move_node(proposal, NODE, own, domain, principal=PRINCIPAL)
+                self._world.trace(f"{controller.name} moves {NODE} to {domain}")
+                return
+
+    def check(self) -> None:
+        """Raises `InvariantViolated`. A restore can make a controller forget the owner, and choose another."""
+        states = {c.name: c.master.state for c in self._fleet.controllers if c.master is not None}
+        figures = self._fleet.history.figures
+        root = states[self._fleet.root.name]
+        figures.clashes += sum(1 for _ in root.subjects_everywhere("names"))
+        if figures.restores:
+            return
+        for state in states.values():
+            _check_meanings(state)
+            self._check_own_node(state)
+        for declared in self._declared:
+            self._check_reach(declared, states)
+        _check_node_owner(root)
+
+    def _check_reach(self, declared: Declared, states: Mapping[str, State]) -> None:
+        at, path = declared
+        domain = path[-1]
+        if states[at.name].authority.path_of(domain) != path:
+            return  # Its commit failed.
+        while at.parent is not None:
+            above = self._fleet.controllers[at.parent]
+            ends = (states[at.name], states[above.name])
+            if any(
+                all(at.domain in lost_in(end, f"domains/{each}") for end in ends) for each in path
+            ):
+                return
+            if ends[1].authority.path_of(domain) != path:
+                _fail(f"{'/'.join(path)} does not reach {above.name}, and no clash is recorded")
+            at = above
+
+    def _check_own_node(self, state: State) -> None:
+        own = self._fleet.by_name[state.controller].domain
+        if state.winner(Key(own, NODE, "placement")) is not None:
+            home = home_of(state, NODE)
+            spec = body_of(state, Key(home.domain, NODE, "node_spec")) if home else None
+            if spec is None or spec.display_name != state.controller:
+                _fail(f"{state.controller} has lost its own {NODE} to {home}")
+
+
+def _name_of(state: State, domain: str) -> str:
+    return "/".join(state.authority.path_of(domain) or ())
+
+
+def _check_meanings(state: State) -> None:
+    for domain in SHARED_IDS:
+        said = [w.body().version for w in state.siblings(Key(domain, POLICY, "policy"))]
+        reports = state.siblings(Key(domain, "nodes/n0", "actual_state"))
+        for meant in (*said, *(write.body().reported_version for write in reports)):
+            if meant != _name_of(state, domain):
+                _fail(f"{state.controller} has a value of {meant} in {_name_of(state, domain)}")
+    for stream in state.blocked:
+        if stream.domain in SHARED_IDS and not is_stranded(state, stream):
+            _fail(f"{state.controller} holds back {stream}: {state.streams[stream].waiting_reason}")
+
+
+def _check_node_owner(root: State) -> None:
+    """Each node keeps the name of its creator, so the check needs no chains of moves."""
+    places: dict[str, set[str]] = {}
+    visible = set()
+    for domain in root.domains_of_subject.get(NODE, ()):
+        spec = body_of(root, Key(domain, NODE, "node_spec"))
+        places.setdefault(spec.display_name, set()).add(domain)
+        if body_of(root, Key(domain, NODE, "placement")).domain == domain:
+            visible.add(spec.display_name)
+    lost = set(lost_in(root, NODE))
+    owners = {creator for creator in visible if not places[creator] & lost}
+    if len(owners) > 1:
+        _fail(f"the nodes of {sorted(owners)} have one id, and no clash is recorded")
+    home = home_of(root, NODE)
+    if home is not None and not exists(root, home.domain, NODE):
+        _fail(f"{NODE} has fallen to {home.domain}, where it never was")
+    if owners and (home is None or home.domain not in places[owners.pop()]):
+        _fail(f"the root means {home} by {NODE}, which has lost the id")
+
+
+def _fail(message: str) -> None:
+    raise InvariantViolated("I21", message)

@@ -1,0 +1,242 @@
+"""Ids that two subtrees have given, with real controllers: links stay up, nothing changes hands, the way out works."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from controller.fleet.facts import exists
+from federation.names import lost_in
+from souverix.v1 import attention_pb2, domain_pb2, node_pb2
+from tests.unit.controller.sync.tree import DEADLINE_S, PRINCIPAL, Place, Tree, tree_in, until
+
+CLASH = attention_pb2.ATTENTION_KIND_NAME_CLASH
+
+
+@pytest.fixture
+async def siblings(tmp_path: Path) -> AsyncIterator[Tree]:
+    """Two regions below the root, not started yet."""
+    async with tree_in(tmp_path) as tree:
+        tree.feeds_attention = True
+        tree.add("global")
+        tree.add("a", "global")
+        tree.add("b", "global")
+        yield tree
+
+
+async def call(place: Place, method: str, **fields: Any) -> Any:
+    module = node_pb2 if "Node" in method else domain_pb2
+    request = getattr(module, f"{method}Request")(**fields)
+    return await getattr(place.stub, method)(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
+
+
+async def create_domain(place: Place, domain: str, parent: str, **fields: Any) -> None:
+    await call(place, "CreateDomain", domain_id=domain, spec={"parent": parent}, **fields)
+
+
+async def create_node(place: Place, domain: str, **fields: Any) -> None:
+    spec = {"display_name": f"of {place.domain}"}
+    await call(place, "CreateNode", domain=domain, node_id="gw-1", spec=spec, **fields)
+
+
+async def gateway(place: Place) -> tuple[str, str]:
+    """Returns the domain and the display name of the node that a controller means by the id."""
+    node = (await call(place, "GetNode", name="nodes/gw-1")).node
+    return node.domain, node.spec.display_name
+
+
+async def items(place: Place, count: int, kind: int = CLASH) -> list[attention_pb2.AttentionItem]:
+    """Waits until a controller shows this many items of a kind, and returns them."""
+    deadline = time.monotonic() + DEADLINE_S
+    while True:
+        request = attention_pb2.ListAttentionItemsRequest()
+        reply = await place.stub.ListAttentionItems(request, metadata=PRINCIPAL)
+        found = [item for item in reply.items if item.kind == kind]
+        if len(found) == count:
+            return found
+        assert time.monotonic() < deadline, reply.items
+        await asyncio.sleep(0.05)
+
+
+async def in_sync(place: Place, mark: str) -> None:
+    """Waits until the root has all that a controller wrote in its own domain, and its parent all that it takes."""
+    reply = await place.write(place.domain, mark, durable_at="global")
+    assert "global" in reply.receipt.durable_at
+    await until(lambda: place.links.parent and place.links.parent.session.is_level, "level")
+
+
+async def test_a_second_domain_with_an_id_is_declined_alone_and_the_way_out_ends_the_item(
+    siblings: Tree,
+) -> None:
+    await siblings.start()
+    root, a, b = siblings.places.values()
+    await create_domain(a, "staging", "a")
+    await in_sync(a, "first")
+    await create_node(b, "b")
+    await in_sync(b, "first")
+    link = b.links.parent
+    await create_domain(b, "staging", "b")
+    await create_domain(b, "below", "staging")
+    await b.write("staging", "of-b")
+    await call(b, "MoveNode", name="nodes/gw-1", domain="staging")
+    await in_sync(b, "after")
+
+    assert b.links.parent is link
+    assert await gateway(b) == ("staging", "of b")
+    assert not any(place.knows("staging", "of-b") for place in (root, a))
+    assert not root.replica.state.blocked
+    with pytest.raises(grpc.aio.AioRpcError, match="gw-1 is not known here"):
+        await gateway(root)
+    for place, domain in ((root, "b"), (b, "staging")):
+        [item] = await items(place, 1)
+        assert (item.domain, item.resource) == (domain, "domains/staging")
+        assert "create a domain with a new id, move the nodes" in item.cause
+    await items(a, 0)
+
+    await create_domain(b, "staging-b", "b")
+    await call(b, "MoveNode", name="nodes/gw-1", domain="staging-b")
+    for domain in ("below", "staging"):
+        await call(b, "DeleteDomain", name=f"domains/{domain}")
+    await items(root, 0)
+    await items(b, 0)
+    await in_sync(b, "last")
+    assert await gateway(root) == ("staging-b", "of b")
+    assert exists(root.replica.state, "staging", "domains/staging")
+
+
+async def test_a_clash_from_before_a_restart_is_found_by_the_next_session(siblings: Tree) -> None:
+    """This is also the state of a federation that an earlier release left stuck."""
+    await siblings.start()
+    root, a, b = siblings.places.values()
+    await create_domain(a, "staging", "a")
+    await in_sync(a, "first")
+    await root.stop()
+    await create_domain(b, "staging", "b")
+    await b.stop()
+    await root.start()
+    await b.start()
+    await in_sync(b, "after")
+    await items(root, 1)
+
+
+@pytest.mark.parametrize("zone_of_b", ["edge", "other"])
+async def test_a_second_controller_with_an_id_works_on_below_its_parent(
+    siblings: Tree, zone_of_b: str
+) -> None:
+    """With the same domain, too, both write streams with the same names."""
+    first = siblings.add("edge", "a")
+    await siblings.start()
+    await in_sync(first, "of-a")
+    root, b = siblings["global"], siblings["b"]
+    await b.stop()
+    second = siblings.add(zone_of_b, "b", controller="edge-control", directory_name="second")
+    try:
+        await b.start()
+        await second.start()
+        await until(second.session_up, "the link of the second zone")
+        reply = await second.write(zone_of_b, "of-b", durable_at="b")
+        await in_sync(b, "after")
+        await in_sync(first, "later")
+        assert not root.knows(zone_of_b, "of-b")
+        assert list(reply.receipt.durable_at) == [zone_of_b, "b"]
+        assert not any(s.domain == zone_of_b for s in b.replica.durability.vectors()["global"])
+        assert root.replica.state.keys.domains_of("edge-control") == {"edge"}
+        for place in (root, b, second):
+            [item] = await items(place, 1)
+            assert item.resource == f"domains/{zone_of_b}"
+    finally:
+        await first.stop()
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        ({"domain": "global"}, "id of domain global belongs to a domain above"),
+        ({"controller": "global-control"}, "id of controller global-control belongs to"),
+    ],
+)
+async def test_a_child_with_the_id_of_an_ancestor_gets_no_key(
+    siblings: Tree, change: dict[str, Any], said: str
+) -> None:
+    root, b = siblings["global"], siblings["b"]
+    siblings.add("zone", "b")
+    del siblings.places["zone"]
+    [child] = b.config.children
+    b.config = dataclasses.replace(b.config, children=(dataclasses.replace(child, **change),))
+    await siblings.start()
+    await in_sync(b, "after")
+    [item] = await items(b, 1, attention_pb2.ATTENTION_KIND_CHILD_REFUSED)
+    assert said in item.cause
+    for place in (root, b):
+        keys = place.replica.state.keys
+        assert keys.domains_of("global-control") == {"global"}
+        assert not keys.domains_of("zone-control")
+
+
+async def test_a_new_site_with_the_id_of_a_deleted_domain_is_told_so(siblings: Tree) -> None:
+    await siblings.start()
+    root = siblings["global"]
+    await create_domain(root, "zone", "global")
+    await call(root, "DeleteDomain", name="domains/zone")
+    await root.stop()
+    zone = siblings.add("zone", "global")
+    await root.start()
+    await zone.start()
+    said = "domain zone is deleted, and ids are never used again"
+    await until(lambda: said in zone.links.peers()[0].last_error, "the refusal")
+    assert not root.replica.state.keys.domains_of("zone-control")
+
+
+async def test_a_second_node_with_an_id_takes_nothing_from_the_first_however_often_it_moves(
+    siblings: Tree,
+) -> None:
+    await siblings.start()
+    root, a, b = siblings.places.values()
+    await create_node(b, "b")
+    await in_sync(b, "first")
+    await create_node(a, "a")
+    await create_domain(a, "sub", "a")
+    await call(a, "MoveNode", name="nodes/gw-1", domain="sub")
+    await in_sync(a, "moved")
+
+    assert await gateway(root) == ("b", "of b")
+    assert await gateway(a) == ("sub", "of a")
+    events = (await call(root, "ListNodeEvents", name="nodes/gw-1")).events
+    assert {event.domain for event in events} == {"b"}
+    for place in (root, a):
+        [item] = await items(place, 1)
+        assert (item.domain, item.resource) == ("sub", "nodes/gw-1")
+    await items(b, 0)
+    with pytest.raises(grpc.aio.AioRpcError, match="another node with the id"):
+        await call(root, "MoveNode", name="nodes/gw-1", domain="a")
+
+    await call(a, "DeleteNode", name="nodes/gw-1")
+    await items(root, 0)
+    await items(a, 0)
+    assert await gateway(root) == ("b", "of b")
+
+
+async def test_a_forwarded_deletion_means_the_node_of_the_subtree_that_asks(siblings: Tree) -> None:
+    await siblings.start()
+    root, a, b = siblings.places.values()
+    await create_node(b, "b")
+    await in_sync(b, "first")
+    await create_node(a, "a")
+    await until(lambda: lost_in(a.replica.state, "nodes/gw-1"), "the clash")
+    await call(
+        root, "TransferAuthority", domain="a", to_controller=root.controller, force=True, reason="x"
+    )
+    table = a.replica.state.authority
+    await until(lambda: table.is_decided_by(root.controller, "a"), "the transfer")
+
+    await call(a, "DeleteNode", name="nodes/gw-1")
+    await items(root, 0)
+    assert not exists(root.replica.state, "a", "nodes/gw-1")
+    assert await gateway(root) == ("b", "of b")

@@ -1,0 +1,268 @@
+"""Ids that were given twice, in the core: on links, in bundles, and in the chains of a node's moves."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet.attention.names import judge_clash
+from controller.fleet.facts import Home, home_of
+from federation.bundles import Follower, Standing, positions
+from federation.child_limits import ChildBudget, Limited
+from federation.codec import stream_to_message
+from federation.identifiers import Key, Lane, Origin, StreamId
+from federation.link_scope import LinkScope
+from federation.name_claims import receive_on_link
+from federation.names import is_declined, is_stranded, lost_in
+from federation.node_chains import clashes_due, record_clashes
+from federation.placement import move_node
+from federation.receipt import Receipt
+from federation.session_settings import PeerRole
+from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
+from souverix.v1.child_limit_pb2 import ChildLimit
+from tests.federation_fixture import ROOT, MemoryController, controller_below
+from tests.unit.federation.session_wire import connected, exchange, opened, versions, write_node
+
+NODE = "nodes/gw-1"
+
+
+@pytest.fixture
+def a(root: MemoryController) -> MemoryController:
+    return controller_below(root, "a-control", "a")
+
+
+@pytest.fixture
+def b(root: MemoryController) -> MemoryController:
+    child = MemoryController("b-control", "b", root.root_signer)
+    root.declare("b", ROOT, child)
+    sync(child, root)
+    return child
+
+
+def sync(child: MemoryController, parent: MemoryController) -> None:
+    """Runs a session, which must stay open and become level."""
+    for side in connected(child, parent):
+        assert side.closed is None
+        assert side.session.is_level
+        assert side.session.debt(side.now_ms).events == 0
+
+
+def own_runs(controller: MemoryController) -> list[event_pb2.Run]:
+    runs = (run for commit in controller.commits for run in commit.runs)
+    return [run for run in runs if run.stream.controller == controller.name]
+
+
+def declare_staging(controller: MemoryController, parent: str = "") -> None:
+    controller.declare("staging", parent or controller.identity.domain)
+    controller.write_policy("staging", f"of {controller.name}")
+    write_node(controller, "staging")
+
+
+def place(controller: MemoryController, **placement: object) -> None:
+    domain = controller.identity.domain
+    body = facts_pb2.Placement(**{"domain": domain, "epoch": 1, **placement})  # type: ignore[arg-type]
+    controller.submit(lambda p: p.write(domain, NODE, "placement", body, principal="user:a"))
+
+
+def move(controller: MemoryController, old: str, new: str) -> None:
+    controller.submit(lambda p: move_node(p, NODE, old, new, principal="user:a"))
+
+
+# Domains.
+
+
+def test_the_first_to_arrive_owns_an_id_whatever_the_timestamps_say(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    declare_staging(b)
+    a.now_ms += 1_000
+    declare_staging(a)
+    sync(a, root)
+    sync(b, root)
+    assert versions(root, "staging") == {"of a-control"}
+    assert versions(b, "staging") == {"of b-control"}
+    assert lost_in(b.replayed(), "domains/staging") == ("b",)
+    assert not root.state.blocked
+
+
+def test_the_loser_stays_the_loser_when_the_ancestor_forgets(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    before = len(root.commits)
+    for region in (a, b):
+        declare_staging(region)
+        sync(region, root)
+    root.set_back(before)
+    root.go_on_after(1)
+    sync(b, root)
+    sync(a, root)
+    assert versions(root, "staging") == {"of a-control"}
+
+
+def test_two_claims_are_not_judged_in_one_commit(
+    root: MemoryController, a: MemoryController
+) -> None:
+    a.declare("staging", "a")
+    scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
+    [run] = own_runs(a)
+    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.full)) == (Receipt.TAKEN, True)
+
+
+def test_a_loser_that_an_earlier_release_has_stored_is_not_passed_on(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    declare_staging(a)
+    sync(a, root)
+    declare_staging(b)
+    root.receive_from(b)
+    sync(b, root)
+    sync(a, root)
+    assert root.state.blocked
+    assert all(is_stranded(root.state, stream) for stream in root.state.blocked)
+    assert not a.state.blocked
+
+
+def test_an_id_that_both_ends_of_a_link_have_given_is_declined_in_both_directions(
+    root: MemoryController, b: MemoryController
+) -> None:
+    b.declare("group", "b")
+    declare_staging(b, "group")
+    declare_staging(root, "b")
+    sync(b, root)
+    for end in (root, b):
+        assert versions(end, "staging") == {f"of {end.name}"}
+        assert len(end.state.siblings(Key("staging", "nodes/n1", "node_spec"))) == 1
+        own = end.identity.domain
+        assert judge_clash(end.state, own, "b", "domains/staging").conditions
+
+
+def test_reports_of_a_new_domain_do_not_overtake_a_declaration_that_a_limit_holds_back(
+    root: MemoryController, b: MemoryController
+) -> None:
+    budget = ChildBudget(lambda: ChildLimit(events_per_day=10), {}, root.now_ms)
+    budget.take(Limited.RECORDS, 10, 0)
+    declare_staging(b)
+    connected(b, root, {"budget_of": lambda _: budget})
+    assert not any(stream.domain == "staging" for stream in root.state.streams)
+
+
+def test_a_bundle_with_a_loser_is_taken_without_it(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    declare_staging(a)
+    sync(a, root)
+    declare_staging(b)
+    b.write_policy("b", "after")
+    scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, b.name, "b")
+    follower, runs = Follower(scope), own_runs(b)
+    assert {follower.stand(run) for run in runs} == {Standing.DECLINED, Standing.NEW}
+    assert follower.shows_clash
+    root.submit(lambda p: [receive_on_link(p, scope, run) for run in runs])
+    assert versions(root, "b") == {"after"}
+    assert is_declined(root.state, "b", "staging")
+    assert all(each.stream.domain != "staging" for each in positions(root.state, scope.may_bring))
+
+
+def test_a_key_for_the_id_of_a_controller_above_is_declined(
+    root: MemoryController, b: MemoryController
+) -> None:
+    b.declare("zone", "b")
+    sync(b, root)
+    grant = facts_pb2.KeyGrant(
+        controller=root.name, domain="zone", key_id=b.signer.key_id, public_key=b.signer.public_key
+    )
+    b.submit(lambda p: p.write("zone", "controllers/x", "key_grant", grant, principal="user:a"))
+    sync(b, root)
+    assert not root.state.keys.knows(root.name, b.signer.key_id)
+
+
+def test_no_number_of_stored_streams_ends_a_session(
+    root: MemoryController, b: MemoryController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("federation.session.MAX_STREAMS", 2)
+    for number in range(5):
+        b.declare(f"d{number}", "b")
+    sync(b, root)
+    assert len(root.state.authority.children_of("b")) == 5
+    monkeypatch.setattr("federation.inbox.MAX_STREAMS", 2)
+    for number in range(5):
+        b.write_policy(f"d{number}", "later")
+    sync(b, root)
+    assert versions(root, "d4") == {"later"}
+
+
+def test_a_position_under_the_own_id_in_an_unknown_domain_ends_no_session(
+    root: MemoryController, b: MemoryController
+) -> None:
+    below, above = opened(b, root)
+    above.take(sync_pb2.Frame.FromString(below.outgoing.popleft()))
+    stream = stream_to_message(StreamId("zone", Origin(root.name, 1), Lane.CONTROL))
+    below.take(sync_pb2.Frame.FromString(above.outgoing.popleft()))
+    above.take(sync_pb2.Frame.FromString(below.outgoing.popleft()))
+    named = sync_pb2.StreamPosition(stream=stream, sequence=3, chain_hash=bytes(32))
+    above.take(sync_pb2.Frame(have_positions=sync_pb2.HavePositions(positions=[named])))
+    exchange(below, above)
+    assert (above.closed, above.live) == (None, 1)
+
+
+def test_streams_that_one_child_leaves_waiting_keep_out_no_other(
+    root: MemoryController,
+    a: MemoryController,
+    b: MemoryController,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("federation.receipt.MAX_HELD_STREAMS", 1)
+    write_node(a, "nowhere")
+    root.receive_from(a)
+    b.write_policy("b", "first")
+    sync(b, root)
+    assert versions(root, "b") == {"first"}
+
+
+# Nodes.
+
+
+def test_neither_an_earlier_timestamp_nor_a_higher_epoch_takes_a_node(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    place(a, epoch=9, moved_from_domain="b")
+    b.now_ms += 1_000
+    place(b)
+    sync(b, root)
+    sync(a, root)
+    assert home_of(root.state, NODE) == Home("b", 1)
+    root.submit(lambda p: record_clashes(p, NODE))
+    assert lost_in(root.state, NODE) == ("a",)
+    assert not clashes_due(root.state, NODE)
+
+
+def test_a_level_above_follows_the_nearest_common_ancestor(
+    root: MemoryController, b: MemoryController
+) -> None:
+    first, second = (controller_below(b, f"z{n}-control", f"z{n}") for n in (1, 2))
+    sync(b, root)
+    for zone in (first, second):
+        place(zone)
+        sync(zone, b)
+    for run in (*own_runs(second), *own_runs(first)):
+        root.receive(b.name, run)
+    assert home_of(root.state, NODE) == Home("z2", 1)
+    assert not clashes_due(root.state, NODE)
+    b.submit(lambda p: record_clashes(p, NODE))
+    sync(b, root)
+    assert home_of(root.state, NODE) == Home("z1", 1)
+
+
+def test_moves_that_arrive_in_another_order_are_no_clash(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    place(b)
+    sync(b, root)
+    b.declare("inner", "b")
+    move(b, "b", "inner")
+    for run in own_runs(b):
+        if run.stream.domain == "inner":
+            root.receive(b.name, run)
+    move(root, "inner", "a")
+    assert not clashes_due(root.state, NODE)
+    sync(b, root)
+    assert home_of(root.state, NODE) == Home("a", 3)
