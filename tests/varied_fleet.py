@@ -101,8 +101,8 @@ def _write_on_both_sides(top: Ctl, region: Ctl, link: LinkProxy) -> None:
     wait_until(lambda: top.run("get", "policy", policy).code == 0, "the policy at the top")
     link.cut()
     wait_until(lambda: "STATE_DISCONNECTED" in top("get", "peers", "-o", "json").out, "the cut")
-    region("set", "policy", policy, "--config", "channel=11", "--config", "power_dbm=17")
     top("set", "policy", policy, "--config", "channel=36")
+    region("set", "policy", policy, "--config", "channel=11", "--config", "power_dbm=17")
     link.heal()
     wait_until(lambda: "conflicts/" in top("conflicts", "list", "-o", "json").out, "the conflict")
 

@@ -293,6 +293,7 @@ def test_a_conflict_made_while_cut_off_is_listed_shown_and_restored(
     running: Running, region: Ctl, zone: Ctl
 ) -> None:
     policy = f"{ZONE}/contended"
+    zone("set", "domain", ZONE, "--conflict-strategy", "master-wins")
     zone("create", "policy", policy, "--version", "v0")
     _seen(region, "get", "policies", "--subtree", text="contended")
     running.link.cut()
@@ -307,12 +308,12 @@ def test_a_conflict_made_while_cut_off_is_listed_shown_and_restored(
     shown = zone("conflicts", "show", id).out
     assert "edge-zone-a1-control" in shown
     assert "region-a-control" in shown
+    assert "the master-of-record wrote it" in shown
     assert "by-the-zone" in zone("describe", "conflict", id).out
     loser = next(each for each in conflict["values"] if not each.get("winner"))
     zone("conflicts", "restore", id, "--controller", loser["controller"])
     assert zone("conflicts", "list", "--open", "-o", "json").json == {}
-    restored = "by-the-region" if loser["controller"] == "region-a-control" else "by-the-zone"
-    assert restored in zone("get", "policy", policy).out
+    assert "by-the-region" in zone("get", "policy", policy).out
 
 
 def test_authority_is_transferred_and_shown(top: Ctl, region: Ctl) -> None:

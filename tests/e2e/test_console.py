@@ -90,6 +90,7 @@ def test_only_the_person_with_the_key_gets_in(running: Running) -> None:
     [
         ("/", "2 nodes"),
         (f"/domains/{TOP}", f"{TOP}-control, term 1"),
+        (f"/domains/{TOP}", "Conflict strategy: last write wins"),
         (f"/domains/{TOP}/nodes?filter=id+%3D+n1", "1 nodes"),
         (f"/domains/{TOP}/nodes?by=mode", "Nodes by connectivity"),
         (f"/domains/{TOP}/attention", "Needs attention"),

@@ -23,6 +23,20 @@ def test_the_way_back_does_not_lead_to_another_host(address: str) -> None:
     assert local(CONFLICTS) == CONFLICTS
 
 
+async def test_a_conflict_is_shown_with_why_its_winner_won(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def call(*_: object) -> Any:
+        values = [conflict_pb2.ConflictValue(winner=True)]
+        conflict = conflict_pb2.Conflict(values=values, win_explanation="it was written later")
+        return conflict_pb2.ListConflictsResponse(conflicts=[conflict])
+
+    monkeypatch.setattr(AsyncClient, "call", call)
+    console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
+    async for html in console.follow(CONFLICTS):
+        if html:
+            assert "It won because it was written later." in html
+            break
+
+
 async def test_what_was_known_is_not_shown_after_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter(
         [

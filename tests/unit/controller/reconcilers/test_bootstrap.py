@@ -130,6 +130,7 @@ async def test_a_child_is_declared_as_it_is_configured(tmp_path: Path) -> None:
             kind="air-gap-island",
             level="autonomous",
             display_name="The island",
+            conflict_strategy="master-wins",
             sync=dataclasses.replace(child.sync, mode="periodic", frequency_s=1.5, batch_size=50),
         )
         top.config = dataclasses.replace(top.config, children=(child,))
@@ -146,3 +147,7 @@ async def test_a_child_is_declared_as_it_is_configured(tmp_path: Path) -> None:
         assert spec is not None
         assert spec.body().kind == domain_pb2.DOMAIN_KIND_AIR_GAP_ISLAND
         assert spec.body().display_name == "The island"
+        assert spec.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
+        of_root = state.winner(Key("global", "domains/global", "domain_spec"))
+        assert of_root is not None
+        assert of_root.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
