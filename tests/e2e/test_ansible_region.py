@@ -95,6 +95,8 @@ def test_empty_hosts_become_a_region(operator: Machine, tmp_path: Path) -> None:
         *NODES,
     ], again
 
+    assert "Restart=on-failure" in run(f"ssh {first} systemctl show --property=Restart etcd")
+
     (directory / "one.yml").write_text(inventory({"control-1": first}))
     assert "log.kind would change to sqlite on control-1" in refusal("one.yml")
 

@@ -63,6 +63,30 @@
     mode: "0644"
   notify: Restart etcd
 
+# Debian's unit stays down if etcd starts before the host has its address.
+- name: Create the directory for settings of the unit
+  ansible.builtin.file:
+    path: /etc/systemd/system/etcd.service.d
+    state: directory
+    mode: "0755"
+
+- name: Have etcd started again after a failure
+  ansible.builtin.copy:
+    content: |
+      [Unit]
+      StartLimitIntervalSec=0
+      [Service]
+      Restart=on-failure
+      RestartSec=2
+    dest: /etc/systemd/system/etcd.service.d/restart.conf
+    mode: "0644"
+  register: souverix_etcd_unit
+
+- name: Tell systemd about it # noqa: no-handler
+  ansible.builtin.systemd:
+    daemon_reload: true
+  when: souverix_etcd_unit.changed
+
 # All at once: a new member waits for the majority.
 - name: Start new members
   ansible.builtin.systemd:
