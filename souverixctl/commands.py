@@ -88,6 +88,7 @@ NOT_SUCCEEDED = (
 FORECASTS: Columns = {
     "DOMAIN": "domain",
     "READY": "ready_count",
+    "HELD": "held_count",
     "NOT CONNECTED": "waiting_count",
     "ISOLATED": "isolated_count",
     "IN MAINTENANCE": "maintenance_count",
@@ -99,7 +100,8 @@ group = Verbs(
     "Ask the nodes' own controller, or one above it. The output contains the id of the command. Use this id to see"
     " the results.\n\n"
     "With --dry-run, nothing is sent. It shows how many nodes would get the command, and how many would not. Nodes that"
-    " are not connected get it later, unless it has expired. Isolated nodes reject it.\n\n"
+    " are not connected, or are held by a freeze or by constraints, get it later, unless it has expired. Isolated"
+    " nodes reject it.\n\n"
     "\b\nsouverixctl command ping a1-gw-1 --wait\n"
     "souverixctl command ping --filter 'version < 2.0' --dry-run\nsouverixctl get commands --open",
 )

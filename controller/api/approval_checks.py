@@ -12,6 +12,7 @@ from controller.api.fact_change import FactChange
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts, body_of, exists, resource_name, state_of
 from controller.fleet.rollout.demands import Declaration, declaration_of
+from controller.fleet.supply.admission_policy import covers
 from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -27,6 +28,8 @@ from federation.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, rollout_pb2
 
 _BY_ROLLOUT = "declare the version in a rollout, and have another person approve it"
+
+_ABORTED, _COMPLETED = rollout_pb2.ROLLOUT_STATE_ABORTED, rollout_pb2.ROLLOUT_STATE_COMPLETED
 
 
 def check_node(change: FactChange) -> None:
@@ -93,6 +96,21 @@ def check_policy(change: FactChange) -> None:
         )
 
 
+def check_named_policy(change: FactChange) -> None:
+    """Refuses to change a policy that an approved rollout of its domain, or of one above, still brings to nodes."""
+    domain, subject, _ = change.key
+    for rollout in _approved_rollouts(change.before, domain) if change.old != change.new else ():
+        if subject != f"policies/{rollout.spec.target.policy}":
+            continue
+        if _state_of_run(change.before, rollout.owner, rollout.subject) != _COMPLETED:
+            name = resource_name(rollout.owner, rollout.subject)
+            raise WrongState(
+                f"{name} is approved with {subject} as it is now; wait until the rollout is complete, or edit or abort "
+                "it first",
+                subject=name,
+            )
+
+
 def check_artifact(change: FactChange) -> None:
     """Refuses other content for a version that was approved, or that has had content where approval is demanded."""
     new, domain = change.new, change.key.domain
@@ -140,7 +158,8 @@ def _check_same_software(change: FactChange, target: str, demanding: str) -> Non
         ("approved rollouts", target), lambda: list(_approved_rollouts(change.after, target))
     ):
         brought = rollout.spec.target
-        if brought.policy in ("", own.policy) and releases_in(brought, own_component) <= had:
+        has_it = brought.policy in ("", own.policy) and releases_in(brought, own_component) <= had
+        if has_it and not (rollout.spec.undoes or names_software(rollout.spec.action)):
             continue
         was_selected, was_able = _matches(change.before, rollout, source, subject, now_ms)
         is_selected, is_able = _matches(change.after, rollout, target, subject, now_ms)
@@ -153,12 +172,15 @@ def _approved_rollouts(facts: Facts, domain: str) -> Iterator[Declaration]:
     """Yields the approved rollouts that can still change nodes of a domain."""
     for owner in path_to(facts, domain):
         for subject in state_of(facts).subjects_of(owner, "rollouts"):
-            run = body_of(facts, Key(owner, subject, "rollout_run"))
-            is_aborted = run is not None and run.state == rollout_pb2.ROLLOUT_STATE_ABORTED
-            if exists(facts, owner, subject) and not is_aborted:
+            if exists(facts, owner, subject) and _state_of_run(facts, owner, subject) != _ABORTED:
                 rollout = declaration_of(facts, owner, subject)
                 if rollout.revision.is_approved:
                     yield rollout
+
+
+def _state_of_run(facts: Facts, owner: str, subject: str) -> int:
+    run = body_of(facts, Key(owner, subject, "rollout_run"))
+    return run.state if run is not None else rollout_pb2.ROLLOUT_STATE_UNSPECIFIED
 
 
 def _matches(
@@ -190,9 +212,7 @@ def _is_replaced(held: artifact_pb2.ArtifactSpec, new: artifact_pb2.ArtifactSpec
 def _names(level: Level, artifact: artifact_pb2.ArtifactSpec) -> bool:
     """Tells whether an artifact can be the content of a version that a level declares."""
     return any(
-        version == f"{artifact.component}-{artifact.version}"
-        or (version == artifact.version and field.component in ("", artifact.component))
-        for field, version in versions_in(level).items()
+        covers(artifact, version, field.component) for field, version in versions_in(level).items()
     )
 
 

@@ -20,6 +20,7 @@ from controller.fleet.command.issuing import command_id_of, facts_of
 from controller.fleet.command.messages import (
     FINISHED,
     command_facts,
+    command_from_fact,
     delivery_key,
     delivery_to,
     listed_commands,
@@ -94,9 +95,9 @@ class CommandService(Part):
         )
         if request.validate_only:
             at = await self._snapshot(list(facts))
-            action = request.action.WhichOneof("action") or ""
             reply.forecasts.extend(
-                forecast(at, domain, fact.nodes, action) for domain, fact in facts.items()
+                forecast(at, self._state, command_from_fact(domain, fact, at.now_ms))
+                for domain, fact in facts.items()
             )
         return reply
 

@@ -12,6 +12,7 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts
+from controller.readmodel.live_columns import LiveColumns
 from controller.replica.writes import WriteContext
 from federation.codec import Write
 from federation.identifiers import Key
@@ -57,6 +58,8 @@ class FactChange(NamedTuple):
     #: For an item of a batch: the batch.
     request: Message
     authorizer: Authorizer
+    #: The rows of the committed nodes.
+    nodes: LiveColumns
     #: What `once` has computed for this request.
     computed: dict[Hashable, Any]
 

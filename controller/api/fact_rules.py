@@ -21,7 +21,6 @@ from controller.api import (
     supply_gate,
 )
 from controller.api.fact_change import FactChange, FactsAtMark
-from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
@@ -34,6 +33,7 @@ from controller.replica.node_rules import (
     Permissions,
     check_autonomy,
 )
+from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from federation.identifiers import Key
 from federation.proposal import Proposal
@@ -102,7 +102,12 @@ RULES: Final[dict[str, FactRule]] = {
     "artifact": FactRule(
         Role.OPERATOR,
         VERSIONS,
-        (fact_checks.check_measurements, approval_checks.check_artifact),
+        (
+            fact_checks.check_measurements,
+            policy_checks.check_artifact,
+            policy_checks.check_admission,
+            approval_checks.check_artifact,
+        ),
         collection="artifacts",
     ),
     "policy": FactRule(
@@ -113,6 +118,7 @@ RULES: Final[dict[str, FactRule]] = {
             supply_gate.check_policy,
             policy_checks.check_policy,
             approval_checks.check_policy,
+            approval_checks.check_named_policy,
         ),
         collection="policies",
     ),
@@ -139,7 +145,7 @@ RULES: Final[dict[str, FactRule]] = {
     "role_binding": FactRule(
         Role.DOMAIN_ADMIN, POLICIES, (fact_checks.check_binding,), collection="bindings"
     ),
-    "supply_policy": FactRule(Role.DOMAIN_ADMIN, POLICIES),
+    "supply_policy": FactRule(Role.DOMAIN_ADMIN, POLICIES, (policy_checks.check_admission,)),
     "attestation_policy": FactRule(Role.DOMAIN_ADMIN, POLICIES),
 }
 
@@ -160,9 +166,10 @@ class RuleCheck:
     """Applies the rules to what one request drafts in a proposal from now on."""
 
     def __init__(
-        self, authorizer: Authorizer, caller: Caller, request: Message, proposal: Proposal
+        self, replica: Replica, caller: Caller, request: Message, proposal: Proposal
     ) -> None:
-        self._authorizer = authorizer
+        self._authorizer = replica.gate
+        self._nodes = replica.nodes
         self._caller = caller
         self._request = request
         self._checked = proposal.mark()
@@ -189,6 +196,7 @@ class RuleCheck:
                 self._caller,
                 self._request,
                 self._authorizer,
+                self._nodes,
                 self._computed,
             )
             for check in rule.checks:

@@ -10,12 +10,10 @@ from controller.auth.roles import Role
 from controller.fleet.command.messages import changes_node
 from controller.fleet.twin.change_rules import (
     Level,
+    freezes_above,
     judge_levels,
-    levels_above,
-    levels_in_emergency,
 )
 from controller.fleet.twin.domain_rules import path_to
-from souverix.v1 import node_pb2
 
 #: The role with which a person overrides the freezes of a domain.
 OVERRIDING_ROLE = Role.OPERATOR
@@ -33,7 +31,7 @@ def check_override(change: FactChange, override_domain: str) -> None:
 
     The change would wait in any case. But in an emergency, people must learn this at once.
     """
-    for level in levels_in_emergency(change.after, change.key.domain, override_domain):
+    for level in freezes_above(change.after, change.key.domain, override_domain):
         _require_role_if_frozen(change, level, "overriding a freeze without local emergencies")
 
 
@@ -42,14 +40,13 @@ def check_move(change: FactChange) -> None:
     if change.new.domain == change.key.domain:
         return
     staying = {f"domains/{at}" for at in path_to(change.after, change.new.domain)}
-    for level in levels_above(change.after, change.key.domain):
+    for level in freezes_above(change.after, change.key.domain):
         if level.name not in staying:
             _require_role_if_frozen(change, level, "moving a node out of a freeze")
 
 
 def _require_role_if_frozen(change: FactChange, level: Level, doing: str) -> None:
-    freezes = level._replace(constraints=node_pb2.Constraints())
-    reasons = judge_levels([freezes], change.after.wall_ms).reasons
+    reasons = judge_levels([level], change.after.wall_ms).reasons
     if reasons:
         domain = level.name.removeprefix("domains/")
         change.require(OVERRIDING_ROLE, domain, f"{doing}; {reasons[0]}")

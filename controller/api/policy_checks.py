@@ -4,19 +4,20 @@
 - To bring a node under a policy with tags, the caller must be a viewer of the policy's domain, since the node shows the
   policy. This is not needed if the policy already applies to a node of the same domain.
 
-The policies and bindings of all domains above reach every controller, so the checks need no link.
+The policies and bindings of all domains above reach every controller, so the checks need no link. They read the nodes
+that a request names, and samples of the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
-from typing import Any
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
 
 from controller.api.fact_change import FactChange
 from controller.auth.roles import Role
 from controller.fleet.facts import Facts, body_of, home_of
 from controller.fleet.rollout.attempts import attempt_key
+from controller.fleet.supply.admission_policy import AdmissionPolicy, covers
 from controller.fleet.twin.domain import live_subtree, nodes_in
 from controller.fleet.twin.drift_waivers import CONFIGURATION_FIELD, VERSION_FIELD
 from controller.fleet.twin.effective import (
@@ -26,7 +27,9 @@ from controller.fleet.twin.effective import (
     effective_state,
     policies_along,
     policies_of_node,
+    versions_in,
 )
+from controller.readmodel.node_samples import samples_for
 from federation.identifiers import Key
 from federation.scan import Scan
 from souverix.v1 import command_pb2
@@ -36,6 +39,19 @@ _Node = tuple[str, str]
 
 #: The fields of a node's own component, which a declaration under the name of this component replaces.
 _OWN_FIELDS = frozenset({VERSION_FIELD, CONFIGURATION_FIELD})
+
+
+class _Governed(NamedTuple):
+    """A node under a policy that is enforced against the caller."""
+
+    policy: PolicyAt
+    domain: str
+    own_component: str
+
+    def versions(self) -> Iterator[tuple[str, str]]:
+        """Yields the versions that the policy gives the node, each with its component."""
+        for declared, version in versions_in(self.policy.spec).items():
+            yield version, declared.component or self.own_component
 
 
 def check_node_spec(change: FactChange) -> None:
@@ -70,8 +86,30 @@ def check_move(change: FactChange) -> None:
 def check_command(change: FactChange) -> None:
     """A command must not give a node another version or configuration than an enforced policy does."""
     if change.new.action.HasField("apply_config"):
-        nodes = ((change.key.domain, f"nodes/{node}") for node in change.new.nodes)
-        _check_overrides(change, nodes, partial(_contradicts, change.new.action.apply_config))
+        nodes = [(change.key.domain, f"nodes/{node}") for node in change.new.nodes]
+        _check_apply(change, change.new.action.apply_config, nodes)
+
+
+def check_artifact(change: FactChange) -> None:
+    """An artifact is the content of a version. For an enforced one, it may only be a copy of what the policy's domain
+    has.
+    """
+    new, gate = change.new, AdmissionPolicy(change.before, 0)
+    for node in _governed(change) if new is not None else ():
+        for version, component in node.versions():
+            if covers(new, version, component) and new.digest not in gate.digests(
+                node.policy.domain, version, component
+            ):
+                _require_operator(change, node.policy)
+
+
+def check_admission(change: FactChange) -> None:
+    """A supply policy or an artifact must not hold an enforced version back: a weaker one would take its place."""
+    before, after = AdmissionPolicy(change.before, 0), AdmissionPolicy(change.after, 0)
+    for node in _governed(change):
+        for version in node.versions():
+            if before.admits(node.domain, *version) and not after.admits(node.domain, *version):
+                _require_operator(change, node.policy)
 
 
 def check_policy(change: FactChange) -> None:
@@ -96,9 +134,7 @@ def check_rollout(change: FactChange) -> None:
         return
     new, old = change.new, change.old or type(change.new)()
     if new.action != old.action and new.action.HasField("apply_config"):
-        _check_overrides(
-            change, _nodes_below(change), partial(_contradicts, new.action.apply_config)
-        )
+        _check_apply(change, new.action.apply_config)
     _check_components(change, set(new.target.components) - set(old.target.components))
     if new.undoes not in ("", old.undoes):
         _check_undoing(change, new.undoes)
@@ -113,8 +149,11 @@ def check_rollout(change: FactChange) -> None:
 
 def _check_undoing(change: FactChange, rollout: str) -> None:
     """Undoing a rollout gives nodes their earlier desired state, which may name another policy."""
-    along = _along(change, change.key.domain)
-    guarded = {each.policy: each for each in along if each.spec.tags and _is_guarded(change, each)}
+    guarded = {
+        each.policy: each
+        for each in _guarded(change)
+        if each.spec.tags and _is_named_below(change, each)
+    }
     facts = Scan(change.after.state)
     for domain, subject in _nodes_below(change) if guarded else ():
         attempt = body_of(facts, attempt_key(domain, subject))
@@ -174,8 +213,8 @@ def _check_entry(change: FactChange, policy: PolicyAt, domain: str) -> None:
     def applies_already() -> bool:
         facts = Scan(change.after.state)
         return any(
-            policy in policies_of_node(facts, domain, at.subject, _along(change, domain))
-            for at in nodes_in(change.after.state, domain)
+            policy in policies_of_node(facts, *node, _along(change, domain))
+            for node in samples_for(policy, {domain}, change.after.state, change.nodes)
         )
 
     if not change.has_role(Role.VIEWER, policy.domain) and not change.once(
@@ -186,28 +225,30 @@ def _check_entry(change: FactChange, policy: PolicyAt, domain: str) -> None:
 
 def _check_components(change: FactChange, named: set[str]) -> None:
     """Checks a declaration, for all nodes below, of components that may be their own."""
-
-    def displaces(policy: PolicyAt, own: str) -> bool:
-        return own in named and any(str(each) in _OWN_FIELDS for each in declared_in(policy.spec))
-
-    if named:
-        _check_overrides(change, _nodes_below(change), displaces)
+    for policy, _, own in _governed(change) if named else ():
+        if own in named and any(str(each) in _OWN_FIELDS for each in declared_in(policy.spec)):
+            _require_operator(change, policy)
 
 
-def _check_overrides(
-    change: FactChange, nodes: Iterable[_Node], overrides: Callable[[PolicyAt, str], bool]
+def _check_apply(
+    change: FactChange, apply: command_pb2.ApplyConfig, nodes: Iterable[_Node] | None = None
 ) -> None:
-    """`overrides` tells whether the change overrides a policy for a node with this own component."""
-    if not _concerns(change, change.key.domain):
-        return
-    guarded = {each.name for each in _along(change, change.key.domain) if _is_guarded(change, each)}
+    """Checks a command for some nodes, or for all nodes below."""
+    for policy, _, own in _governed(change, nodes):
+        if _contradicts(apply, policy, own):
+            _require_operator(change, policy)
+
+
+def _governed(change: FactChange, nodes: Iterable[_Node] | None = None) -> Iterator[_Governed]:
+    """Yields the policies that are enforced against the caller: for some nodes, or for samples of all nodes below."""
+    guarded = {policy.name: policy for policy in _guarded(change)}
+    if nodes is None:
+        nodes = (node for policy in guarded.values() for node in _samples_below(change, policy))
     facts = Scan(change.after.state)
     for domain, subject in nodes if guarded else ():
         for policy in policies_of_node(facts, domain, subject, _along(change, domain)):
-            if policy.name in guarded and overrides(
-                policy, component_type_of(facts, domain, subject)
-            ):
-                _require_operator(change, policy)
+            if policy.name in guarded:
+                yield _Governed(policy, domain, component_type_of(facts, domain, subject))
 
 
 def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own: str) -> bool:
@@ -228,8 +269,15 @@ def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own: str) -> 
 def _is_named_below(change: FactChange, policy: PolicyAt) -> bool:
     """Tells whether a node in the domain of the change, or below, names a policy's id in its desired state."""
     facts = Scan(change.after.state)
-    declared = (body_of(facts, Key(*node, "desired_state")) for node in _nodes_below(change))
+    declared = (
+        body_of(facts, Key(*node, "desired_state")) for node in _samples_below(change, policy)
+    )
     return any(each is not None and each.policy == policy.policy for each in declared)
+
+
+def _samples_below(change: FactChange, policy: PolicyAt) -> Iterator[_Node]:
+    state = change.after.state
+    return samples_for(policy, set(live_subtree(state, change.key.domain)), state, change.nodes)
 
 
 def _nodes_below(change: FactChange) -> Iterator[_Node]:
@@ -250,6 +298,13 @@ def _concerns(change: FactChange, domain: str) -> bool:
 
 def _along(change: FactChange, domain: str) -> list[PolicyAt]:
     return change.once((policies_along, domain), lambda: policies_along(change.before, domain))
+
+
+def _guarded(change: FactChange) -> list[PolicyAt]:
+    """Returns the policies above the change that are enforced against the caller."""
+    domain = change.key.domain
+    along = _along(change, domain) if _concerns(change, domain) else []
+    return [each for each in along if _is_guarded(change, each)]
 
 
 def _is_guarded(change: FactChange, policy: PolicyAt) -> bool:

@@ -48,7 +48,7 @@ async def write(
     def decide_and_preview(draft: WriteContext) -> None:
         nonlocal previewed
         check_autonomy(draft, permissions)
-        check_rules = RuleCheck(replica.gate, caller, request, draft.proposal)
+        check_rules = RuleCheck(replica, caller, request, draft.proposal)
         decide(draft._replace(check_rules=check_rules))
         check_rules(draft)
         if request.validate_only:

@@ -6,11 +6,15 @@ from collections.abc import Collection
 
 import numpy as np
 
+from controller.fleet.command.messages import CommandForNodes
 from controller.fleet.command.targets import check_count
 from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE
 from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION
+from controller.fleet.twin.change_rules import freezes_above, judge_levels, levels_above
 from controller.readmodel.filter import compile_filter
+from controller.readmodel.rollout_nodes import may_be_updated
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.v1 import command_pb2
 
@@ -26,19 +30,23 @@ def matching_nodes(at: Snapshot, domains: Collection[str], node_filter: str) -> 
     return [at.columns.ids.id_of(row) for row in rows.tolist()]
 
 
-def forecast(
-    at: Snapshot, domain: str, nodes: Collection[str], action: str
-) -> command_pb2.TargetForecast:
-    """Returns what would become of a command to some nodes of a domain. `action` is the name of its kind of action."""
-    known = (at.columns.ids.row_of(node) for node in nodes)
-    rows = np.array([row for row in known if row is not None], np.int64)
+def forecast(at: Snapshot, facts: Facts, command: CommandForNodes) -> command_pb2.TargetForecast:
+    """Returns what would become of a command to some nodes of a domain."""
+    domain, action = command.domain, command.action.WhichOneof("action")
+    rows = at.columns.ids.rows_of(command.nodes).astype(np.int64)
     isolated = at.in_stages(ISOLATED, rows) & (action not in ALLOWED_IN_ISOLATION)
-    ready = np.isin(at.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~isolated
-    isolated_count, ready_count = int(np.count_nonzero(isolated)), int(np.count_nonzero(ready))
+    linked = np.isin(at.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~isolated
+    ready = linked.copy()
+    if command.obeys_constraints:
+        ready &= may_be_updated(at, rows, levels_above(facts, domain))
+    elif command.needs_permission:
+        freezes = freezes_above(facts, domain, command.override_domain)
+        ready &= not judge_levels(freezes, at.now_ms).reasons
     return command_pb2.TargetForecast(
         domain=domain,
-        ready_count=ready_count,
-        waiting_count=len(nodes) - ready_count - isolated_count,
-        isolated_count=isolated_count,
-        maintenance_count=int(np.count_nonzero(at.in_stages(MAINTENANCE, rows))),
+        ready_count=int(ready.sum()),
+        held_count=int((linked & ~ready).sum()),
+        waiting_count=len(command.nodes) - int((linked | isolated).sum()),
+        isolated_count=int(isolated.sum()),
+        maintenance_count=int(at.in_stages(MAINTENANCE, rows).sum()),
     )

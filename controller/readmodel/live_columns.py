@@ -341,6 +341,14 @@ class LiveColumns:
         stale = np.flatnonzero(self.columns.column("stale"))
         return chain(list(self._dirty), self.columns.subjects(stale))
 
+    def outdated(self) -> list[str] | None:
+        """Like `pending`, but without the nodes of which only the comparison with their policies is outdated."""
+        if self._unread is not None or not self._begun:
+            return None
+        self._mark_dirty_domains()
+        stale = self.columns.stale_rows(READ, len(self.columns))
+        return [*self._dirty, *self.columns.subjects(stale)]
+
     def _tell(self, changed: list[str]) -> None:
         """Notifies watchers of nodes whose computed values changed without a commit to them."""
         if changed:

@@ -215,16 +215,17 @@ class RolloutNodes:
         if self.spec.override_constraints:
             able &= not judge_levels(above, at.now_ms).reasons
         else:
-            able &= _is_allowed(at, rows, above)
+            able &= may_be_updated(at, rows, above)
         return able
 
 
-def _is_allowed(
+def may_be_updated(
     at: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
 ) -> npt.NDArray[np.bool_]:
     """Tells for each node whether its constraints, and its domains, allow that an update begins now."""
     codes, which = np.unique(at.column("constraints", rows), return_inverse=True)
     left_s, least_pct = np.zeros(len(codes)), np.zeros(len(codes))
+    needs_live = np.zeros(len(codes), np.bool_)
     for number, code in enumerate(codes.tolist()):
         own = at.columns.values["constraints"].values[code]
         levels = [*above, Level("", node_pb2.Constraints.FromString(own))]
@@ -232,9 +233,10 @@ def _is_allowed(
         if span is not None and span.begin_ms <= at.now_ms:
             left_s[number] = (span.end_ms - at.now_ms) / 1000
         least_pct[number] = least_battery_pct(levels)
-    allowed: npt.NDArray[np.bool_] = (at.column("usual_update_s", rows) <= left_s[which]) & (
-        at.column("battery_pct", rows) >= least_pct[which]
-    )
+        needs_live[number] = any(level.constraints.requires_online for level in levels)
+    allowed: npt.NDArray[np.bool_] = at.column("usual_update_s", rows) <= left_s[which]
+    allowed &= at.column("battery_pct", rows) >= least_pct[which]
+    allowed &= (at.column("mode", rows) == Mode.LIVE) | ~needs_live[which]
     return allowed
 
 

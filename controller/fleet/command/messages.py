@@ -58,13 +58,19 @@ class CommandForNodes:
     stamp_ms: int
     #: The trace context of the command; empty if there is none.
     traceparent: str = ""
-    #: As in `CommandFact`, if the command is an emergency. None: it obeys all constraints and freezes.
+    #: As in `CommandFact`, if the command is an emergency. None: it is no emergency.
     override_domain: str | None = None
 
     @property
     def needs_permission(self) -> bool:
         """Tells whether it must wait while a node must not be changed."""
         return changes_node(self.action)
+
+    @property
+    def obeys_constraints(self) -> bool:
+        """Tells whether it also waits for windows and other constraints. Otherwise it waits for freezes at most."""
+        is_update = self.action.WhichOneof("action") in ("apply_config", "apply_desired_state")
+        return is_update and self.override_domain is None
 
 
 def changes_node(action: command_pb2.Action) -> bool:

@@ -40,6 +40,8 @@ class Rollout:
     domains_below: int
     #: Why it must be approved before it goes on in this domain. Empty: it need not.
     missing_approval: str = ""
+    #: Why nodes of a domain below wait for an approval. Empty: none do, or this domain does not declare the rollout.
+    missing_approval_below: str = ""
 
 
 def budget_of(spec: rollout_pb2.RolloutSpec) -> rollout_pb2.RolloutTokens:

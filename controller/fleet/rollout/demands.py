@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from controller.fleet.facts import Facts, authority_in, body_of
 from controller.fleet.rollout.orders import declared, revision_of, strictest_order
-from controller.fleet.twin.change_rules import Level, levels_above, levels_in_emergency
+from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.twin.change_rules import Level, freezes_above, levels_above
 from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
 from controller.fleet.twin.effective import versions_in
 from federation.identifiers import Key
@@ -41,8 +42,9 @@ def declaration_of(facts: Facts, owner: str, subject: str) -> Declaration:
 
 
 def changes_software(spec: rollout_pb2.RolloutSpec) -> bool:
-    """Tells whether a rollout can bring nodes under another version. A policy can, and so can an undo."""
-    return bool(versions_in(spec.target) or spec.target.policy or spec.undoes)
+    """Tells whether a rollout can bring nodes under another version. A policy, an undo and a command can, too."""
+    declares = bool(versions_in(spec.target) or spec.target.policy or spec.undoes)
+    return declares or names_software(spec.action)
 
 
 def missing_approval(facts: Facts, rollout: Declaration, domain: str) -> str:
@@ -71,7 +73,7 @@ def levels_for(facts: Facts, rollout: Declaration, domain: str) -> list[Level]:
     there are held back, and the others go on.
     """
     if rollout.spec.override_constraints:
-        levels = levels_in_emergency(facts, domain, rollout.revision.override_domain)
+        levels = freezes_above(facts, domain, rollout.revision.override_domain)
     else:
         levels = levels_above(facts, domain)
     missing = missing_approval(facts, rollout, domain)
@@ -89,7 +91,7 @@ def emergency_of(facts: Facts, name: str, domain: str) -> list[Level] | None:
     rollout = declaration_of(facts, owner, subject)
     if missing_approval(facts, rollout, domain):
         return None
-    return levels_in_emergency(facts, domain, rollout.revision.override_domain)
+    return freezes_above(facts, domain, rollout.revision.override_domain)
 
 
 def _began_in_earlier_release(facts: Facts, rollout: Declaration) -> bool:

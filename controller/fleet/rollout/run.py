@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from controller.fleet.facts import body_of, exists
@@ -25,7 +26,12 @@ from controller.fleet.rollout.course import (
     pause_after_change,
 )
 from controller.fleet.rollout.course import State as CourseState
-from controller.fleet.rollout.demands import declaration_of, missing_approval
+from controller.fleet.rollout.demands import (
+    Declaration,
+    declaration_of,
+    demands_along,
+    missing_approval,
+)
 from controller.fleet.rollout.orders import declared
 from federation.identifiers import Key, Origin
 from federation.state import State
@@ -114,7 +120,19 @@ def seen_from(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout 
         ],
         domains_below=len(below),
         missing_approval=missing_approval(state, rollout, run.domain),
+        missing_approval_below=_missing_approval_below(state, run, rollout) if is_top else "",
     )
+
+
+def _missing_approval_below(state: State, run: Run, rollout: Declaration) -> str:
+    """Returns why the nodes of a domain that demands approval wait; empty if no such domain has nodes that wait."""
+    for domain in (
+        () if rollout.revision.is_approved else demands_along(state, run.owner, rollout.spec)
+    ):
+        told = body_of(state, run.key_in(domain))
+        if told is not None and any(wave.deferred for wave in told.waves):
+            return missing_approval(state, rollout, domain)
+    return ""
 
 
 def _as_away(record: facts_pb2.RolloutRun) -> facts_pb2.RolloutRun:
@@ -176,6 +194,10 @@ def _course(
     if order.number != before.followed_order:
         course = act(course, order.action, order.reason)
     course = advance(course, spec, run.waves, budget_of(spec).failures, run.silent_domains)
+    if course.state is CourseState.TAIL or (
+        course.state is CourseState.RUNNING and rollout.missing_approval_below
+    ):
+        course = replace(course, reason=rollout.missing_approval_below)
     # It may have been resumed, or have found further nodes.
     return follow_approval(course, rollout.missing_approval)
 

@@ -198,6 +198,10 @@ class AdmissionPolicy:
             }
         return self._digests[key]
 
+    def digests(self, domain: str, version: str, component: str = "") -> set[str]:
+        """Returns the digests of the contents that are declared as a version in a domain or above, verified or not."""
+        return {spec.digest for _, _, spec in self._artifacts(domain, version, component)}
+
     def components_with(self, domain: str, version: str) -> set[str]:
         """Returns the components that have an artifact of this version in a domain or above."""
         return {spec.component for _, _, spec in self._artifacts(domain, version, "")}
@@ -263,13 +267,18 @@ class AdmissionPolicy:
 def _stands_for(write: Write, version: str, component: str, *, firmware: bool) -> bool:
     """Returns whether an artifact covers a version. The version may be written "1.4.7" or "souverix-rempart-1.4.7"."""
     named = _named_in(write.raw)
-    if (named.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE) is not firmware:
-        return False
     if firmware:
-        return (version, component) == (named.version, named.component)
-    if version == f"{named.component}-{named.version}":
+        return named == (supply_chain_pb2.ARTIFACT_KIND_FIRMWARE, component, version)
+    return covers(named, version, component)
+
+
+def covers(artifact: artifact_pb2.ArtifactSpec | _Named, version: str, component: str) -> bool:
+    """Returns whether an artifact can be the content of a version. An empty `component` stands for any."""
+    if artifact.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE:
+        return False
+    if version == f"{artifact.component}-{artifact.version}":
         return True
-    return version == named.version and component in ("", named.component)
+    return version == artifact.version and component in ("", artifact.component)
 
 
 @lru_cache(REMEMBERED_ARTIFACTS)

@@ -69,16 +69,22 @@ def levels_above(facts: Facts, domain: str) -> list[Level]:
     return levels
 
 
-def levels_in_emergency(facts: Facts, domain: str, override_domain: str) -> list[Level]:
-    """Returns what an emergency in a domain must still obey: the freezes above `override_domain` that allow no local
-    emergencies. An empty `override_domain` is from an earlier release, whose emergencies obey nothing.
+def freezes_above(facts: Facts, domain: str, override_domain: str | None = None) -> list[Level]:
+    """Returns the freezes of the domains on a path, without their other constraints.
+
+    An emergency has an `override_domain`. It obeys only the freezes above that domain that allow no local emergencies.
+    An empty one is from an earlier release, whose emergencies obey nothing.
     """
-    if not override_domain:
+    if override_domain == "":
         return []
     levels = []
     for at in takewhile(lambda at: at != override_domain, path_to(facts, domain)):
         spec = body_of(facts, Key(at, f"domains/{at}", "domain_spec")) or domain_pb2.DomainSpec()
-        freezes = [each for each in spec.freezes if not each.allows_local_emergencies]
+        freezes = [
+            each
+            for each in spec.freezes
+            if override_domain is None or not each.allows_local_emergencies
+        ]
         if freezes:
             levels.append(Level(f"domains/{at}", node_pb2.Constraints(), freezes))
     return levels

@@ -18,6 +18,8 @@ from controller.api.conflicts import ConflictService
 from controller.api.controllers import ControllerService
 from controller.api.domain_lag import DomainLags
 from controller.api.domains import DomainMethods
+from controller.api.rollout_reports import RolloutReports
+from controller.api.rollouts import RolloutMethods
 from controller.api.services import LocalCalls, Part, Services
 from controller.api.signing_keys import SigningKeyService
 from controller.api.unapplied_batches import UnappliedBatchMethods
@@ -46,7 +48,7 @@ from federation.receipt import Receipt
 from federation.root_succession import succeed
 from payloads.files import PayloadStore
 from payloads.transfers import Payloads
-from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, signing_key_pb2
+from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, rollout_pb2, signing_key_pb2
 from tests.federation_fixture import ROOT, genesis_of
 
 T = TypeVar("T")
@@ -154,6 +156,8 @@ class LiveController:
         )
         services = Services()
         services.add(domain_pb2.DESCRIPTOR, self.domains, DomainLags(self.replica, lags), to=[])
+        rollouts = RolloutMethods(self.replica), RolloutReports(self.replica)
+        services.add(rollout_pb2.DESCRIPTOR, *rollouts, to=[])
         for file in (conflict_pb2, signing_key_pb2):
             services.add(file.DESCRIPTOR, *self.federation.parts, to=[])
         self.calls = LocalCalls(RefusalAudit(self.replica), self.replica.gate, services)

@@ -101,7 +101,7 @@ async def test_a_dry_run_shows_how_many_nodes_would_get_the_command(
     serve: Serve, controller: ScriptedController
 ) -> None:
     forecast = command_pb2.TargetForecast(
-        domain="a1", ready_count=230, waiting_count=9, isolated_count=1
+        domain="a1", ready_count=228, held_count=2, waiting_count=9, isolated_count=1
     )
     reply = command_pb2.IssueCommandResponse(command=issued(240), forecasts=[forecast])
     controller.on(command_pb2.IssueCommandRequest, reply)
@@ -110,7 +110,7 @@ async def test_a_dry_run_shows_how_many_nodes_would_get_the_command(
         "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err
-    assert ran.out.splitlines()[-1].split() == ["a1", "230", "9", "1", "0"]
+    assert ran.out.splitlines()[-1].split() == ["a1", "228", "2", "9", "1", "0"]
     assert "would go to 240 nodes; nothing was sent" in ran.err
     (sent,) = controller.requests(command_pb2.IssueCommandRequest)
     assert (sent.targets.filter, sent.validate_only) == ("version < 2.0", True)

@@ -205,3 +205,17 @@ async def test_a_version_gets_no_other_content(served: Served) -> None:
     await start(served, target=node_pb2.DesiredState(target_version="4.0"))
     await approve(served)
     await assert_needs_approval(offer(served, "zone", "gw-4", "4.0", "b"))
+
+
+@pytest.mark.parametrize(
+    "brought",
+    [
+        {"action": {"apply_config": {"target_version": "3.0", "document": {}}}},
+        {"undoes": "domains/zone/rollouts/earlier"},
+    ],
+    ids=["command", "undo"],
+)
+async def test_no_node_joins_an_approved_command_or_undo(served: Served, brought: Any) -> None:
+    await start(served, node_filter="tags:canary", **brought)
+    await approve(served)
+    await assert_needs_approval(served.stub.UpdateNode(update(spec={"tags": ["canary"]}), **ALICE))

@@ -9,11 +9,17 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.api.rollouts import RolloutMethods
+from controller.errors.exceptions import AccessDenied
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import body_of, timestamp
+from controller.fleet.rollout.demands import declaration_of
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.identifiers import Key
-from souverix.v1 import command_pb2, domain_pb2
+from souverix.v1 import command_pb2, domain_pb2, node_pb2, rollout_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.api.cut_off_zone import ADMIN as ZONE_ADMIN
+from tests.unit.controller.api.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zone
 from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.two_people import (
     ADMIN,
@@ -28,6 +34,7 @@ from tests.unit.controller.api.two_people import (
     start,
     until_shown,
     version_of,
+    write,
 )
 from tests.unit.controller.reconcilers.test_lifecycle import until
 
@@ -103,3 +110,39 @@ async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(served: Served)
     await move(served, "n1", "zone")
     assert (await refusal(move(served, "n1", "other")))[0] is DENIED
     await move(served, "n1", "other", ADMIN)
+
+
+async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path) -> None:
+    async with cut_off_zone(tmp_path) as zone:
+        frozen = domain_pb2.DomainSpec(freezes=[{"end_time": timestamp(2**41)}])
+        await zone.declare(Key(ROOT, f"domains/{ROOT}", "domain_spec"), frozen)
+        zone.top.wires.up.add(zone.here.name)
+        above = RolloutMethods(zone.top.replica)
+        creation = rollout_pb2.CreateRolloutRequest(
+            domain=ZONE, rollout_id="r1", spec={"target": V2, "override_constraints": "urgent"}
+        )
+        with pytest.raises(AccessDenied, match="overriding a freeze"):
+            await above.create(creation, ZONE_ADMIN)
+        await above.create(creation, FLEET_ADMIN)
+        assert declaration_of(zone.here.state, ZONE, "rollouts/r1").revision.override_domain == ROOT
+
+
+async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(served: Served) -> None:
+    async def ready_and_held(action: str, **fields: Any) -> tuple[int, int]:
+        request = command_pb2.IssueCommandRequest(
+            targets={"domain": "zone"}, action={action: {}}, validate_only=True, **fields
+        )
+        (forecast,) = (await served.stub.IssueCommand(request, **ADMIN)).forecasts
+        assert not forecast.waiting_count
+        return forecast.ready_count, forecast.held_count
+
+    await add_node(served, "n2", desired_state={"constraints": {"min_battery_pct": 30}})
+    empty = node_pb2.ActualState(runtime={"battery_pct": 5})
+    await write(served, Key("zone", "nodes/n2", "actual_state"), empty)
+    assert await ready_and_held("apply_desired_state") == (1, 1)
+    assert await ready_and_held("restart") == (2, 0)
+    await freeze(served, "region")
+    assert await ready_and_held("apply_desired_state") == (0, 2)
+    assert await ready_and_held("restart") == (0, 2)
+    assert await ready_and_held("ping") == (2, 0)
+    assert await ready_and_held("apply_desired_state", override_constraints="urgent") == (2, 0)

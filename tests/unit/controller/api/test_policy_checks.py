@@ -8,15 +8,21 @@ from typing import Any
 
 import pytest
 
+from controller.api import policy_checks
 from controller.api.commands import CommandService
 from controller.api.node_batches import NodeBatches
 from controller.api.node_writes import NodeWrites
 from controller.api.policy import PolicyMethods
+from controller.api.resources import ResourceMethods
 from controller.api.rollouts import RolloutMethods
+from controller.api.supply_artifacts import ArtifactMethods, SupplyPolicyMethods
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.rollout.attempts import attempt_key
+from controller.fleet.supply.admission_policy import spec_digest
+from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.fleet.twin.effective import policies_of_node
 from federation.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
@@ -253,3 +259,97 @@ async def test_the_zone_goes_on_with_what_leaves_the_policies_as_they_are(zone: 
     await create(zone, OPERATOR, "second-gateway", spec=PINNED)
     await create(zone, OPERATOR, "plain")
     await delete(zone, OPERATOR, "nodes/plain")
+
+
+class Artifacts(ResourceMethods[artifact_pb2.Artifact]):
+    """Writes artifacts, and does not verify them."""
+
+    kind = ArtifactMethods.kind
+    check = staticmethod(ArtifactMethods.check)
+
+
+def content(digit: str, component: str = "gateway") -> artifact_pb2.ArtifactSpec:
+    return artifact_pb2.ArtifactSpec(
+        kind="ARTIFACT_KIND_PACKAGE",
+        component=component,
+        version="pinned",
+        digest=f"sha256:{digit * 64}",
+    )
+
+
+async def offer(zone: CutOffZone, caller: Caller, name: str, spec: Any) -> None:
+    request = artifact_pb2.CreateArtifactRequest(domain=ZONE, artifact_id=name, spec=spec)
+    await Artifacts(zone.here.replica).create(request, caller)
+
+
+async def gate(zone: CutOffZone, caller: Caller, **spec: Any) -> None:
+    request = artifact_pb2.UpdateSupplyPolicyRequest(
+        policy={"name": f"domains/{ZONE}/supply-policy", "spec": spec}
+    )
+    await SupplyPolicyMethods(zone.here.replica).update(request, caller)
+
+
+async def test_a_zone_does_not_choose_the_content_of_an_enforced_version(zone: CutOffZone) -> None:
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await offer(zone, ADMIN, "first", content("6"))
+    await zone.declare(Key(ROOT, "artifacts/pinned", "artifact"), content("1"))
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await offer(zone, ADMIN, "second", content("6"))
+    await offer(zone, OPERATOR, "copy", content("1"))
+    await offer(zone, OPERATOR, "of-another-product", content("6", "camera"))
+    await offer(zone, ROOT_OPERATOR, "second", content("6"))
+
+
+async def test_a_zone_does_not_hold_an_enforced_version_back(zone: CutOffZone) -> None:
+    closed = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await gate(zone, ADMIN, enforcement=closed)
+    await offer(zone, ROOT_OPERATOR, "pinned", content("1"))
+    verdict = artifact_pb2.ArtifactVerdict(
+        state=artifact_pb2.VERIFICATION_STATE_VERIFIED,
+        fulfilled=[artifact_pb2.REQUIREMENT_SIGNATURE],
+        spec_digest=spec_digest(content("1")),
+        trust_digest=trust_digest(effective_policy(zone.here.state, ZONE)),
+    )
+    await zone.here.write(Key(ZONE, "artifacts/pinned", "artifact_verdict"), verdict)
+    await gate(zone, ADMIN, enforcement=closed)
+    deletion = artifact_pb2.DeleteArtifactRequest(name=f"domains/{ZONE}/artifacts/pinned")
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await Artifacts(zone.here.replica).delete(deletion, ADMIN)
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await gate(zone, ADMIN, min_slsa_build_level=3)
+    await gate(zone, FLEET_ADMIN, min_slsa_build_level=3)
+
+
+async def test_a_write_reads_one_of_the_nodes_that_are_alike(
+    zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    items = [{"node_id": f"m{n}", "spec": {"tags": ["pci", f"rack-{n}"]}} for n in range(50)]
+    batch = node_pb2.BatchCreateNodesRequest(items=items)
+    await NodeBatches(zone.here.replica).batch_create_nodes(batch, FLEET_ADMIN)
+    await zone.here.replica.nodes.caught_up()
+    read: set[str] = set()
+
+    def noting(facts: Any, domain: str, subject: str, along: Any) -> Any:
+        read.add(subject)
+        return policies_of_node(facts, domain, subject, along)
+
+    monkeypatch.setattr(policy_checks, "policies_of_node", noting)
+    await policy(zone, ADMIN, "local", components={"agent": MINE})
+    with pytest.raises(AccessDenied, match=READING):
+        await create(zone, OPERATOR, "n2", spec={"tags": ["core"]})
+    with pytest.raises(AccessDenied, match=LEAVING):
+        await policy(zone, ADMIN, "own", components={"gateway": MINE})
+    assert len(read) < 5
+
+
+async def test_a_node_counts_before_the_read_model_has_its_change(
+    zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create(zone, FLEET_ADMIN, "n2", spec=PINNED)
+    await zone.here.replica.nodes.caught_up()
+    monkeypatch.setattr(zone.here.replica.nodes, "work", lambda most: False)
+    await update(zone, FLEET_ADMIN, "spec.component_type", spec={"component_type": "camera"})
+    for own in ("camera", "gateway"):
+        with pytest.raises(AccessDenied, match=LEAVING):
+            await policy(zone, ADMIN, "own", components={own: MINE})

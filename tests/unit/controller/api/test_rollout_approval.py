@@ -9,6 +9,9 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.api.rollouts import RolloutMethods
+from controller.errors.exceptions import AccessDenied
+from controller.fleet.attention.sources import judge_rollout
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.orders import approved, declared, next_revision
@@ -16,7 +19,8 @@ from federation.errors import WrongState
 from federation.identifiers import Key
 from federation.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import node_pb2, rollout_pb2
+from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
+from tests.unit.controller.api.cut_off_zone import ADMIN as ZONE_ADMIN
 from tests.unit.controller.api.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zone
 from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.two_people import (
@@ -219,3 +223,69 @@ async def test_a_demand_below_holds_back_only_its_own_nodes(served: Served) -> N
     assert not version_of(served, "n1")
     await set_domain(served, "zone", requires_approval=False)
     await until(lambda: version_of(served, "n1") == "2.0")
+
+
+async def test_a_rollout_that_only_a_demand_below_holds_back_asks_for_attention(
+    served: Served,
+) -> None:
+    name = "domains/global/rollouts/r1"
+
+    def told() -> list[str]:
+        judged = judge_rollout(served.replica.state, "global", "rollouts/r1")
+        return [each.words for each in judged.conditions if "approve" in each.words]
+
+    await set_domain(served, "other", requires_approval=True)
+    await set_domain(served, "zone", requires_approval=True)
+    await start(served, ADMIN, name, target=V2)
+    await until(lambda: bool(told()))
+    assert "domains/zone demands" in told()[0]
+    await set_domain(served, "zone", requires_approval=False)
+    await until(lambda: not told())
+
+
+async def test_a_rollout_of_a_command_with_a_version_waits_for_a_demand(served: Served) -> None:
+    await set_domain(served, "region", requires_approval=True)
+    await start(served, action={"apply_config": {"target_version": "2.0", "document": {}}})
+    assert waits(await until_shown(served, lambda each: each.state))
+    assert not list(served.replica.state.subjects_of("zone", "commands"))
+    await approve(served)
+    await until(lambda: any(served.replica.state.subjects_of("zone", "commands")))
+
+
+async def test_the_policy_of_an_approved_rollout_stays_as_it_is(served: Served) -> None:
+    def creation(domain: str, policy: str = "p") -> policy_pb2.CreatePolicyRequest:
+        return policy_pb2.CreatePolicyRequest(
+            domain=domain, policy_id=policy, spec={"tags": ["x"], "configuration": {"in": domain}}
+        )
+
+    await served.stub.CreatePolicy(creation("zone"), **ALICE)
+    await start(served, target={"policy": "p"}, needs_approval=True)
+    await approve(served)
+    other = policy_pb2.UpdatePolicyRequest(
+        policy={"name": "domains/zone/policies/p", "spec": {"target_version": "6.6"}}
+    )
+    assert (await refusal(served.stub.UpdatePolicy(other, **ALICE)))[0] is REFUSED
+    await served.stub.CreatePolicy(creation("zone", "unrelated"), **ALICE)
+    await served.stub.CreatePolicy(creation("region"), **ADMIN)
+    await edit(served, display_name="needs a new approval")
+    await served.stub.UpdatePolicy(other, **ALICE)
+
+
+async def test_a_forwarded_approval_needs_a_second_person(tmp_path: Path) -> None:
+    async with cut_off_zone(tmp_path) as zone:
+        zone.top.wires.up.add(zone.here.name)
+        above = RolloutMethods(zone.top.replica)
+        creation = rollout_pb2.CreateRolloutRequest(
+            domain=ZONE, rollout_id="r1", spec={"target": V2, "needs_approval": True}
+        )
+        name = (await RolloutMethods(zone.here.replica).create(creation, FLEET_ADMIN)).rollout.name
+        await zone.top.receive_from(zone.here)
+        approval = rollout_pb2.ControlRolloutRequest(
+            name=name, action=rollout_pb2.ROLLOUT_ACTION_APPROVE
+        )
+        with pytest.raises(AccessDenied, match="another person must approve"):
+            await above.control_rollout(approval, FLEET_ADMIN)
+        assert not declaration_of(zone.here.state, ZONE, "rollouts/r1").revision.is_approved
+        await above.control_rollout(approval, ZONE_ADMIN)
+        revision = declaration_of(zone.here.state, ZONE, "rollouts/r1").revision
+        assert revision.approver == ZONE_ADMIN.principal

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
+from controller.fleet.command import deliverer
+from controller.fleet.command.decommission_steps import command_for
 from controller.fleet.facts import timestamp
+from controller.scheduling.steady_clock import wall_clock_ms
 from federation.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import command_pb2, domain_pb2
+from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.nodelink.served_links import Served
@@ -49,3 +54,39 @@ async def test_each_action_that_changes_a_node_waits_for_a_freeze(
     for command_id in (waiting.id, "local"):
         delivery = served.body(ROOT, f"commands/{command_id}/n1", "delivery")
         assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
+
+
+async def set_root(served: Served, **fields: Any) -> None:
+    spec = domain_pb2.DomainSpec(**fields)
+    await served.submit(
+        lambda p: p.write(ROOT, f"domains/{ROOT}", "domain_spec", spec, principal="user:alice")
+    )
+
+
+async def test_a_restart_waits_for_no_window(served: Served) -> None:
+    await set_root(served, constraints={"maintenance_window": "never"})
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    apply = await issue(served, "n1", action=command_pb2.Action(apply_desired_state={}))
+    restart = await issue(served, "n1", action=command_pb2.Action(restart={}))
+    assert (await agent.hear("command")).command.command_id == restart.id
+    assert served.body(ROOT, f"commands/{apply.id}/n1", "delivery").state == PENDING
+
+
+async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deliverer, "PERMISSION_LOOK_MS", 50)
+    closed = {"maintenance_window": "never"}
+    await set_root(served, constraints=closed, freezes=[{"end_time": timestamp(2**41)}])
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    moved = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED
+    step = command_for("n1", moved, 0, "global-control", wall_clock_ms())
+    subject = f"commands/{step.command_id}"
+    await served.submit(lambda p: p.write(ROOT, subject, "command", step, principal="user:alice"))
+    ping = await issue(served, "n1")
+    assert (await agent.hear("command")).command.command_id == ping.id
+    assert served.body(ROOT, f"{subject}/n1", "delivery").reason == "NODE_MUST_NOT_CHANGE"
+    await set_root(served, constraints=closed)
+    assert (await agent.hear("command")).command.command_id == step.command_id

@@ -1,0 +1,56 @@
+"""Picks a few nodes that stand for all nodes of some domains, so that a check of a write reads no whole fleet."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from functools import lru_cache
+from typing import Final
+
+import numpy as np
+
+from controller.fleet.twin.domain import nodes_in
+from controller.fleet.twin.effective import PolicyAt
+from controller.fleet.twin.node import find_node
+from controller.readmodel.columns import Judged
+from controller.readmodel.live_columns import LiveColumns
+from federation.scan import Scan
+from federation.state import State
+
+#: Sets of tags whose matches are cached. Each takes a byte for each distinct set of tags that nodes have.
+MAX_KEPT: Final = 128
+
+
+def samples_for(
+    policy: PolicyAt, domains: Collection[str], state: State, live: LiveColumns
+) -> Iterator[tuple[str, str]]:
+    """Yields domain and subject of nodes that stand for all those to which a policy can apply.
+
+    Nodes are alike if they have the same domain, own component and named policy, and agree in having the policy's tags.
+    The samples also include each node whose row may be outdated, so callers must check whether the policy applies.
+    """
+    outdated = live.outdated()
+    if outdated is None:
+        yield from ((domain, at.subject) for domain in domains for at in nodes_in(state, domain))
+        return
+    columns = live.columns
+    is_current = columns.in_domains(set(domains))
+    is_current[columns.ids.rows_of([each.partition("/")[2] for each in outdated])] = False
+    rows = np.flatnonzero(is_current)
+    tagged = _having(frozenset(policy.spec.tags)).where(columns.values["tags"])
+    has_tags = tagged[columns.column("tags", rows)]
+    names_it = np.isin(
+        columns.column("policy", rows), columns.values["policy"].all_known([policy.policy])
+    )
+    rows, kinds = rows[has_tags | names_it], has_tags[has_tags | names_it].astype(np.int64)
+    for name in ("domain", "policy", "main_component"):
+        kinds = kinds * len(columns.values[name]) + columns.column(name, rows)
+    facts = Scan(state)
+    for subject in (*columns.subjects(rows[np.unique(kinds, return_index=True)[1]]), *outdated):
+        at = find_node(facts, subject)
+        if at is not None and at.home.domain in domains:
+            yield at.home.domain, subject
+
+
+@lru_cache(MAX_KEPT)
+def _having(tags: frozenset[str]) -> Judged[tuple[str, ...]]:
+    return Judged(tags.issubset)
