@@ -187,7 +187,7 @@ def _matches(
     facts: Facts, rollout: Declaration, domain: str, subject: str, now_ms: int
 ) -> tuple[bool, bool]:
     """Tells whether a node of a domain is among the nodes of a rollout, and whether it meets its condition."""
-    at = find_node(facts, subject, also_in=domain)
+    at = find_node(facts, subject, within=domain)
     if at is None or rollout.owner not in path_to(facts, domain):
         return False, False
     columns = NodeColumns()
