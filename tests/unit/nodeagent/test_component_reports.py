@@ -204,8 +204,9 @@ def test_what_has_arrived_of_the_next_version_is_not_deleted(tmp_path: Path) -> 
     known = components(tmp_path, gateway=Measured(version="1"))
     payloads = known.payloads("gateway")
     payloads.mkdir()
-    for name in ("1", "2.part", "3.part"):
+    one, two, three = (digit * 64 for digit in "123")
+    for name in (one, f"{two}.part", f"{three}.part"):
         (payloads / name).touch()
-    known.want("gateway", Target(version="1", payload="sha256:1"))
-    known.remove_old_payloads("gateway", Target(version="3", payload="sha256:3"))
-    assert {file.name for file in payloads.iterdir()} == {"1", "3.part"}
+    known.want("gateway", Target(version="1", payload=f"sha256:{one}"))
+    known.remove_old_payloads("gateway", Target(version="3", payload=f"sha256:{three}"))
+    assert {file.name for file in payloads.iterdir()} == {one, f"{three}.part"}
