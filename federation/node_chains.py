@@ -130,8 +130,8 @@ def _rank(state: State, subject: str, within: str, chain: Chain) -> tuple[object
     me, home = state.controller, chain.home or ""
     return (
         bool(within) and not state.authority.is_within(home, within),
-        not (chain.claims and reaches(state, me, home)),
         has_lost(state, subject, chain),
+        not (chain.claims and reaches(state, me, home)),
         home not in state.authority.spoken_for(me),
         min(_arrival(state, domain, subject) for domain in chain.domains),
         home,

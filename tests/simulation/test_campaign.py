@@ -74,6 +74,9 @@ def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
 ) -> None:
     if name in AFTER_A_RESTORE:
         monkeypatch.setattr("tests.simulation.run.RESTORED", 1.0)
+    if PLANTED[name].invariant == "I21":
+        monkeypatch.setattr("tests.simulation.run.NAMESAKES", 1.0)
+        monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
     with planted(name) as bug:
         for seed in range(SEEDS_A_BUG):
             try:

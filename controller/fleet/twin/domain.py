@@ -82,7 +82,7 @@ def nodes_in(facts: Facts, domain: str) -> Iterator[NodeAt]:
     for subject in state.subjects_of(domain, "nodes"):
         if not may_be(state, domain, subject, LIVES_HERE):
             continue
-        at = find_node(read, subject)
+        at = find_node(read, subject, within=domain)
         if at is not None and at.home.domain == domain:
             yield at
 

@@ -235,6 +235,21 @@ def test_neither_an_earlier_timestamp_nor_a_higher_epoch_takes_a_node(
     assert not clashes_due(root.state, NODE)
 
 
+def test_the_loser_does_not_get_the_id_while_the_owner_is_out_of_sight(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    for region in (b, a):
+        place(region)
+        sync(region, root)
+    root.submit(lambda p: record_clashes(p, NODE))
+    for region in (a, b):
+        declare_staging(region)
+    move(b, "b", "staging")
+    sync(a, root)
+    sync(b, root)
+    assert home_of(root.state, NODE) is None
+
+
 def test_a_level_above_follows_the_nearest_common_ancestor(
     root: MemoryController, b: MemoryController
 ) -> None:

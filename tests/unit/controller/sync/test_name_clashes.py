@@ -11,10 +11,20 @@ from typing import Any
 
 import grpc
 import pytest
+from payloads.files import PayloadStore
 
+from controller.config.sections import ParentSection
 from controller.fleet.facts import exists
+from controller.fleet.twin.domain import nodes_in
+from controller.replica.blobs import ValueStore
+from controller.sync.bundle.exporting import ExportOrder, exporting
+from controller.sync.bundle.importing import Importer
+from controller.sync.bundle.ledger import Ledger
+from controller.sync.bundle.peers import peer_of
 from federation.names import lost_in
-from souverix.v1 import attention_pb2, domain_pb2, node_pb2
+from payloads.transfers import Payloads
+from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
+from tests.processes import free_port
 from tests.unit.controller.sync.tree import DEADLINE_S, PRINCIPAL, Place, Tree, tree_in, until
 
 CLASH = attention_pb2.ATTENTION_KIND_NAME_CLASH
@@ -126,6 +136,41 @@ async def test_a_clash_from_before_a_restart_is_found_by_the_next_session(siblin
     await items(root, 1)
 
 
+async def carry(exporter: Place, importer: Place, directory: Path) -> int:
+    """Carries all that a controller has for a neighbour there in a bundle. Returns the outcome of the import."""
+    replica, now_ms = exporter.replica, int(time.time() * 1000)
+    peer = peer_of(replica.config, replica.state, importer.controller)
+    order = ExportOrder(peer, now_ms, now_ms + 3_600_000, None, None, {})
+    values = ValueStore(directory / "values")
+    payloads = Payloads(PayloadStore(directory / "payloads", 2**30), None)
+    async with exporting(replica, values, payloads, exporter.signer, order, directory) as export:
+        [volume] = await export.run()
+        ledger = Ledger(directory / importer.domain)
+        taking = Importer(importer.replica, values, payloads, ledger, None, now_ms)
+        return (await taking.run(volume, check_only=False)).outcome
+
+
+async def test_bundles_carry_a_clash_to_both_ends(siblings: Tree, tmp_path: Path) -> None:
+    await siblings.start()
+    root, a, b = siblings.places.values()
+    await create_domain(a, "staging", "a")
+    await in_sync(a, "first")
+    await in_sync(b, "first")
+    await b.stop()
+    nowhere = ParentSection(root.controller, (f"127.0.0.1:{free_port()}",))
+    b.config = dataclasses.replace(b.config, parent=nowhere)
+    await b.start()
+    await create_domain(b, "staging", "b")
+    await b.write("b", "after")
+
+    for exporter, importer in ((b, root), (root, b)):
+        outcome = await carry(exporter, importer, tmp_path / "stick")
+        assert outcome == controller_pb2.IMPORT_OUTCOME_APPLIED
+        await items(importer, 1)
+    assert root.knows("b", "after")
+    assert root.replica.state.authority.records["staging"].parent == "a"
+
+
 @pytest.mark.parametrize("zone_of_b", ["edge", "other"])
 async def test_a_second_controller_with_an_id_works_on_below_its_parent(
     siblings: Tree, zone_of_b: str
@@ -216,6 +261,7 @@ async def test_a_second_node_with_an_id_takes_nothing_from_the_first_however_oft
     await items(b, 0)
     with pytest.raises(grpc.aio.AioRpcError, match="another node with the id"):
         await call(root, "MoveNode", name="nodes/gw-1", domain="a")
+    assert any(nodes_in(root.replica.state, "sub")), "the domain is not empty, and cannot be deleted"
 
     await call(a, "DeleteNode", name="nodes/gw-1")
     await items(root, 0)
