@@ -105,14 +105,20 @@ def test_a_run_that_is_not_what_its_origin_sealed_has_no_effect(
     assert attacked.root.policy(HOSTILE, "forged") is None
 
 
-def test_a_run_of_a_domain_out_of_reach_ends_the_session(attacked: Attacked) -> None:
-    forger = attacked.forger()
-    for domain in (ROOT, "edge-zone-a1"):
-        with attacked.child() as child:
-            child.begin()
-            child.send_runs(forger.run(domain, "forged"))
-            assert domain in _goodbye(child, sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR)
-        assert attacked.root.policy(domain, "forged") is None
+def test_a_run_of_a_domain_above_ends_the_session(attacked: Attacked) -> None:
+    with attacked.child() as child:
+        child.begin()
+        child.send_runs(attacked.forger().run(ROOT, "forged"))
+        assert ROOT in _goodbye(child, sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR)
+    assert attacked.root.policy(ROOT, "forged") is None
+
+
+def test_a_run_of_a_siblings_domain_is_declined(attacked: Attacked) -> None:
+    with attacked.child() as child:
+        child.begin()
+        child.send_runs(attacked.forger().run("edge-zone-a1", "forged"))
+        assert child.wait_for("credit").credit.bytes > 0
+    assert attacked.root.policy("edge-zone-a1", "forged") is None
 
 
 def test_replayed_runs_are_acknowledged_and_taken_once(attacked: Attacked) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 
 import grpc
 import pytest
-from payloads.files import PayloadStore
 
 from controller.config.sections import ParentSection
 from controller.fleet.facts import exists
@@ -22,6 +21,7 @@ from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
 from federation.names import lost_in
+from payloads.files import PayloadStore
 from payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
 from tests.processes import free_port
@@ -261,7 +261,9 @@ async def test_a_second_node_with_an_id_takes_nothing_from_the_first_however_oft
     await items(b, 0)
     with pytest.raises(grpc.aio.AioRpcError, match="another node with the id"):
         await call(root, "MoveNode", name="nodes/gw-1", domain="a")
-    assert any(nodes_in(root.replica.state, "sub")), "the domain is not empty, and cannot be deleted"
+    assert any(nodes_in(root.replica.state, "sub")), (
+        "the domain is not empty, and cannot be deleted"
+    )
 
     await call(a, "DeleteNode", name="nodes/gw-1")
     await items(root, 0)
