@@ -123,7 +123,7 @@ class Context:
         self.ended.add_done_callback(lambda _: callback(self))
 
 
-_servers: dict[str, MemoryServer] = {}
+_servers: dict[str, MemoryServer | MemoryLink] = {}
 #: Ports that no other test has used.
 PORTS = itertools.count(50_001)
 
@@ -202,6 +202,31 @@ class MemoryServer(grpc.aio.Server):
         for interceptor in reversed(self._interceptors):
             find = partial(interceptor.intercept_service, find)
         return await find(details)
+
+
+class MemoryLink:
+    """A second address of a server, which a test can cut."""
+
+    def __init__(self, target: str) -> None:
+        self.address = f"127.0.0.1:{next(PORTS)}"
+        self._target = target
+        self._calls: list[Context] = []
+        self.heal()
+
+    def cut(self) -> None:
+        """Ends all calls, and refuses new ones."""
+        _servers.pop(self.address, None)
+        while self._calls:
+            self._calls.pop().give_up(Status(Code.UNAVAILABLE, "the link is cut"))
+
+    def heal(self) -> None:
+        """Takes calls again."""
+        _servers[self.address] = self
+
+    def begin(self, method: str, context: Context) -> None:
+        """Passes a call on to the server, which must run."""
+        _servers[self._target].begin(method, context)
+        self._calls.append(context)
 
 
 async def _answer(handler: Any, context: Context) -> None:

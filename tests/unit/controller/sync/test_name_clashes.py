@@ -34,7 +34,6 @@ CLASH = attention_pb2.ATTENTION_KIND_NAME_CLASH
 async def siblings(tmp_path: Path) -> AsyncIterator[Tree]:
     """Two regions below the root, not started yet."""
     async with tree_in(tmp_path) as tree:
-        tree.feeds_attention = True
         tree.add("global")
         tree.add("a", "global")
         tree.add("b", "global")

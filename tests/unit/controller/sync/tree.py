@@ -64,7 +64,6 @@ class Place:
     parent: str
     config: ControllerConfig
     signer: Ed25519Signer
-    feeds_attention: bool = False
     log: LeasedLog = field(init=False)
     replica: Replica = field(init=False)
     links: Links = field(init=False)
@@ -90,13 +89,11 @@ class Place:
         self.replica = Replica(self.config, self.log, self.signer, self.links)
         application = self.application = Application(self.config, self.replica, self.links)
         life = asyncio.create_task(self.replica.run())
-        serving = asyncio.create_task(application.serve_when_replayed())
-
-        feeds = [asyncio.create_task(application.attention.run())] if self.feeds_attention else []
+        serving, *work = map(asyncio.create_task, application.work())
 
         async def stop() -> None:
             await application.stop()
-            await end(*feeds, serving, life)
+            await end(serving, *work, life)
 
         self._stack.push_async_callback(stop)
         self.channel = grpc.aio.insecure_channel(self.address)
@@ -143,8 +140,6 @@ class Tree:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = Ed25519Signer.generate()
-        #: Whether the controllers that are added from now on have items in their attention queues.
-        self.feeds_attention = False
         self.places: dict[str, Place] = {}
 
     def __getitem__(self, domain: str) -> Place:
@@ -197,7 +192,7 @@ class Tree:
             above.config = dataclasses.replace(
                 above.config, children=(*above.config.children, child)
             )
-        place = Place(domain, parent, config, signer, self.feeds_attention)
+        place = Place(domain, parent, config, signer)
         self.places[domain] = place
         return place
 
