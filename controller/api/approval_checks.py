@@ -1,6 +1,7 @@
 """Checks of `fact_rules.py` for domains that demand approval: only an approved rollout changes their software.
 
 So these checks refuse each other write that would. Rollouts wait by themselves: `controller/fleet/rollout/demands.py`.
+A demand refuses no write above its domain: one zone could otherwise stop the updates of its siblings.
 All checks raise `WrongState`.
 """
 
@@ -70,16 +71,9 @@ def check_command(change: FactChange) -> None:
 
 
 def check_policy(change: FactChange) -> None:
-    """Refuses a policy, or its deletion, that could bring a node under another version.
-
-    A demand below does not hold back an enforced policy: no domain takes its nodes out of one.
-    """
+    """Refuses a policy, or its deletion, that could bring a node under another version."""
     domain, subject, _ = change.key
-    specs = [spec for spec in (change.old, change.new) if spec is not None]
-    reached = [*path_to(change.after, domain)]
-    if not any(spec.enforced for spec in specs):
-        reached += change.after.state.authority.subtree_of(domain)
-    demanding = next(iter(demanding_approval(change.after, reached)), "")
+    demanding = _demanding(change, domain)
     if not demanding:
         return
     if change.old is None:
@@ -124,8 +118,7 @@ def check_artifact(change: FactChange) -> None:
                 "version, or edit or delete the rollout first",
                 subject=name,
             )
-    reached = [*path_to(change.after, domain), *change.after.state.authority.subtree_of(domain)]
-    demanding = next(iter(demanding_approval(change.after, reached)), "")
+    demanding = _demanding(change, domain)
     if demanding and (
         any(_names(at.spec, new) for at in policies_along(change.before, domain))
         or any(_is_replaced(held, new) for held in _artifacts_ever(change.before, domain))

@@ -143,7 +143,6 @@ async def test_no_command_names_a_version_or_content(served: Served) -> None:
 
 async def test_no_policy_brings_a_node_under_another_version(served: Served) -> None:
     await assert_needs_approval(create_policy(served, "zone", "new", target_version="3.0"))
-    await assert_needs_approval(create_policy(served, "global", "new", target_version="3.0"))
     await assert_needs_approval(set_policy(served, "all", target_version="3.0"))
     await assert_needs_approval(set_policy(served, "all", priority=2))
     await assert_needs_approval(set_policy(served, "all", enforced=True))
@@ -159,21 +158,13 @@ async def test_policies_change_in_all_else_and_are_deleted_from_the_weakest(serv
     await delete_policy(served, "lab")
 
 
-async def test_a_demand_takes_no_node_out_of_an_enforced_policy_above(served: Served) -> None:
+async def test_a_demand_refuses_no_write_above_its_domain(served: Served) -> None:
     await assert_needs_approval(
         create_policy(served, "region", "fix", target_version="3.0", enforced=True)
     )
-    await create_policy(served, "global", "fix", target_version="3.0", enforced=True)
-
-
-async def test_a_demand_ends_with_its_domain(served: Served) -> None:
-    spec = domain_pb2.DomainSpec(parent="other", requires_approval=True)
-    await served.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(domain_id="lab", spec=spec), **ALICE
-    )
-    await assert_needs_approval(create_policy(served, "other", "new", target_version="3.0"))
-    await served.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/lab"), **ALICE)
-    await create_policy(served, "other", "new", target_version="3.0")
+    await create_policy(served, "global", "fix", target_version="3.0")
+    await offer(served, "global", "first", "3.0", "a")
+    await offer(served, "global", "second", "3.0", "b")
 
 
 async def test_a_move_neither_changes_the_version_nor_leaves_the_demand(served: Served) -> None:
@@ -200,7 +191,7 @@ async def test_a_version_gets_no_other_content(served: Served) -> None:
     await assert_needs_approval(offer(served, "zone", "a", "3.0", "b"))
     deletion = artifact_pb2.DeleteArtifactRequest(name="domains/global/artifacts/gw-3")
     await served.stub.DeleteArtifact(deletion, **ADMIN)
-    await assert_needs_approval(offer(served, "global", "gw-3", "3.0", "b"))
+    await assert_needs_approval(offer(served, "region", "gw-3", "3.0", "b"))
     await assert_needs_approval(offer(served, "zone", "of-a-policy", "1.0", "b"))
     await start(served, target=node_pb2.DesiredState(target_version="4.0"))
     await approve(served)
