@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -89,6 +90,30 @@ class AgentFiles:
             found = os.stat(_checked(name), dir_fd=directory, follow_symlinks=False)
             return found.st_ino, found.st_mtime_ns
         return None
+
+    def copy_to(self, copy: Path) -> None:
+        """Copies the directory to a new one, with owners and modes, but without set-user-id and set-group-id bits.
+
+        Leaves out hard links, special files, and links that may lead outside.
+        """
+        copy.mkdir(mode=0o700, parents=True)
+        with self._entered() as at:
+            for name in os.listdir(at):
+                found, new = os.stat(name, dir_fd=at, follow_symlinks=False), copy / name
+                if stat.S_ISDIR(found.st_mode):
+                    self.below(name).copy_to(new)
+                elif stat.S_ISREG(found.st_mode) and found.st_nlink == 1:
+                    with self.open(name) as file, new.open("xb") as written:
+                        shutil.copyfileobj(file, written)
+                else:
+                    if stat.S_ISLNK(found.st_mode):
+                        to = Path(os.readlink(name, dir_fd=at))
+                        if not to.is_absolute() and ".." not in to.parts:
+                            new.symlink_to(to)
+                    continue
+                with contextlib.suppress(PermissionError):  # The service need not be root.
+                    os.chown(new, found.st_uid, found.st_gid)
+                new.chmod(found.st_mode & 0o777)
 
     @contextlib.contextmanager
     def _entered(self, *, create: bool = False) -> Iterator[int]:

@@ -22,6 +22,7 @@ from nodeagent.agent_files import AgentFiles
 from nodeagent.logs import set_up_logs
 from nodeagent.updates.component import Component
 from nodeagent.updates.declaration import COMPONENTS_DIRECTORY, components_in
+from nodeagent.updates.work_directory import take_over
 from trust.durable_files import make_private_directory
 
 WITH_AGENT = "--with-agent"
@@ -46,10 +47,9 @@ def main(arguments: Sequence[str]) -> None:
     directory.create()
     with directory.open("lock", create=True) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        components = [
-            Component(name, declared, state_dir, work_dir)
-            for name, declared in components_in(settings_file).items()
-        ]
+        declared = components_in(settings_file)
+        take_over(directory, declared, work_dir)
+        components = [Component(name, each, state_dir, work_dir) for name, each in declared.items()]
         run(components, with_agent=with_agent)
 
 

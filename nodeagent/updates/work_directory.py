@@ -9,13 +9,16 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
+from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
 
 from nodeagent.agent_files import AgentFiles
 from nodeagent.erasing import erase
-from nodeagent.updates.declaration import PAYLOADS_DIRECTORY
+from nodeagent.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY
 from trust.durable_files import write_durably
+
+UPDATER_DIRECTORY = "files"
 
 
 class PayloadUnusable(Exception):
@@ -33,7 +36,7 @@ class WorkDirectory:
 
     def updater_directory(self) -> Path:
         """Returns the directory for the updater's own files, and creates it if necessary. Raises OSError."""
-        directory = self._path / "files"
+        directory = self._path / UPDATER_DIRECTORY
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         return directory
 
@@ -88,6 +91,25 @@ class WorkDirectory:
             draft.replace(file)
         finally:
             draft.unlink(missing_ok=True)
+
+
+def take_over(components: AgentFiles, names: Iterable[str], work_dir: Path) -> None:
+    """Copies the updaters' files from the agent's directory, at the first start with `work_dir`. Raises OSError.
+
+    Updaters keep the configuration in force and their way back there. Without them, components would be restarted.
+    """
+    taken, draft = work_dir / COMPONENTS_DIRECTORY, work_dir / "draft"
+    if taken.exists():
+        return
+    erase(draft)
+    draft.mkdir(mode=0o700)
+    for name in names:
+        earlier = components.below(name).below(UPDATER_DIRECTORY)
+        if earlier.exists():
+            earlier.copy_to(draft / name / UPDATER_DIRECTORY)
+    if any(draft.iterdir()):
+        os.sync()
+    draft.rename(taken)
 
 
 def _name_of(digest: str) -> str:

@@ -151,3 +151,50 @@ def test_a_wipe_also_deletes_the_configuration_that_the_updater_got(host: Host) 
     (host.state / "components").rename(host.path / "erased")
     host.until(lambda: not (host.path / "state-updates/components/program").exists())
     assert not list(host.path.rglob("config.json"))
+
+
+def test_the_files_that_an_earlier_service_left_to_an_updater_are_taken_over(host: Host) -> None:
+    earlier, now = host.component / "files", host.path / "state-updates/components/program/files"
+    (earlier / "releases/1").mkdir(parents=True)
+    (earlier / "releases/1/program").write_text("one")
+    (earlier / "releases/1/program").chmod(0o4750)
+    (earlier / "current").symlink_to("releases/1")
+    (earlier / "absolute").symlink_to(host.outside)
+    (earlier / "upwards").symlink_to("../../../../outside")
+    os.link(host.outside / "kept", earlier / "hard")
+    os.mkfifo(earlier / "pipe")
+    host.run_until_it_has_acted()
+    assert (now / "current/program").read_text() == "one"
+    assert stat.S_IMODE((now / "current/program").stat().st_mode) == 0o750
+    assert {each.name for each in now.iterdir()} == {"current", "releases", "inspected"}
+    assert (earlier / "current/program").exists()  # A running component may use it.
+
+
+def test_the_agent_cannot_give_files_to_an_updater_later(host: Host) -> None:
+    (host.path / "state-updates/components").mkdir(parents=True)
+    (host.component / "files").mkdir()
+    (host.component / "files/planted").touch()
+    host.run_until_it_has_acted()
+    assert not list((host.path / "state-updates").rglob("planted"))
+
+
+def test_an_upgrade_of_the_service_does_not_restart_a_configured_container(host: Host) -> None:
+    """`podman`, `apt` and `rauc` keep the configuration in force in their own directory."""
+    podman = host.path / "podman"
+    podman.write_text(
+        f'#!/bin/sh\necho "$1" >>{host.path}/calls\n'
+        'case "$*" in *Status*) echo running ;; *RestartCount*) echo 0 ;; *) echo 1 ;; esac\n'
+    )
+    podman.chmod(0o755)
+    (host.path / "node.toml").write_text(
+        "[components.program]\nupdater = 'podman'\n"
+        f"environment = {{ NAME = 'n', IMAGE = 'i', PATH = '{host.path}:/usr/bin:/bin' }}\n"
+    )
+    (host.component / "files").mkdir()
+    (host.component / "files/config.json").write_text('{"port":1}')
+    write_record(host.component, Target(version="1", config='{"port":1}'))
+    host.start()
+    host.until(lambda: host.record.measured)
+    assert host.record.measured is not None
+    assert (host.record.update, host.record.measured.config) == (None, '{"port":1}')
+    assert "run" not in (host.path / "calls").read_text()
