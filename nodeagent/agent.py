@@ -49,7 +49,13 @@ from payloads.download import download
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import node_pb2, reconnect_pb2
 from telemetry.port import OFF, Telemetry
-from trust.agent_proofs import SIGNED_KINDS, proof_message, said_message, voucher_message
+from trust.agent_proofs import (
+    SIGNED_KINDS,
+    proof_attachments,
+    proof_message,
+    said_message,
+    voucher_message,
+)
 from trust.files import Credentials
 
 T = TypeVar("T")
@@ -210,7 +216,7 @@ class Agent:
     def _apply(self, effect: link.Effect) -> None:
         match effect:
             case link.FrameAccepted():
-                self._take(effect.frame)
+                self._take(effect.frame, effect.delay_s)
             case link.KeepFence():
                 self._identity.keep_fence(effect.fence)
                 self._link.fence_kept(effect.fence)
@@ -235,7 +241,7 @@ class Agent:
                     self._authenticator = Authenticator(self._credentials())
                 self._log.info("dialling", controller=effect.address)
 
-    def _take(self, frame: nodelink_pb2.ConnectResponse) -> None:
+    def _take(self, frame: nodelink_pb2.ConnectResponse, delay_s: float) -> None:
         """Does what a frame of the controller says."""
         match frame.WhichOneof("kind"):
             case "welcome":
@@ -260,7 +266,7 @@ class Agent:
             case "report_ack":
                 self._unless_refused(lambda: self._backlog.acknowledge(frame.report_ack.sequence))
             case "command":
-                self._unless_refused(lambda: self._commands.receive(frame.command))
+                self._unless_refused(lambda: self._commands.receive(frame.command, delay_s))
             case "desired_state":
                 self._applier.receive(frame.desired_state)
             case "cancel":
@@ -328,11 +334,13 @@ class Agent:
         identity = self._identity
         words = (send.controller, self._settings.node, identity.source, self._run)
         voucher = voucher_message(*words, identity.public_key, send.nonce)
-        return nodelink_pb2.AgentProof(
-            signature=identity.sign(proof_message(*words, send.nonce)),
-            voucher=vouch_by(self._credentials(), voucher) if self._credentials else None,
-            encryption_key=self._encryption_key(),
-        )
+        message = proof_message(*words, send.nonce)
+        proof = nodelink_pb2.AgentProof(encryption_key=self._encryption_key())
+        if self._credentials is not None:
+            proof.voucher.CopyFrom(vouch_by(self._credentials(), voucher))
+            message += proof_attachments(proof)
+        proof.signature = identity.sign(message)
+        return proof
 
     def _hello(self) -> nodelink_pb2.AgentHello:
         hello = nodelink_pb2.AgentHello(

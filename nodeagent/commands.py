@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from nodeagent.actions import Handler, Workers, handler_of
 from nodeagent.applier import Output
-from nodeagent.clock import first_set, timestamp
+from nodeagent.clock import US_PER_S, first_set, timestamp
 from nodeagent.errors import CommandRefused, StateUnavailable, StepFailed, UpdateFailed
 from nodeagent.ledger import INTERRUPTED, MAX_OPEN, Entry, EntryState, Ledger, outcome
 from nodeagent.local_events import WARNING
@@ -70,8 +70,11 @@ class Commands:
             self.ledger.finish(EntryState.BEGUN, result)
             self._log.warning("command_interrupted", command=entry.command_id)
 
-    def receive(self, frame: nodelink_pb2.CommandFrame) -> None:
-        """Record a new command, or answer a repeated one from the ledger. Raises StateUnavailable."""
+    def receive(self, frame: nodelink_pb2.CommandFrame, delay_s: float = 0.0) -> None:
+        """Record a new command, or answer a repeated one from the ledger. Raises StateUnavailable.
+
+        `delay_s` is the time that the frame was under way. It counts, or a relay could outlast the expiry.
+        """
         command_id = frame.command_id
         if not command_id or len(command_id.encode()) > MAX_COMMAND_ID_BYTES:
             self._log.warning("command_without_usable_id", length=len(command_id))
@@ -95,7 +98,7 @@ class Commands:
             self._reject(frame, now_us, f"{MAX_OPEN} commands wait already; issue it later")
         else:
             left_us = frame.expire_time.ToMicroseconds() - frame.send_time.ToMicroseconds()
-            self.ledger.record(frame, now_us, now_us + left_us)
+            self.ledger.record(frame, now_us, now_us + left_us - round(delay_s * US_PER_S))
             self._log.info("command_taken", command=command_id, attempt=frame.attempt)
             self._wake.set()
 

@@ -12,6 +12,7 @@ storage. So nothing piles up in memory, however slow the stream is.
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections import deque
 from collections.abc import Iterator
@@ -83,9 +84,10 @@ class KeepFence:
 
 @dataclass(frozen=True, slots=True)
 class FrameAccepted:
-    """Effect: do what this frame of the controller says."""
+    """Effect: do what this frame of the controller says. A command was under way for at most `delay_s`."""
 
     frame: nodelink_pb2.ConnectResponse
+    delay_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +203,9 @@ class Link:
         #: When the controller must be asked to confirm the link, and the nonce that it must return.
         self._confirm_at_s = 0.0
         self._nonce = b""
+        #: When the nonce was first sent, and the earliest time at which the controller can have opened the link.
+        self._asked_s = math.inf
+        self._opened_s = 0.0
         self._hello_sent = False
         self._challenge: SendProof | None = None
         self._has_turn = False
@@ -273,6 +278,9 @@ class Link:
         problem = self._take(frame, now_s)
         if problem:
             return effects + self.leave(Trigger.PROTOCOL_BROKEN, problem, now_s)
+        if kind == "command" and frame.HasField("link_age"):
+            delay_s = max(0.0, now_s - self._opened_s - span_s(frame.link_age))
+            return [*effects, FrameAccepted(frame, delay_s)]
         return [*effects, FrameAccepted(frame)]
 
     def _take(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> str:
@@ -296,6 +304,8 @@ class Link:
                 self.rtt_s = max(0.0, now_s - ping_ms / 1000)
                 self._pace.answered(ping_ms, now_s, self._lease_ttl_s)
                 if frame.heartbeat_ack.nonce == self._nonce:
+                    # The two clocks drift apart on a link that stands for months.
+                    self._opened_s = self._asked_s - span_s(frame.link_age)
                     self._confirmed(now_s)
             case "report_ack":
                 sequence = frame.report_ack.sequence
@@ -336,7 +346,7 @@ class Link:
 
     def _confirmed(self, now_s: float) -> None:
         self._confirm_at_s = now_s + CONFIRMATION_INTERVAL_S
-        self._nonce = secrets.token_bytes(NONCE_BYTES)
+        self._nonce, self._asked_s = secrets.token_bytes(NONCE_BYTES), math.inf
 
     def _is_unconfirmed(self, now_s: float) -> bool:
         return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._lease_ttl_s)
@@ -427,13 +437,15 @@ class Link:
             case SendHello():
                 self._hello_sent = True
             case SendProof():
-                self._challenge = None
+                self._challenge, self._opened_s = None, now_s
             case SendReplayChunk():
                 self._reports_sent = max(self._reports_sent, report)
                 self._has_turn = not is_end
             case SendHeartbeat():
                 self._heartbeat_at_s = now_s + self._heartbeat_s
                 self._pace.pinged(send.ping_ms)
+                if send.nonce == self._nonce:
+                    self._asked_s = min(self._asked_s, send.ping_ms / 1000)
             case SendReport():
                 self._reports_sent = report
             case SendGoodbye():

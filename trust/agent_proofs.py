@@ -56,6 +56,14 @@ def proof_message(controller: str, node: str, source: str, run: str, nonce: byte
     return PROOF_TAG + _parts(controller, node, source, run) + nonce
 
 
+def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
+    """Returns what an agent that asks for seals appends to the proof message, so that no relay can change it."""
+    voucher, key = proof.voucher, proof.encryption_key
+    return _parts(
+        voucher.certificate, voucher.signature, key.public_key, key.signature, *key.certificates
+    )
+
+
 def voucher_message(
     controller: str, node: str, source: str, run: str, public_key: bytes, nonce: bytes
 ) -> bytes:

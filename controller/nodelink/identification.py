@@ -34,7 +34,7 @@ from controller.replica.node_rules import freshness_of
 from federation.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import reconnect_pb2
-from trust.agent_proofs import proof_message, voucher_message
+from trust.agent_proofs import proof_attachments, proof_message, voucher_message
 from trust.certificates import parse_der, to_pem
 from trust.errors import CertificateRefused
 from trust.identity import Identity, Kind
@@ -103,9 +103,10 @@ class Identification:
         check_encryption_key(self.encryption_key)
         words = (self._desk.controller, hello.node, hello.source, hello.run)
         key_id = key_id_of(hello.public_key)
-        if not self._desk.verifier.verify(
-            hello.public_key, proof_message(*words, nonce), proof.signature
-        ):
+        message = proof_message(*words, nonce)
+        if hello.exchange_key:
+            message += proof_attachments(proof)
+        if not self._desk.verifier.verify(hello.public_key, message, proof.signature):
             evidence = f"the proof is not signed with key {key_id}"
             await self._refuse(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
         if self._desk.bearers is not None:
@@ -227,9 +228,7 @@ class Identification:
 
     def _is_of(self, named: Identity, kinds: tuple[Kind, ...], domain: str) -> bool:
         """Returns whether an identity has one of these kinds and belongs to this domain or to a domain above it."""
-        authority = self._desk.replica.state.authority
-        reaches = domain == named.domain or authority.is_within(domain, named.domain)
-        return named.kind in kinds and reaches
+        return named.kind in kinds and self._desk.reaches(named, domain)
 
     async def _check_pinned(self, home: Home, vouched: ClientIdentity | None) -> None:
         pinned = pinned_key(self._desk.replica.state, home.domain, self.hello.node)
@@ -267,7 +266,9 @@ class Identification:
         )
         caller = vouched or current_client()
         if not self._is_own and caller is not None:
-            await self._note_against(caller.identity, incident)
+            asked = f"{caller.identity.principal} asked for a link of {self.hello.node}"
+            incident.evidence = f"{asked}: {evidence}"
+            await self._desk.note_against(caller.identity, incident, self.journal)
         elif self.is_known:
             await self._desk.note(home.domain, self.hello.node, incident, self.journal)
         word = reason or reconnect_pb2.IncidentKind.Name(kind).removeprefix("INCIDENT_KIND_")
@@ -277,22 +278,6 @@ class Identification:
             f"{message}; {advice}" if advice else message,
             UNWELCOME_RETRY_S,
         )
-
-    async def _note_against(self, caller: Identity, incident: reconnect_pb2.ReturnIncident) -> None:
-        """Records an incident of the caller's own node. If no node here is the caller's, it is only audited."""
-        desk, facts = self._desk, self._desk.replica.state
-        incident.evidence = (
-            f"{caller.principal} asked for a link of {self.hello.node}: {incident.evidence}"
-        )
-        home = home_of(facts, f"nodes/{caller.name}")
-        if (
-            home is not None
-            and self._is_of(caller, (Kind.NODE, Kind.RELAY), home.domain)
-            and delivering_controller(facts.authority, home.domain) == desk.controller
-        ):
-            await desk.note(home.domain, caller.name, incident, self.journal)
-        else:
-            await desk.incidents.audit(self.journal, caller, incident, time.monotonic())
 
 
 def _words_of(named: Identity) -> str:

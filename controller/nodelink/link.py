@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
@@ -85,6 +86,7 @@ class Link:
         #: Saves what the node's next link needs. Called before the next link opens, which can be before this stream has
         #: ended.
         self.hand_over: Callable[[], None] = lambda: None
+        self._opened_s = now_s
         self._may_speak = may_speak
         self._outbox: deque[nodelink_pb2.ConnectResponse] = deque()
         self._goodbye: nodelink_pb2.ConnectResponse | None = None
@@ -105,6 +107,8 @@ class Link:
             message = f"{MAX_OUTBOX_FRAMES} frames wait: the agent reads too slowly"
             self.end(nodelink_pb2.LINK_END_UNSPECIFIED, "too_slow", message)
             return False
+        if frame.HasField("command") or frame.heartbeat_ack.nonce:
+            frame.link_age.FromMilliseconds(int((time.monotonic() - self._opened_s) * 1000))
         # The fence never changes on a stream, and would be most of an answer to a heartbeat.
         self._outbox.append(frame if frame.HasField("heartbeat_ack") else self._fenced(frame))
         self._to_send.set()

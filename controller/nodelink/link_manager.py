@@ -12,6 +12,8 @@ from typing import Any
 
 from controller.auth.client_identity import CertificateAuthentication
 from controller.eventlog.errors import LogError
+from controller.fleet.command.targets import delivering_controller
+from controller.fleet.facts import home_of
 from controller.nodelink.admission import Admission
 from controller.nodelink.attestation import Attesting
 from controller.nodelink.budgets import Budgets
@@ -37,6 +39,7 @@ from controller.scheduling.time_slices import Turns
 from controller.scheduling.token_bucket import TokenBucket
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import reconnect_pb2
+from trust.identity import Identity, Kind
 from trust.keys import Ed25519Verifier
 
 _log = logging.getLogger(__name__)
@@ -195,6 +198,27 @@ class LinkManager:
         if await self.incidents.record(journal, domain, node, incident, time.monotonic()):
             facts = {"node": node, "cause": incident.evidence}
             _log.warning("a return is not in order", extra=facts)
+
+    async def note_against(
+        self, caller: Identity, incident: reconnect_pb2.ReturnIncident, journal: Journal
+    ) -> None:
+        """Records an incident of the caller's own node. If no node here is the caller's, it is only audited."""
+        facts = self.replica.state
+        home = home_of(facts, f"nodes/{caller.name}")
+        if (
+            home is not None
+            and caller.kind in (Kind.NODE, Kind.RELAY)
+            and self.reaches(caller, home.domain)
+            and delivering_controller(facts.authority, home.domain) == self.controller
+        ):
+            await self.note(home.domain, caller.name, incident, journal)
+        else:
+            await self.incidents.audit(journal, caller, incident, time.monotonic())
+
+    def reaches(self, named: Identity, domain: str) -> bool:
+        """Returns whether an identity belongs to this domain or to a domain above it."""
+        authority = self.replica.state.authority
+        return domain == named.domain or authority.is_within(domain, named.domain)
 
     async def _master_address(self) -> str:
         """Returns the master as "replica@address", or "" if unknown."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from controller.auth.client_identity import current_client
 from controller.fleet.facts import Home, body_of
 from controller.nodelink.agent_keys import is_vouched, pinned_key
 from controller.nodelink.handshake import ConnectionRejected, check_names, find_home
@@ -69,13 +70,17 @@ class Deposits:
             ack.problem = str(violation)
             incident = reconnect_pb2.ReturnIncident(
                 kind=reconnect_pb2.INCIDENT_KIND_DEPOSIT_REFUSED,
-                evidence=f"what relay {relay} kept is not what the agent signed: {violation.evidence}",
+                evidence=f"relay {relay} kept for {deposit.node} what its agent did not sign: {violation.evidence}",
                 source=peer,
                 reason=violation.reason,
                 relay=relay,
                 backlog=evidence_of(before, batch, key),
             )
-            await self._desk.note(home.domain, deposit.node, incident, journal)
+            # Any relay can name the node. Without TLS, nobody has a name to blame.
+            if (caller := current_client()) is not None:
+                await self._desk.note_against(caller.identity, incident, journal)
+            else:
+                await self._desk.note(home.domain, deposit.node, incident, journal)
             return ack
         await self._commit(home, staging, journal, ack)
         return ack

@@ -70,6 +70,14 @@ def test_a_controller_under_the_successor_of_the_authority_is_believed(
     Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=successor).read()).begun()
 
 
+def test_a_node_whose_clock_is_behind_believes_a_renewed_certificate(
+    certificate_tree: CertificateTree,
+) -> None:
+    """Behind a relay with an older certificate, TLS accepts this clock."""
+    tree, renewed_at = certificate_tree, certificate_tree.made_at + timedelta(days=1)
+    Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, at=renewed_at).read()).begun()
+
+
 def relay(tree: CertificateTree) -> Credentials:
     return tree.leaf(ZONE, Kind.RELAY, CONTROLLER).read()
 

@@ -12,6 +12,7 @@ from trust.agent_proofs import (
     custody_message,
     end_message,
     extended,
+    proof_attachments,
     proof_message,
     said_message,
     statement_message,
@@ -36,6 +37,11 @@ def statement() -> nodelink_pb2.AttestationStatement:
 def test_the_messages_are_as_documented() -> None:
     speaker = parts(*(word.encode() for word in SPEAKER))
     assert proof_message(*SPEAKER, NONCE) == b"souverix.proof.v1\0" + speaker + NONCE
+    proof = nodelink_pb2.AgentProof(
+        voucher={"certificate": b"c", "signature": b"v"},
+        encryption_key={"public_key": KEY, "signature": b"s", "certificates": [b"1", b"2"]},
+    )
+    assert proof_attachments(proof) == parts(b"c", b"v", KEY, b"s", b"1", b"2")
     assert voucher_message(*SPEAKER, KEY, NONCE) == (
         b"souverix.voucher.v1\0" + speaker + parts(KEY) + NONCE
     )

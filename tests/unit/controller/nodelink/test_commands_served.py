@@ -10,8 +10,9 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.struct_pb2 import Struct
 
+from controller.fleet.command.delivery import Target
 from controller.fleet.command.issuing import MAX_ACTION_BYTES
-from controller.fleet.command.messages import NOT_HEARD_OF
+from controller.fleet.command.messages import NOT_HEARD_OF, delivery_key
 from controller.fleet.facts import timestamp
 from federation.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
@@ -73,6 +74,20 @@ def result(command_id: str, **output: Any) -> nodelink_pb2.CommandResult:
     given = Struct()
     given.update(output)
     return nodelink_pb2.CommandResult(command_id=command_id, state=SUCCEEDED, output=given)
+
+
+async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(
+    served: Served,
+) -> None:
+    agent = ScriptedAgent(served)
+    await agent.greet()
+    command = await issue(served, "n1")
+    await agent.hear("command")
+    await agent.say(result=result(command.id, level=float("nan"), port=1))
+    await reached(served, command.name, SUCCEEDED)
+    write = served.replica.state.winner(delivery_key(Target(ROOT, command.id, "n1")))
+    assert write is not None
+    assert dict(write.event().delivery.output.items()) == {"level": None, "port": 1}
 
 
 async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Served) -> None:

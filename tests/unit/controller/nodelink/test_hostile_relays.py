@@ -2,27 +2,38 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import grpc.aio
 import pytest
 
+from federation.placement import move_node
 from nodeagent import link
 from nodeagent.certificates import certificate_of
 from nodeagent.connection import new_dialler
 from nodeagent.identity import Identity
+from nodeagent.relay_session import unsealed
 from nodeagent.statedir import Database, StateDir
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served, until
-from tests.unit.controller.nodelink.test_commands_served import SUCCEEDED, issue, reached
-from tests.unit.controller.nodelink.test_real_agent import fact
+from tests.unit.controller.nodelink.test_commands_served import (
+    EXPIRED,
+    SUCCEEDED,
+    issue,
+    lasting,
+    reached,
+)
+from tests.unit.controller.nodelink.test_real_agent import fact, give_way
 from tests.unit.nodeagent.made_up import NODE, command, running_agent
 from tests.unit.nodeagent.scripted_controller import fence
+from trust.certificates import to_der
 from trust.channels import ListenerTls
 from trust.files import ReloadedCredentials
 from trust.identity import Kind
@@ -37,10 +48,14 @@ FORGED = fence(epoch=1_000_000, controller=CONTROLLER)
 
 
 @pytest.fixture
-async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Served]:
-    directory = Directory(
+def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
+    return Directory(
         tmp_path / "controller", certificate_tree, enrollment="open", heartbeat_interval_s=0.1
     )
+
+
+@pytest.fixture
+async def served(directory: Directory) -> AsyncIterator[Served]:
     async with directory.served() as controller:
         yield controller
 
@@ -62,15 +77,17 @@ async def thief(served: Served, serve: Serve) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def node(served: Served, path: Path, *addresses: str, **more: Any) -> AsyncIterator[Database]:
-    """Runs the agent with a certificate. It dials `addresses` first, and then the controller."""
+async def node(
+    served: Served, path: Path, *addresses: str, direct: bool = True, **more: Any
+) -> AsyncIterator[Database]:
+    """Runs the agent with a certificate. It dials `addresses` first, and then the controller if `direct`."""
     assert served.certificates is not None
     files = served.certificates.leaf(ROOT, Kind.NODE, NODE)
     certificate = certificate_of(files, NODE, [Kind.NODE])
     async with running_agent(
         path / "agent",
         *addresses,
-        served.address,
+        *([served.address] if direct else []),
         dialler=new_dialler(certificate),
         credentials=certificate.current,
         **more,
@@ -218,6 +235,100 @@ async def test_a_relay_cannot_change_the_description_with_which_a_node_enrolls(
 
     async with thief(served, carrying(served, tagged)) as relay, node(served, tmp_path, relay):
         assert (await until(lambda: fact(served, "node_spec"))).tags == ["lab"]
+
+
+@pytest.mark.parametrize("part", ["encryption_key", "voucher"])
+async def test_a_relay_cannot_spoil_a_part_of_the_proof(
+    served: Served, tmp_path: Path, part: Literal["encryption_key", "voucher"]
+) -> None:
+    def spoiled(request: Request) -> list[Request]:
+        if request.HasField("proof"):
+            request.proof.ClearField(part)
+        return [request]
+
+    key, linked = reconnect_pb2.EncryptionKey(public_key=b"k" * 32), list[str]()
+    more: dict[str, Any] = {"encryption_key": lambda: key, "linked": linked.append}
+    async with node(served, tmp_path, **more):
+        await answers_its_controller(served)
+    async with (
+        thief(served, carrying(served, spoiled)) as relay,
+        node(served, tmp_path, relay, **more),
+    ):
+        await until(lambda: len(linked) == 2)
+        assert fact(served, "agent_key").encryption_key == key
+        assert fact(served, "return_incident") is None
+
+
+@pytest.mark.parametrize("confirmation_interval_s", [0.0, 240.0])
+async def test_a_command_that_a_relay_holds_until_it_has_expired_does_not_run(
+    served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, confirmation_interval_s: float
+) -> None:
+    monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", confirmation_interval_s)
+    carry, results = carrying(served, lambda request: [request]), list[int]()
+
+    async def noted(requests: AsyncIterator[Request]) -> AsyncIterator[Request]:
+        async for request in requests:
+            if (said := Request.FromString(request.signed.frame)).HasField("result"):
+                results.append(said.result.state)
+            yield request
+
+    async def hold(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
+        async for frame in carry(noted(requests), context):
+            held = unsealed(frame).command
+            left_ms = held.expire_time.ToMilliseconds() - held.send_time.ToMilliseconds()
+            if left_ms <= 2000:
+                await asyncio.sleep(left_ms / 1000)
+            yield frame
+
+    async with thief(served, hold) as relay, node(served, tmp_path, relay):
+        await answers_its_controller(served)
+        await issue(served, NODE, ttl=lasting(2))
+        await until(lambda: len(results) > 1)
+    assert results == [SUCCEEDED, EXPIRED]
+
+
+async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_master(
+    served: Served, directory: Directory, tmp_path: Path
+) -> None:
+    async with (
+        directory.served("r2", wait=False) as second,
+        thief(served, carrying(served, lambda request: [request])) as to_first,
+        thief(second, carrying(second, lambda request: [request])) as to_second,
+        node(served, tmp_path, to_first, to_second),
+    ):
+        await answers_its_controller(served)
+        await give_way(served, second)
+        await answers_its_controller(second)
+
+
+async def test_seals_outlast_a_renewal_of_the_controllers_certificate_and_a_move(
+    served: Served, tmp_path: Path, certificate_tree: CertificateTree
+) -> None:
+    assert served.bearers is not None
+    held, linked, leaves = served.bearers.held, list[str](), list[bytes]()
+    carry = carrying(served, lambda request: [request])
+
+    async def note(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
+        async for frame in carry(requests, context):
+            leaves.extend(frame.sealed.certificates[:1])
+            yield frame
+
+    await served.declare("hall")
+    async with (
+        thief(served, note) as relay,
+        node(served, tmp_path, relay, linked=linked.append, direct=False),
+    ):
+        await answers_its_controller(served)
+        certificate_tree.leaf(ROOT, Kind.CONTROLLER, CONTROLLER, into=held.files.certificate.parent)
+        assert held.reload()
+        await answers_its_controller(served)
+        assert len(linked) == 1
+        await served.submit(
+            lambda p: move_node(p, f"nodes/{NODE}", ROOT, "hall", principal="user:test")
+        )
+        await until(lambda: len(linked) == 2)
+        await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
+    assert leaves[0] != leaves[-1] == to_der(held.current.leaf)
 
 
 async def test_a_fence_that_an_earlier_agent_took_from_a_relay_keeps_no_controller_out(

@@ -68,17 +68,23 @@ async def test_an_agent_follows_its_controller_to_the_next_master(tmp_path: Path
     ):
         await until(lambda: fact(first, "actual_state") is not None)
         before = await issue(first, NODE)
-        await reached(first, before.name, SUCCEEDED, NODE)
-        first.service.stop()
-        first.replica.lease_valid = lambda: False  # type: ignore[method-assign]
-        first.replica.log.campaign = _never  # type: ignore[method-assign]
-        await first.log.leases[-1].release()
-        await until(lambda: second.service.desk.is_serving)
+        done = await reached(first, before.name, SUCCEEDED, NODE)
+        await give_way(first, second)
         await until(lambda: second.service.links.get(NODE) is not None)
         assert second.replica.journal().fencing_token > 1
         after = await issue(second, NODE)
         await reached(second, after.name, SUCCEEDED, NODE)
-        assert (await deliveries(second, before.name))[0].attempts == 1
+        # The first master sends it again if the answer takes some seconds. The second must not.
+        assert (await deliveries(second, before.name))[0].attempts == done.attempts
+
+
+async def give_way(first: Served, second: Served) -> None:
+    """Makes `second` the master in place of `first`."""
+    first.service.stop()
+    first.replica.lease_valid = lambda: False  # type: ignore[method-assign]
+    first.replica.log.campaign = _never  # type: ignore[method-assign]
+    await first.log.leases[-1].release()
+    await until(lambda: second.service.desk.is_serving)
 
 
 async def _never(candidate: str, ttl_s: float) -> Any:

@@ -16,11 +16,17 @@ from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
-from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, batch_of
+from tests.unit.controller.nodelink.scripted_links import (
+    ScriptedAgent,
+    ScriptedRelay,
+    batch_of,
+    report,
+)
 from tests.unit.controller.nodelink.served_links import (
     Directory,
     Served,
     key_of,
+    recorded_of,
     until,
 )
 from trust.certificates import fingerprint
@@ -385,3 +391,19 @@ async def test_in_clear_no_voucher_is_asked_for(tmp_path: Path) -> None:
     async with Directory(tmp_path / "plain").served() as plain:
         await plain.create_node("n1")
         assert (await ScriptedAgent(plain).greet()).HasField("welcome")
+
+
+async def test_a_forged_deposit_is_an_incident_of_the_relay_and_not_of_the_node(
+    served: Served, relay: ScriptedRelay, own: Credentials
+) -> None:
+    await relay.bring(0, "n1", "s1", vouching=own)
+    await recorded_of(served, "n1")
+    await relay.close(0)
+    batch = batch_of("n1", "s1", report(1, "v1"))
+    batch.signature = bytes(64)
+    await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
+    assert (await relay.hear_kind("deposit")).problem.startswith("SIGNATURE_INVALID")
+    assert incident(served) is None
+    found = incident(served, relay.relay)
+    assert found.kind == reconnect_pb2.INCIDENT_KIND_DEPOSIT_REFUSED
+    assert "n1" in found.evidence
