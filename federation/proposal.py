@@ -26,7 +26,6 @@ from federation.errors import InvalidWrite, WrongState
 from federation.identifiers import Identity, Key, Lane, StreamId, as_dot, as_key
 from federation.merge import Siblings, concurrent_writes, context_of, merge, winner_of
 from federation.receipt import Head, Receipt, judge
-from federation.requests import EarlierRequest
 from federation.run_verification import RunVerification
 from federation.signing_blocked import key_not_in_force, why_barred
 from federation.state import State
@@ -118,7 +117,7 @@ class Proposal:
         self._refused: list[event_pb2.QuarantinedRun] = []
         self._prepared: dict[tuple[StreamId, int], ReceivedRun] = {}
         self._heads: dict[StreamId, Head] = {}
-        self._requests: dict[tuple[str, str], EarlierRequest] = {}
+        self._requests: dict[tuple[str, str], bytes] = {}
         self._grants = False
         #: Repairs the log after it was set back (see `federation.repair`).
         self.repair = event_pb2.LogRepair()
@@ -160,10 +159,10 @@ class Proposal:
             return None
         return held[0] if len(held) == 1 else winner_of(key, held, self.state.rank)
 
-    def earlier_request(self, principal: str, request_id: str) -> EarlierRequest | None:
-        """Returns the earlier request with this id, from this commit or remembered, or None for a new request."""
+    def earlier_request(self, principal: str, request_id: str) -> bytes | None:
+        """Returns the digest of the request with this id, from this commit or remembered, or None for a new one."""
         request = (principal, request_id)
-        return self._requests.get(request) or self.state.requests.earlier(request)
+        return self._requests.get(request, self.state.requests.earlier(request))
 
     def drafts_since(self, mark: Mark) -> list[tuple[StreamId, Write]]:
         """Returns the local writes drafted after a mark, in order."""
@@ -278,8 +277,7 @@ class Proposal:
         """Adds a draft to its stream."""
         stream, write = drafted.stream, drafted.write
         if drafted.is_first:
-            earlier = EarlierRequest(write.subject, write.request_digest)
-            self._requests[(write.principal, write.request_id)] = earlier
+            self._requests[(write.principal, write.request_id)] = write.request_digest
         self.size += len(write.raw) + EVENT_OVERHEAD_BYTES
         if stream not in self._next:
             self.size += RUN_OVERHEAD_BYTES

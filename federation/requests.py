@@ -32,15 +32,6 @@ _HEAD: Final = struct.Struct(f"<QQI{REQUEST_DIGEST_BYTES}s")
 _Place = tuple[StreamId, str]
 
 
-class EarlierRequest(NamedTuple):
-    """A request that has already written something."""
-
-    #: Subject of its first write.
-    subject: str
-    #: Digest of its method and content.
-    digest: bytes
-
-
 class RequestOutcome(NamedTuple):
     """The first write of a remembered request."""
 
@@ -81,10 +72,10 @@ class RememberedRequests:
         packed = self._outcomes.get(_digest(*request))
         return self.unpacked(packed) if packed is not None else None
 
-    def earlier(self, request: tuple[str, str]) -> EarlierRequest | None:
-        """Like `get`, but returns only what a repeat is compared with."""
+    def earlier(self, request: tuple[str, str]) -> bytes | None:
+        """Like `get`, but returns only the digest that a repeat is compared with."""
         outcome = self.get(request)
-        return EarlierRequest(outcome.subject, outcome.request_digest) if outcome else None
+        return outcome.request_digest if outcome else None
 
     def note(self, stream: StreamId, write: Write, offset: int) -> None:
         """Remembers a write of the commit at `offset` as the outcome of its request, unless one is known already."""

@@ -26,7 +26,13 @@ from controller.fleet.facts import Facts, body_of, timestamp
 from controller.fleet.resource import SingletonKind
 from controller.fleet.twin.fields import check_size, check_text, id_in_name
 from controller.nodelink.attestation_results import baseline_message
-from controller.replica.node_rules import POLICIES, freshness_of, node_in, required_node
+from controller.replica.node_rules import (
+    POLICIES,
+    domain_to_write,
+    freshness_of,
+    node_in,
+    required_node,
+)
 from controller.replica.writes import WriteContext
 from federation.errors import InvalidField, WrongState
 from federation.identifiers import Key
@@ -73,7 +79,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         """Demands a new statement from a node."""
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
         check_text(request.reason, "reason")
-        domain = required_node(self._state, subject).home.domain
+        domain = domain_to_write(self._state, subject, caller)
 
         def decide(draft: WriteContext) -> None:
             node_in(draft.proposal, subject, domain)
@@ -94,7 +100,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         check_text(request.reason, "reason")
         if not request.reason.strip():
             raise InvalidField("reason", "is required: why is it in order?")
-        domain = required_node(self._state, subject).home.domain
+        domain = domain_to_write(self._state, subject, caller)
 
         def decide(draft: WriteContext) -> None:
             proposal = draft.proposal

@@ -13,7 +13,7 @@ from controller.api.scopes import Scope
 from controller.api.services import Part
 from controller.api.watching import Watch, reply_of
 from controller.api.writes import write
-from controller.auth.authorizer import Sees
+from controller.auth.authorizer import Sees, sees_all
 from controller.auth.caller import Caller
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.issuing import command_id_of, facts_of
@@ -38,7 +38,6 @@ from controller.replica.writes import WriteContext, audit_override, check_repeat
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound, OutOfReach, WrongState
 from federation.identifiers import Key
-from federation.requests import EarlierRequest
 from federation.state import Applied, State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
@@ -57,7 +56,9 @@ class CommandService(Part):
         self._replica.journal()
         command_id = command_id_of(caller.principal, request.request_id or secrets.token_hex(16))
         subject = subject_of_command(command_id)
-        placed = {d: tuple(w.body().nodes) for d, w in command_facts(self._state, command_id)}
+        sees = self._replica.gate.sees(caller)
+        issued = command_facts(self._state, command_id)
+        placed = {domain: tuple(part.body().nodes) for domain, part in issued if sees(domain)}
         facts = facts_of(
             request,
             command_id,
@@ -72,11 +73,7 @@ class CommandService(Part):
             if held is not None:
                 # Commands are kept longer than request ids, so a repeat must be checked against the
                 # command.
-                check_repeat(
-                    EarlierRequest(subject, held.request_digest),
-                    request.request_id,
-                    draft.request_digest,
-                )
+                check_repeat(held.request_digest, request.request_id, draft.request_digest)
                 return
             for domain, fact in facts.items():
                 if request.override_constraints:
@@ -87,7 +84,7 @@ class CommandService(Part):
                 audit_override(draft, next(iter(facts)), subject, request.override_constraints)
 
         def show(known: Facts, reply: command_pb2.IssueCommandResponse) -> None:
-            reply.command.CopyFrom(_view(known, command_id, facts))
+            reply.command.CopyFrom(_view(known, command_id, facts, sees))
 
         domain = next(iter(facts))
         reply: command_pb2.IssueCommandResponse = await write(
@@ -208,7 +205,7 @@ class CommandService(Part):
         )
         if request.node and at_node is None:
             return None
-        command = _view(self._state, command_id)
+        command = _view(self._state, command_id, sees=sees)
         if at_node is not None:
             command.delivery.CopyFrom(delivery_to(self._state, at_node))
         # The fields of the counts have the numbers of the states.
@@ -272,8 +269,10 @@ class _DeliveryView:
         return delivery
 
 
-def _view(facts: Facts, command_id: str, also_in: Iterable[str] = ()) -> command_pb2.Command:
-    command = view_of(facts, command_id, also_in)
+def _view(
+    facts: Facts, command_id: str, also_in: Iterable[str] = (), sees: Sees = sees_all
+) -> command_pb2.Command:
+    command = view_of(facts, command_id, also_in, sees)
     if command is None:
         raise _not_found(command_id)
     return command

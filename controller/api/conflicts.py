@@ -132,7 +132,7 @@ class ConflictService(Part):
         """A write in a domain that a node has left is carried to its present one, past the rules there. So it may only
         settle the conflict, and needs the role there too. Raises `AccessDenied`, `WrongState`.
         """
-        home = home_of(facts, key.subject)
+        home = home_of(facts, key.subject, lived_in=key.domain)
         if home is None or home.domain == key.domain or key.aspect == "placement":
             return
         role = RULES[ruled_aspects(key)[0]].role

@@ -11,7 +11,7 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
-from controller.fleet.facts import Facts
+from controller.fleet.facts import Facts, Home, home_of
 from controller.readmodel.live_columns import LiveColumns
 from controller.replica.writes import WriteContext
 from federation.codec import Write
@@ -67,6 +67,11 @@ class FactChange(NamedTuple):
     def after(self) -> Proposal:
         """All facts with the drafts of this request."""
         return self.draft.proposal
+
+    @property
+    def former_home(self) -> Home | None:
+        """Where the node lived before, if it has ever been in the key's domain. Another node may own its id."""
+        return home_of(self.before, self.key.subject, lived_in=self.key.domain)
 
     def has_role(self, role: Role, domain: str) -> bool:
         """Tells whether the caller has a role over a domain. True if roles are not enforced."""

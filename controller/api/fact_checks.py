@@ -96,7 +96,7 @@ def check_move(change: FactChange) -> None:
     """A node is moved by an operator of the domain in which it lives and of the one that it is placed in. Raises
     `AccessDenied`, `NotFound`.
     """
-    home = home_of(change.before, change.key.subject) if change.old is not None else None
+    home = change.former_home
     for domain in (home.domain, change.new.domain) if home is not None else ():
         if domain != change.key.domain:
             change.authorizer.check_domain(method_of(change.request), change.caller, domain)

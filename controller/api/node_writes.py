@@ -9,7 +9,7 @@ from controller.api.kept_data import leave_out_kept
 from controller.api.services import Part
 from controller.api.writes import made_id, write
 from controller.auth.caller import Caller
-from controller.fleet.facts import Facts, body_of, forwarded_from, timestamp
+from controller.fleet.facts import Facts, body_of, timestamp
 from controller.fleet.rollout.attempts import IN_PROGRESS, State, attempt_key
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.domain import check_domain
@@ -30,12 +30,12 @@ from controller.replica.node_rules import (
     Permissions,
     check_etag,
     declare_desired,
+    domain_to_write,
     draft_node,
     freshness_of,
     node_in,
     permissions_to_change,
     permissions_to_declare,
-    required_node,
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -241,13 +241,12 @@ def change_of(
     """Returns a write of an existing node, which must have the requested etag. Raises `InvalidWrite`, `NotFound`."""
     named = request.node if isinstance(request, node_pb2.UpdateNodeRequest) else request
     subject = f"nodes/{id_in_name(named.name, 'nodes')}"
-    within = forwarded_from(replica.state, caller.via)
     # A repeated request goes to the domain of the first one: the node may be deleted or moved since.
     earlier = replica.state.requests.get((caller.principal, request.request_id))
     domain = (
         earlier.stream.domain
         if earlier is not None and earlier.subject == subject
-        else required_node(replica.state, subject, within).home.domain
+        else domain_to_write(replica.state, subject, caller)
     )
 
     def check_and_decide(draft: WriteContext) -> None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from controller.api.fact_change import FactChange
 from controller.auth.roles import Role
-from controller.fleet.facts import Facts, body_of, home_of
+from controller.fleet.facts import Facts, body_of
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.supply.admission_policy import AdmissionPolicy, covers
 from controller.fleet.twin.domain import live_subtree, nodes_in
@@ -72,13 +72,12 @@ def check_desired_state(change: FactChange) -> None:
         return
     old = change.old or type(new)()
     if (old.policy, set(old.components)) != (new.policy, set(new.components)):
-        is_new = home_of(change.before, change.key.subject) is None
-        _check_node(change, None if is_new else domain, domain)
+        _check_node(change, None if change.former_home is None else domain, domain)
 
 
 def check_move(change: FactChange) -> None:
     """Other domains have other policies."""
-    home = home_of(change.before, change.key.subject) if change.old is not None else None
+    home = change.former_home
     if home is not None and home.domain != change.new.domain:
         _check_node(change, home.domain, change.new.domain)
 

@@ -80,7 +80,7 @@ def domains_of(
 ) -> set[str]:
     """Returns the domains in which a request acts. Empty for `ANYWHERE`, and for a list of all domains.
 
-    `within` is the subtree from which it was forwarded. A request about one node means the node there.
+    `within` is the subtree from which it was forwarded. A request about nodes means the nodes there.
     """
     match place:
         case Place.ANYWHERE:
@@ -105,7 +105,7 @@ def domains_of(
         case Place.PARENT:
             return {_parent_in(request, state, own_domain)}
         case Place.ITEMS:
-            return _domains_of_items(request.items, state, own_domain)
+            return _domains_of_items(request.items, state, own_domain, within)
         case Place.TARGETS:
             return _domains_of_targets(request.targets, state, own_domain)
 
@@ -168,11 +168,11 @@ def _parent_in(request: Any, state: State, own_domain: str) -> str:
     return (record.parent or domain) if record is not None else NOT_KNOWN
 
 
-def _domains_of_items(items: Any, state: State, own_domain: str) -> set[str]:
+def _domains_of_items(items: Any, state: State, own_domain: str, within: str) -> set[str]:
     found: set[str] = set()
     for item in items:
         if "update_mask" in item.DESCRIPTOR.fields_by_name:
-            found |= _domains_named(updated(item).name, state, own_domain)
+            found |= _domains_named(updated(item).name, state, own_domain, within)
         else:
             found.add(item.domain or own_domain)
     return found or {own_domain}

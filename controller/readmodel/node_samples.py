@@ -8,11 +8,13 @@ from typing import Final
 
 import numpy as np
 
+from controller.fleet.facts import exists, home_of
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.effective import PolicyAt
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import Judged
 from controller.readmodel.live_columns import LiveColumns
+from federation import names
 from federation.scan import Scan
 from federation.state import State
 
@@ -49,6 +51,16 @@ def samples_for(
         at = find_node(facts, subject)
         if at is not None and at.home.domain in domains:
             yield at.home.domain, subject
+    yield from (node for node in _losers(facts) if node[0] in domains)
+
+
+def _losers(facts: Scan) -> Iterator[tuple[str, str]]:
+    """Yields domain and subject of the nodes that have lost their id. They have no rows."""
+    for domain, clash in facts.state.subjects_everywhere(names.COLLECTION):
+        subject = clash.partition("/")[2]
+        home = home_of(facts, subject, lived_in=domain)
+        if home is not None and exists(facts, home.domain, subject):
+            yield home.domain, subject
 
 
 @lru_cache(MAX_KEPT)

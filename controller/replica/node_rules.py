@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from controller.fleet.facts import Facts, body_of, home_of, timestamp
+from controller.auth.caller import Caller
+from controller.fleet.facts import Facts, body_of, forwarded_from, home_of, timestamp
 from controller.fleet.twin.field_masks import apply_update_mask, changes_field
 from controller.fleet.twin.fields import check_size
 from controller.fleet.twin.freshness import Freshness
@@ -26,6 +27,7 @@ from federation.errors import (
     WrongState,
 )
 from federation.identifiers import Key
+from federation.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import lifecycle_pb2, node_pb2
 
@@ -73,6 +75,13 @@ def required_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
             )
         raise NotFound(f"{subject} {where}", **metadata)
     return at
+
+
+def domain_to_write(state: State, subject: str, caller: Caller) -> str:
+    """Returns the domain of the node that a write names. A forwarded one means the node in the subtree that it comes
+    from. Raises `NotFound`.
+    """
+    return required_node(state, subject, forwarded_from(state, caller.via)).home.domain
 
 
 def node_in(facts: Facts, subject: str, domain: str) -> NodeAt:

@@ -32,7 +32,7 @@ from federation.errors import (
 from federation.forwarded_requests import ForwardedRequests
 from federation.identifiers import StreamId
 from federation.proposal import Proposal
-from federation.requests import EarlierRequest, request_digest
+from federation.requests import request_digest
 from federation.state import State
 from federation.streams import own_stream
 from souverix.v1 import audit_pb2, receipt_pb2
@@ -389,14 +389,16 @@ def given_request_id(request_id: str) -> str:
     return request_id.partition("\n")[0]
 
 
-def check_repeat(earlier: EarlierRequest, request_id: str, digest: bytes) -> None:
-    """Raises `RequestIdReused` if the request id was used before for a different request."""
-    if earlier.digest != digest:
+def check_repeat(earlier: bytes, request_id: str, digest: bytes) -> None:
+    """Raises `RequestIdReused` if the request id was used before for a request with another digest.
+
+    The refusal tells nothing of that request: a namesake of the caller may have made it in another domain.
+    """
+    if earlier != digest:
         raise RequestIdReused(
-            f"request_id {request_id!r} was used for another request, which wrote of {earlier.subject}; nothing was "
-            "changed: use a new id for each request, and an old one only to repeat the very same",
+            f"request_id {request_id!r} was used for another request; nothing was changed: use a new id for each "
+            "request, and an old one only to repeat the very same",
             request_id=request_id,
-            subject=earlier.subject,
         )
 
 

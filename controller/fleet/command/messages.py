@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from controller.fleet.command.delivery import (
@@ -210,17 +210,25 @@ def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
 
 
 def view_of(
-    facts: Facts, command_id: str, also_in: Iterable[str] = ()
+    facts: Facts,
+    command_id: str,
+    also_in: Iterable[str] = (),
+    sees: Callable[[str], bool] = lambda domain: True,
 ) -> command_pb2.Command | None:
-    """Returns the command, or None if it is not known here. `also_in` is that of `command_facts`."""
-    found = list(command_facts(facts, command_id, also_in))
-    if not found:
+    """Returns the command, or None if it is not known in a domain that the reader `sees`. `also_in` is that of
+    `command_facts`.
+    """
+    parts = list(command_facts(facts, command_id, also_in))
+    shown = next((write for domain, write in parts if sees(domain)), None)
+    if shown is None:
         return None
+    # Another subtree may have given the same id to another command.
+    found = [(domain, w) for domain, w in parts if w.request_digest == shown.request_digest]
     subject = subject_of_command(command_id)
-    fact, principal = found[0][1].body(), found[0][1].principal
+    fact, principal = shown.body(), shown.principal
     keys = [Key(domain, subject, "command_cancel") for domain, _ in found]
-    cancels = [write for write in map(facts.winner, keys) if write is not None]
-    targets = targets_of(facts, command_id, also_in)
+    cancels = [write for key in keys if sees(key.domain) and (write := facts.winner(key))]
+    targets = [Target(domain, command_id, node) for domain, w in found for node in w.body().nodes]
     states = Counter(DeliveryState(delivery_to(facts, each).state) for each in targets)
     states[DeliveryState.PENDING] += fact.target_count - len(targets)
     finished = sum(states[state] for state in TERMINAL)

@@ -70,6 +70,8 @@ class EdgeJudge:
         if edge.type not in WITH_HEALTH:
             return None
         if edge.relationship:
+            if end := self.surroundings.mistaken_end(edge):
+                return Condition(Health.UNKNOWN, f"the id of {end} has an owner elsewhere")
             return worst(self._end(edge.start), self._end(edge.end))
         if edge.start.startswith(f"{CONTROLLERS}/"):
             return self._session(id_of(edge.start), id_of(edge.end))

@@ -10,7 +10,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cache
 from heapq import nsmallest
 
-from controller.fleet.facts import Facts, authority_in, body_of, exists, resource_name, state_of
+from controller.fleet.facts import (
+    Facts,
+    authority_in,
+    body_of,
+    domains_of,
+    exists,
+    resource_name,
+    state_of,
+)
 from controller.fleet.graph.traversal import MAX_VERTICES
 from controller.fleet.graph.vertices import (
     CONTROLLERS,
@@ -44,6 +52,11 @@ def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
         return None
     start, end = ends_of(spec)
     return Edge(start, end, EdgeType(spec.type), resource_name(domain, subject))
+
+
+def _holder_of(edge: Edge) -> str:
+    """Returns the domain in which an edge is declared."""
+    return edge.relationship.split("/")[1]
 
 
 class DeclaredEdges:
@@ -223,7 +236,23 @@ class Surroundings:
             yield from self._trusted_by(vertex, plain)
 
     def _shown(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
-        return (e for e in edges if e.type in types and self._sees(e.relationship.split("/")[1]))
+        return (
+            edge
+            for edge in edges
+            if edge.type in types and self._sees(_holder_of(edge)) and not self.mistaken_end(edge)
+        )
+
+    def mistaken_end(self, edge: Edge) -> str:
+        """Returns an end of a declared edge whose id means something else here, or an empty string.
+
+        Both ends were within the edge's domain when it was declared. What has never been there only has the same id.
+        """
+        holder = _holder_of(edge)
+        for end in (edge.start, edge.end):
+            domains = domains_of(self._facts, end)
+            if domains and not any(self._authority.is_within(each, holder) for each in domains):
+                return end
+        return ""
 
     def _contents(self, vertex: str, domain: str) -> Iterator[Edge]:
         record = self._authority.records.get(domain)

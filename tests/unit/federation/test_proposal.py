@@ -13,14 +13,13 @@ from federation.proposal import (
     Proposal,
 )
 from federation.receipt import Receipt
-from federation.requests import EarlierRequest
 from federation.timestamp_caps import admissions_due
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 POLICY = Key("region-a", "policies/p1", "policy")
-P1_WRITTEN = EarlierRequest("policies/p1", b"8 bytes.")
+P1_DIGEST = b"8 bytes."
 
 
 @pytest.fixture
@@ -45,7 +44,7 @@ def proposal_of(controller: MemoryController, parent_ms: int | None = None) -> P
 
 
 def put(proposal: Proposal, key: Key, body: object, request_id: str = "") -> Dot:
-    digest = P1_WRITTEN.digest if request_id else b""
+    digest = P1_DIGEST if request_id else b""
     return proposal.write(
         *key, body, principal="user:a", request_id=request_id, request_digest=digest
     ).dot
@@ -140,10 +139,10 @@ def test_event_that_is_too_large_is_refused_and_leaves_nothing(region: MemoryCon
 def test_request_is_found_again_in_the_same_commit_and_after_it(region: MemoryController) -> None:
     proposal = proposal_of(region)
     put(proposal, POLICY, policy(), "r1")
-    assert proposal.earlier_request("user:a", "r1") == P1_WRITTEN
+    assert proposal.earlier_request("user:a", "r1") == P1_DIGEST
     assert proposal.earlier_request("user:b", "r1") is None
     region.submit(lambda p: put(p, POLICY, policy(), "r1"))
-    assert proposal_of(region).earlier_request("user:a", "r1") == P1_WRITTEN
+    assert proposal_of(region).earlier_request("user:a", "r1") == P1_DIGEST
     assert proposal_of(region).earlier_request("user:a", "") is None
 
 
@@ -181,7 +180,7 @@ def test_reverting_a_later_draft_of_a_request_does_not_forget_the_request(
     mark = proposal.mark()
     put(proposal, Key("region-a", "policies/p2", "policy"), policy(), "r1")
     proposal.revert(mark)
-    assert proposal.earlier_request("user:a", "r1") == P1_WRITTEN
+    assert proposal.earlier_request("user:a", "r1") == P1_DIGEST
 
 
 def test_what_is_left_after_reverting_makes_a_sound_commit(

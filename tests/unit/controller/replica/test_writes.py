@@ -307,7 +307,7 @@ async def test_request_id_used_for_something_else_is_refused(bench: Bench, polic
     await bench.receipt(bench.call(request_id="r1"))
     with pytest.raises(RequestIdReused) as refused:
         await bench.writer.execute(bench.call(policy=policy, request_id="r1"))
-    assert refused.value.metadata == {"request_id": "r1", "subject": "policies/p1"}
+    assert refused.value.metadata == {"request_id": "r1"}
 
 
 async def test_writes_without_a_request_id_are_never_repeats(bench: Bench) -> None:
