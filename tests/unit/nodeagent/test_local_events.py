@@ -15,14 +15,13 @@ from nodeagent.local_events import (
     INFO,
     LONG_ABSENCE_S,
     MAX_PROGRAMS,
-    MAX_TEXT,
-    MAX_VALUES,
     LocalEvents,
 )
 from nodeagent.statedir import StateDir
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import observation_pb2
 from tests.unit.nodeagent.made_up import NODE, NOW_US, SetClock, database, state_report
+from trust.event_limits import MAX_TEXT, MAX_VALUES
 
 
 class Desk:

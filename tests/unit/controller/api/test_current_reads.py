@@ -109,6 +109,7 @@ async def test_a_current_list_waits_for_nodes_that_it_would_leave_out(
     monkeypatch.setattr(current_reads, "PENDING_TIMEOUT_S", 0.1)
     with monkeypatch.context() as behind:
         behind.setattr(top.replica.nodes, "work", lambda most: False)
+        behind.setattr(top.replica.nodes, "read_now", lambda subject: None)
         await fleet.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"), metadata=PRINCIPAL)
         reply = await read(top, "global", ())
         assert (len(reply.nodes), reply.read_model.pending_node_count) == (0, 1)

@@ -64,7 +64,7 @@ async def test_an_upload_goes_on_where_it_ended(root: Served) -> None:
 
 
 async def test_an_upload_of_other_content_is_refused_and_forgotten(root: Served) -> None:
-    code, info, _ = await refusal(root.stub.UploadPayload(pieces(CONTENT[:-1] + b"?")))
+    code, info, _ = await refusal(root.stub.UploadPayload(pieces(CONTENT[::-1])))
     assert (code, info.reason) == (grpc.StatusCode.DATA_LOSS, "PAYLOAD_DAMAGED")
     state = await look(root)
     assert state.held_bytes == 0

@@ -126,9 +126,10 @@ async def test_a_master_that_is_handing_over_records_no_conflict_any_more(
     top: LiveController, zone: LiveController
 ) -> None:
     request = domain_pb2.TransferAuthorityRequest(domain="edge-zone-a1", to_controller=top.name)
+    # The zone receives run by run, so the transfer must be there before the conflict is.
+    await top.domains.transfer_authority(request, as_caller())
     await write_policy(top, "from-above")
     await write_policy(zone, "from-zone")
-    await top.domains.transfer_authority(request, as_caller())
     await zone.receive_from(top)
     await until(lambda: zone.audited("authority.released"), "the release")
     assert not zone.state.conflicts.recorded
