@@ -176,6 +176,26 @@ async def test_the_backlog_of_a_long_absence_is_not_cut_by_a_change_of_master(
         assert (reports_written(served), counts(served)) == (600, None)
 
 
+async def test_a_backlog_is_not_cut_if_its_beginning_comes_from_a_relays_store(
+    directory: Directory,
+) -> None:
+    async with directory.served() as served:
+        await served.create_node("n1")
+        relay = ScriptedRelay(served)
+        await relay.greet()
+        await relay.bring(0, "n1", "s1")
+        await recorded_of(served, "n1")
+        await was_last_heard(served, DAY_MS)
+    async with directory.served("r2") as served:
+        relay = ScriptedRelay(served)
+        await relay.greet()
+        batch = batch_of("n1", "s1", *events(64))
+        await relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
+        assert (await relay.hear_kind("deposit")).sequence == 64
+        await replayed(served, events(300, first=65))
+        assert (reports_written(served), counts(served)) == (364, None)
+
+
 async def test_the_credit_of_an_absence_moves_with_the_node(served: Served) -> None:
     await served.declare("hall")
     await was_last_heard(served, DAY_MS)
