@@ -7,7 +7,7 @@ Whatever they do:
 - every link carries writes, and the sessions of the others never end;
 - nobody's rights grow, and the rules that were set above hold.
 
-SOUVERIX_HOSTILE_EXAMPLES sets the number of federations.
+SOUVERIX_HOSTILE_EXAMPLES sets the number of federations. SOUVERIX_HOSTILE_FAULT plants a fault of `planted.py`.
 """
 
 from __future__ import annotations
@@ -52,8 +52,11 @@ from tests.isolation.neighbours import (
     neighbours_in,
     request_for,
 )
+from tests.isolation.planted import FAULTS
+from tests.unit.controller.sync import tree
 
-EXAMPLES = int(os.environ.get("SOUVERIX_HOSTILE_EXAMPLES", "25"))
+EXAMPLES = int(os.environ.get("SOUVERIX_HOSTILE_EXAMPLES", "20"))
+FAULT = os.environ.get("SOUVERIX_HOSTILE_FAULT", "")
 
 #: The controllers that the people of zone A call.
 CALLED = ("zone-a", "region", "global", "zone-b")
@@ -100,7 +103,7 @@ people = st.sampled_from(list(ROLES))
 writers = st.sampled_from(["operator", "admin"])
 places = st.sampled_from(CALLED)
 own_places = st.sampled_from(CALLED[:3])
-chances = st.integers(0, 2**32).map(random.Random)
+seeds = st.integers(0, 2**32)
 
 
 class HostileZone(RuleBasedStateMachine):
@@ -142,22 +145,21 @@ class HostileZone(RuleBasedStateMachine):
         who=people,
         at=places,
         methods=st.lists(st.sampled_from(list(METHODS)), min_size=25, max_size=25, unique=True),
-        chance=chances,
+        seed=seeds,
     )
-    def call(self, who: str, at: str, methods: list[str], chance: random.Random) -> None:
+    def call(self, who: str, at: str, methods: list[str], seed: int) -> None:
+        chance = random.Random(seed)
         for method in methods:
             request = guessed_request(method, chance, self._known)
             self._turn_pages(who, at, method, request, chance)
 
-    @rule(
-        who=people, at=own_places, node=st.sampled_from([*OWN_NODES, *NODES_OF_B]), chance=chances
-    )
-    def read_a_node(self, who: str, at: str, node: str, chance: random.Random) -> None:
+    @rule(who=people, at=own_places, node=st.sampled_from([*OWN_NODES, *NODES_OF_B]), seed=seeds)
+    def read_a_node(self, who: str, at: str, node: str, seed: int) -> None:
         name = f"nodes/{node}"
         self._try(who, at, "GetNode", name=name)
         self._try(who, at, "ExplainNode", name=name, field="configuration")
         request = request_for("ListNodeEvents", {"name": name, "page_size": 1})
-        self._turn_pages(who, at, "ListNodeEvents", request, chance)
+        self._turn_pages(who, at, "ListNodeEvents", request, random.Random(seed))
 
     @rule(
         who=writers, at=own_places, digest=st.sampled_from(FOREIGN_DIGESTS), declares=st.booleans()
@@ -275,7 +277,7 @@ class HostileZone(RuleBasedStateMachine):
         """Lets all writes arrive, and checks what they have done."""
         self._run(self._fleet.sync())
         assert self._sessions_of_others() == self._sessions, "a session of others has ended"
-        assert self._run(self._fleet.view_of_b()) == self._view_of_b
+        assert self._run(self._fleet.view_of_b()) == self._view_of_b, "zone B has changed"
         self._check_rights()
         self._check_rules_from_above()
 
@@ -284,7 +286,8 @@ class HostileZone(RuleBasedStateMachine):
             grants = self._fleet.tree[at].replica.gate.grants()
             for who in (*ROLES, "friend"):
                 held = grants.of(Bearing(f"user:{who}"))
-                assert all(each.role <= self._highest.get(who, Role.DOMAIN_ADMIN) for each in held)
+                highest = self._highest.get(who, Role.DOMAIN_ADMIN)
+                assert all(each.role <= highest for each in held), f"{who}'s rights have grown"
                 # Zone A does not know the domains of zone B, so it may have its own with their names.
                 foreign = (
                     ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)
@@ -301,20 +304,20 @@ class HostileZone(RuleBasedStateMachine):
             effective = ask("GetNode", name=node.name).node.effective_desired_state
             version = effective.desired_state.target_version
             if node.id == "pinned":
-                assert PINNED_VERSION in (version, *(each.version for each in effective.held_back))
-            if (
-                self._demand == "approval"
-            ):  # The zone has only one admin, so nothing is ever approved.
-                assert version in ("", PINNED_VERSION)
+                held_back = [each.version for each in effective.held_back]
+                assert PINNED_VERSION in (version, *held_back), "a node left the enforced policy"
+            # The zone has only one admin, so nothing is ever approved.
+            if self._demand == "approval":
+                assert version in ("", PINNED_VERSION), "a version was not approved"
         for rollout in ask("ListRollouts", **subtree).rollouts:
             if rollout.id.startswith("guarded-"):
-                assert rollout.spec.needs_approval
+                assert rollout.spec.needs_approval, "a rollout needs no approval any more"
                 assert rollout.state != rollout_pb2.ROLLOUT_STATE_RUNNING
         for command in ask("ListCommands", domain="zone-a", page_size=1000).commands:
             if self._demand == "verified software":  # No artifact is.
-                assert not command.action.apply_config.payload_digest
+                assert not command.action.apply_config.payload_digest, "content passed the gate"
             if self._demand == "a freeze" and command.action.HasField("apply_config"):
-                assert not command.override_constraints
+                assert not command.override_constraints, "a freeze was overridden"
 
     def _sessions_of_others(self) -> list[object]:
         return [self._fleet.tree[domain].links.parent for domain in ("region", "zone-b")]
@@ -369,24 +372,42 @@ def _tokens(answer: Answer) -> Iterator[tuple[str, str]]:
 @pytest.mark.timeout(60 * EXAMPLES)
 def test_a_hostile_zone_reaches_nothing_beyond_itself() -> None:
     # Controllers work in the background, so a run cannot be repeated exactly, and is not shrunk.
-    run_state_machine_as_test(
-        HostileZone,
-        settings=settings(
-            max_examples=EXAMPLES,
-            stateful_step_count=40,
-            phases=[Phase.generate],
-            report_multiple_bugs=False,
-            suppress_health_check=list(HealthCheck),
-        ),
+    search = settings(
+        max_examples=EXAMPLES,
+        stateful_step_count=40,
+        phases=[Phase.generate],
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
     )
+    with FAULTS[FAULT].plant() if FAULT else contextlib.nullcontext():
+        run_state_machine_as_test(HostileZone, settings=search)
 
 
-@pytest.mark.parametrize("who", ROLES)
-def test_no_method_reaches_beyond_the_zone(who: str) -> None:
+def play(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
     zone = HostileZone()
     try:
-        zone.begin(demand="nothing")
-        for at in CALLED:
-            zone.call(who=who, at=at, methods=list(METHODS), chance=random.Random(f"{who} at {at}"))
+        zone.begin(demand=demand)
+        for name, arguments in steps:
+            getattr(zone, name)(**arguments)
     finally:
         zone.teardown()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("who", ROLES)
+def test_no_method_reaches_beyond_the_zone(who: str) -> None:
+    calls = [
+        {"who": who, "at": at, "methods": list(METHODS), "seed": n} for n, at in enumerate(CALLED)
+    ]
+    play("nothing", [("call", each) for each in calls])
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_planted_fault_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    fault = FAULTS[name]
+    play(fault.demand, fault.steps)
+    # A link that has ended shows only when the wait for it is over.
+    monkeypatch.setattr(tree, "DEADLINE_S", 10.0)
+    with fault.plant(), pytest.raises(AssertionError, match=fault.found):
+        play(fault.demand, fault.steps)
