@@ -55,6 +55,12 @@ def read_freeze(text: str) -> domain_pb2.ChangeFreeze:
         reason = reason.partition(" ")[2]
     if not slash or not reason:
         raise BadInput(f"{text!r} is no freeze", "write it like '2026-12-20/2027-01-02 holidays'")
+    # Otherwise a slip would show only in the emergency, when the site may be cut off.
+    if reason.startswith("+") or _LOCAL_EMERGENCIES in reason:
+        raise BadInput(
+            f"the only option of a freeze is {_LOCAL_EMERGENCIES}, before the reason: {text!r}",
+            f"write it like '2026-12-20/2027-01-02 {_LOCAL_EMERGENCIES} holidays'",
+        )
     return domain_pb2.ChangeFreeze(
         begin_time=parse_time(begin),
         end_time=parse_time(end),

@@ -290,9 +290,9 @@ def _chosen(
     if len(found) == 1:
         return found[0]
     known = ", ".join(f"{each.controller}:{each.sequence}" for each in record.siblings)
+    values = "several values" if found else f"no value {request.sequence or ''}".strip()
     raise InvalidWrite(
-        f"{request.controller}:{request.sequence or 'any'} is not exactly one of the values {known}: name one by "
-        "controller and sequence",
+        f"the conflict has {values} of {request.controller}: name one of {known} by controller and sequence",
         field="sequence" if found else "controller",
     )
 

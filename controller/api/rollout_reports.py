@@ -20,7 +20,7 @@ from controller.fleet.rollout.orders import declared
 from controller.fleet.rollout.plan import obstacles, shortest_time_s
 from controller.fleet.rollout.run import Run, added_up
 from controller.fleet.twin.change_rules import judge_levels
-from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.domain import check_domain, is_known
 from controller.fleet.twin.fields import check_id
 from controller.readmodel.snapshot import Snapshot
 from controller.reconcilers.rollouts import read_nodes
@@ -145,7 +145,7 @@ class RolloutReports(Part):
     ) -> Iterator[rollout_pb2.RolloutDomain]:
         """Yields the places of a domain, if it takes part."""
         told: facts_pb2.RolloutRun | None = body_of(self._state, run.key_in(run.domain))
-        if told is None:
+        if told is None or not is_known(self._state, run.domain):
             return
         is_top, accounts = run.domain == run.owner, told.above.values()
         yield rollout_pb2.RolloutDomain(

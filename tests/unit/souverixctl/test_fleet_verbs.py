@@ -253,7 +253,9 @@ async def test_domains_get_and_lose_windows_freezes_and_demands(
         assert list(request.update_mask.paths) == paths
     assert removed.domain.spec.constraints.maintenance_window == ""
     assert not removed.domain.spec.freezes
-    for wrong in ("holidays", "2026-12-20/2027-01-02", "today/tomorrow x"):
+    misplaced = ("+local-emergency holidays", "holidays +local-emergencies")
+    wrongs = ("holidays", "2026-12-20/2027-01-02", "today/tomorrow x")
+    for wrong in (*wrongs, *(f"2026-12-20/2027-01-02 {each}" for each in misplaced)):
         refused = await ctl("set", "domain", "a3", "--freeze", wrong, "--server", address)
         assert refused.exit_code == ExitCode.USAGE
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from souverix.v1 import rollout_pb2
+from souverix.v1 import domain_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.reconcilers.rollout_steps import (
@@ -61,6 +61,22 @@ async def test_an_explanation_shows_the_places_of_each_domain(controller: Served
     told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
     (domain,) = told.domains
     assert (domain.domain, domain.parent, domain.granted.unavailable) == (ROOT, "", 2)
+
+
+async def test_an_explanation_leaves_out_a_deleted_domain(controller: Served) -> None:
+    async def explained() -> list[str]:
+        told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
+        return [each.domain for each in told.domains]
+
+    await add_nodes(controller, "n1")
+    lab = domain_pb2.CreateDomainRequest(domain_id="lab", spec=domain_pb2.DomainSpec(parent=ROOT))
+    await controller.stub.CreateDomain(lab)
+    await start(controller, target=V2)
+    await until(lambda: len(updating(controller)) == 1)
+    assert await explained() == [ROOT, "lab"]
+    deletion = domain_pb2.DeleteDomainRequest(name="domains/lab")
+    await controller.stub.DeleteDomain(deletion)
+    assert await explained() == [ROOT]
 
 
 async def test_a_negative_number_of_nodes_is_refused(controller: Served) -> None:
