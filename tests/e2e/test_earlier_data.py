@@ -12,10 +12,12 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import MessageToDict
 
+from deploy.local_layout import DomainPlan
 from nodeagent.event_socket import tell_event
 from souverix.v1 import (
     access_pb2,
     artifact_pb2,
+    attention_pb2,
     conflict_pb2,
     domain_pb2,
     node_pb2,
@@ -140,10 +142,15 @@ def write_history(upgrade: Upgrade, payload: Path) -> None:
     upgrade.start("zone")
 
 
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The oldest supported build."""
+    return earlier_release.build(earlier_release.OLDEST_DATA, tmp_path_factory.mktemp("oldest"))
+
+
 def test_logs_and_state_directories_keep_their_outcome(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+    release: Path, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    release = earlier_release.build(earlier_release.OLDEST_DATA, tmp_path_factory.mktemp("oldest"))
     payload, socket = tmp_path / "payload", str(tmp_path_factory.mktemp("agent") / "events")
     payload.write_bytes(PAYLOAD)
     with MixedFederation(
@@ -203,3 +210,55 @@ def test_logs_and_state_directories_keep_their_outcome(
         assert fetched.read_bytes() == PAYLOAD
         upgrade.ctl("zone", "alice")("create", "node", "by-alice", "--wait-durable", "global")
         assert "role" in upgrade.ctl("zone", "bob").run("create", "node", "by-bob").err
+
+
+def test_a_link_that_two_domains_with_one_id_kept_down_heals(release: Path, tmp_path: Path) -> None:
+    regions = [DomainPlan(region, "global", log="sqlite") for region in ("first", "second")]
+    with MixedFederation(
+        tmp_path, [TOP, *regions], secured=True, admins=["user:operator"], release=release
+    ) as federation:
+        upgrade, domains = Upgrade(federation), ("global", "first", "second")
+        federation.earlier = {f"{domain}/r1" for domain in domains}
+        federation.start_all()
+        first, second = upgrade.earlier_ctl("first"), upgrade.earlier_ctl("second")
+        first("create", "domain", "staging", "--parent", "first")
+        first("create", "node", "of-first", "--domain", "staging", "--wait-durable", "global")
+        second("create", "domain", "staging", "--parent", "second")
+        second("create", "node", "of-second", "--domain", "staging")
+        wait_until(lambda: "staging" in second("federation", "peers"), "the link ended by the clash")
+        second("create", "node", "held-back")
+
+        def nodes_at(domain: str) -> dict[str, str]:
+            with upgrade.clients(domain) as controller:
+                reply = controller.stub.ListNodes(node_pb2.ListNodesRequest(), timeout=DEADLINE_S)
+            return {node.id: node.domain for node in reply.nodes}
+
+        def clashes_at(domain: str) -> list[str]:
+            request = attention_pb2.ListAttentionItemsRequest()
+            with upgrade.clients(domain) as controller:
+                items = controller.stub.ListAttentionItems(request, timeout=DEADLINE_S).items
+            return [i.resource for i in items if i.kind == attention_pb2.ATTENTION_KIND_NAME_CLASH]
+
+        assert nodes_at("global") == {"of-first": "staging"}
+        for domain in domains:
+            upgrade.stop(domain)
+        federation.earlier = set()
+        for domain in domains:
+            upgrade.start(domain)
+
+        healed = {"of-first": "staging", "held-back": "second"}
+        wait_until(lambda: nodes_at("global") == healed, "what the link had held back")
+        assert nodes_at("second") == {"of-second": "staging", "held-back": "second"}
+        wait_until(
+            lambda: clashes_at("global") == clashes_at("second") == ["domains/staging"],
+            "the item at both ends",
+        )
+
+        ctl = upgrade.ctl("second")
+        ctl("create", "domain", "second-staging", "--parent", "second")
+        ctl("move", "node", "of-second", "--to", "second-staging")
+        ctl("delete", "domain", "staging")
+        healed["of-second"] = "second-staging"
+        wait_until(lambda: nodes_at("global") == healed, "the node of the domain that lost")
+        wait_until(lambda: not any(map(clashes_at, domains)), "the end of the items")
+        upgrade.ctl("global")("audit", "verify", "--all-lanes")
