@@ -225,7 +225,9 @@ def test_a_link_that_two_domains_with_one_id_kept_down_heals(release: Path, tmp_
         first("create", "node", "of-first", "--domain", "staging", "--wait-durable", "global")
         second("create", "domain", "staging", "--parent", "second")
         second("create", "node", "of-second", "--domain", "staging")
-        wait_until(lambda: "staging" in second("federation", "peers"), "the link ended by the clash")
+        wait_until(
+            lambda: "staging" in second("federation", "peers"), "the link ended by the clash"
+        )
         second("create", "node", "held-back")
 
         def nodes_at(domain: str) -> dict[str, str]:

@@ -148,9 +148,9 @@ async def test_without_autonomy_no_value_is_restored_in_the_masters_place(pair: 
 async def test_bad_restorations_are_refused_with_the_reason(pair: Pair) -> None:
     conflict = await pair.disagree()
     call = pair.zone.federation.restore_conflict_value
-    with pytest.raises(InvalidWrite, match="stranger:any is not"):
+    with pytest.raises(InvalidWrite, match="has no value of stranger"):
         await call(restore(conflict, "stranger"), as_caller())
-    with pytest.raises(InvalidWrite, match="global-control:99 is not"):
+    with pytest.raises(InvalidWrite, match="has no value 99 of global-control"):
         await call(restore(conflict, pair.top.name, sequence=99), as_caller())
     with pytest.raises(InvalidWrite, match="controller is required"):
         await call(restore(conflict, ""), as_caller())

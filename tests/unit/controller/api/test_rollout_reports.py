@@ -9,6 +9,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controller.fleet.facts import body_of
+from controller.fleet.rollout.run import Run
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal
@@ -72,7 +74,8 @@ async def test_an_explanation_leaves_out_a_deleted_domain(controller: Served) ->
     lab = domain_pb2.CreateDomainRequest(domain_id="lab", spec=domain_pb2.DomainSpec(parent=ROOT))
     await controller.stub.CreateDomain(lab)
     await start(controller, target=V2)
-    await until(lambda: len(updating(controller)) == 1)
+    part = Run("lab", ROOT, "rollouts/r1").key_in("lab")
+    await until(lambda: body_of(controller.replica.state, part) is not None)
     assert await explained() == [ROOT, "lab"]
     deletion = domain_pb2.DeleteDomainRequest(name="domains/lab")
     await controller.stub.DeleteDomain(deletion)
