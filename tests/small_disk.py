@@ -19,7 +19,7 @@ class SmallDisk:
 
     def __enter__(self) -> Self:
         self.path.mkdir(parents=True, exist_ok=True)
-        self._mount("tmpfs", "-t", "tmpfs", "-o", f"size={self._size_bytes}")
+        self._mount("tmpfs", "-t", "tmpfs", "-o", f"size={self._size_bytes},mode=755")
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -40,7 +40,8 @@ def make_private_directory(path: Path) -> None:
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & stat.S_ISVTX:
-        raise PermissionError(errno.EPERM, "All users share this directory", str(path))
+        problem = "All users share this directory (if it is ours alone, give it the mode 0700)"
+        raise PermissionError(errno.EPERM, problem, str(path))
     if mode & 0o077:
         path.chmod(mode & ~0o077)
 
