@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import random
 import sys
@@ -136,7 +137,10 @@ class HostileZone(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         with self._resources:
-            if self._view_of_b is not None and sys.exception() is None:
+            if isinstance(failure := sys.exception(), AssertionError):
+                # If the replay fails at another step, Hypothesis reports only that it differs.
+                logging.getLogger(__name__).error("found: %s", failure)
+            elif self._view_of_b is not None and failure is None:
                 self.heal()
 
     # What they try.
