@@ -16,6 +16,10 @@ SHARE = 0.2
 #: The same while the loop is busy: enough for about three hundred nodes a second.
 BUSY_SHARE = 0.03
 
+#: Longest pause after a slice, in seconds. A slice that waited two seconds for a disk would otherwise stop its work for
+#: a minute.
+LONGEST_REST_S = 5.0
+
 #: The loop is busy if its thread used more than this share of the time. Above it, new calls begin to wait.
 BUSY_LOAD = 0.6
 
@@ -50,7 +54,7 @@ class TimeSlices:
     async def rest(self, spent_s: float) -> None:
         """Pauses after a slice of work that took `spent_s`, so that the work keeps to its share of the time."""
         began_s, began_cpu_s, began_calls = time.monotonic(), time.thread_time(), self._calls.count
-        await asyncio.sleep(spent_s * (1 / self._share - 1))
+        await asyncio.sleep(min(spent_s * (1 / self._share - 1), LONGEST_REST_S))
         passed_s, cpu_s = time.monotonic() - began_s, time.thread_time() - began_cpu_s
         came = self._calls.count - began_calls
         busy = cpu_s > BUSY_LOAD * passed_s or came > BUSY_CALLS_PER_S * passed_s

@@ -9,6 +9,7 @@ import pytest
 from controller.scheduling.time_slices import (
     BUSY_LOAD,
     BUSY_SHARE,
+    LONGEST_REST_S,
     LONGEST_WAIT_S,
     LOOK_S,
     SHARE,
@@ -55,6 +56,11 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
 
 IDLE_PAUSE_S = 0.004 * (1 / SHARE - 1)
 BUSY_PAUSE_S = 0.004 * (1 / BUSY_SHARE - 1)
+
+
+async def test_a_slice_that_stalled_does_not_stop_its_work_for_long(loop: Loop) -> None:
+    await TimeSlices(Calls()).rest(30.0)
+    assert loop.pauses == [LONGEST_REST_S]
 
 
 async def test_slices_keep_to_their_share_where_the_loop_has_time(loop: Loop) -> None:
