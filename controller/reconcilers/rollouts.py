@@ -156,6 +156,9 @@ class RolloutReconciler(Reconciler[Run | str]):
         begun: Sequence[tuple[str, int]],
     ) -> Draft | None:
         """Writes the record of a domain, and begins the updates of some nodes. Returns the draft for the others."""
+        # A draft can wait, as for a full disk. After a transfer, it would replace the record of the new master.
+        if not self.decides(run.domain):
+            return None
         is_same = declaration_of(self.state, run.owner, run.subject) == rollout
         if not is_same or not exists(self.state, run.owner, run.subject):
             return None

@@ -116,6 +116,8 @@ class Rollouts:
 
     def _write(self, proposal: Proposal, replica: Replica, domain: str) -> dict[str, str]:
         """Writes what has become of the nodes, and the next record. Returns the nodes that begin, with their target."""
+        if not proposal.state.authority.is_decided_by(replica.controller.name, domain):
+            return {}
         principal = f"controller:{replica.controller.name}"
         for node, (target, ended) in self._reported(proposal.state, domain).items():
             self._write_attempt(proposal, domain, node, target, ended, principal)

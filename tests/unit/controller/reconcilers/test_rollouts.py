@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -15,6 +16,8 @@ from controller.fleet.attention.conditions import Kind
 from controller.fleet.attention.sources import judge_rollout
 from controller.fleet.facts import body_of
 from controller.fleet.rollout.attempts import State, attempt_key
+from controller.fleet.rollout.run import Run
+from controller.reconcilers.rollouts import RolloutReconciler
 from federation.identifiers import Key
 from federation.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -26,7 +29,7 @@ from souverix.v1 import (
     rollout_pb2,
 )
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.api.served import Served, refusal, root_served
 from tests.unit.controller.reconcilers.rollout_steps import (
     FAILED,
     NAME,
@@ -65,6 +68,21 @@ async def test_no_more_nodes_are_updated_at_once_than_allowed(controller: Served
     shown = await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED)
     assert shown.waves[0].succeeded == 3
     assert shown.used == rollout_pb2.RolloutTokens()
+
+
+async def test_a_draft_that_has_waited_writes_nothing_after_a_transfer(tmp_path: Path) -> None:
+    async with root_served(tmp_path) as served:
+        await add_nodes(served, "n1")
+        await start(served, target=V2)
+        await served.replica.nodes.caught_up()
+        reconciler, run = RolloutReconciler(served.replica), Run(ROOT, ROOT, "rollouts/r1")
+        draft = await reconciler.reconcile(run)
+        assert callable(draft)
+        with patch.object(served.replica.state.authority, "is_decided_by", return_value=False):
+            await served.replica.journal().submit(draft)
+        assert body_of(served.replica.state, run.key_in(ROOT)) is None
+        await served.replica.journal().submit(draft)
+        assert body_of(served.replica.state, run.key_in(ROOT)) is not None
 
 
 async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Served) -> None:
