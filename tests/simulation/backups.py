@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from functools import partial
+from itertools import chain, product
 from typing import TYPE_CHECKING, NamedTuple
 
 from federation.causality import covers
@@ -23,6 +24,7 @@ from federation.codec import ASPECTS, EventDecoder, Write, stream_from_message
 from federation.identifiers import Key, Lane, Origin
 from federation.proposal import Proposal
 from federation.state import State
+from federation.transfers import authority_key, transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import node_pb2
 from tests.simulation.history import SHARED_IDS
@@ -248,6 +250,26 @@ class Backups:
                     if write is not None:
                         yield _event(stream.domain, write)
 
+    def transfer_again(self) -> bool:
+        """An operator sees a stream that waits for a term, and repeats the transfer that a second restore has lost
+        (docs/operating.md). Returns whether there was one.
+        """
+        masters = [each.master for each in self._fleet.controllers if each.master is not None]
+        waiting = {
+            stream.domain
+            for master in masters
+            for stream, held in master.state.streams.items()
+            if held.waiting_reason == "TERM_UNKNOWN"
+            and self._restores[stream.origin.controller] > 1
+        }
+        for domain, master in product(sorted(waiting), masters):
+            name, table = master.controller.name, master.state.authority
+            record = table.records.get(domain)
+            if record is not None and table.is_decided_by(name, record.parent):
+                self._world.trace(f"{name} repeats the transfer of {domain}")
+                master.submit(partial(_transfer_again, domain=domain), lambda *_: None)
+        return bool(waiting)
+
     # Checking.
 
     def _is_excused(self, event: Event) -> bool:
@@ -300,3 +322,10 @@ class Backups:
 
 def _event(domain: str, write: Write) -> Event:
     return Event(write.origin.controller, domain, write.stamp, write.subject, write.aspect)
+
+
+def _transfer_again(proposal: Proposal, domain: str) -> None:
+    state, me = proposal.state, proposal.identity.controller
+    master = state.authority.records[domain].master_of_record
+    record = transfer(state, me, domain, master, force=True, reason="a restore lost it")
+    proposal.write(*authority_key(domain), record, principal="user:operator")

@@ -88,6 +88,8 @@ def _play(world: World) -> Fleet:
     world.trace("the fleet is healed")
     come_to_rest(world, fleet)
     world.trace("the fleet is at rest")
+    if fleet.backups is not None and fleet.backups.transfer_again():
+        come_to_rest(world, fleet)
     fleet.rollouts.finish()
     come_to_rest(world, fleet)
     fleet.rollouts.check()

@@ -55,6 +55,17 @@ def test_some_fleets_hold_every_invariant() -> None:
     assert summary.seeds == FEW
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(242924, id="a second restore loses a transfer"),
+        pytest.param(243728, id="a rollout's draft waits during a transfer"),
+    ],
+)
+def test_a_rare_fleet_that_failed_once_holds_every_invariant(seed: int) -> None:
+    simulate(seed)
+
+
 @pytest.mark.system
 @pytest.mark.usefixtures("outside")
 @pytest.mark.timeout(900)
