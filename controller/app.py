@@ -185,12 +185,10 @@ async def running(
             config, replica, links, load_bundle_key(config.trust.bundle_key), oidc, file
         )
         budget_bytes = int(config.log.budget_mib * 1024 * 1024)
+        # It can refuse its settings, so it is made before any task runs.
+        retention = Retention(replica, log, config.history)
         life = asyncio.create_task(replica.run())
-        work = [
-            Compaction(replica, log, budget_bytes).run(),
-            Retention(replica, log, config.history).run(),
-            *application.work(),
-        ]
+        work = [Compaction(replica, log, budget_bytes).run(), retention.run(), *application.work()]
         tasks = [life, *map(asyncio.create_task, work)]
         gauging = asyncio.create_task(application.gauge())
         body = asyncio.current_task()
