@@ -77,6 +77,7 @@ class DriftCorrector:
                             now_ms = self._replica.steady_clock.now_ms()
                             kept = self._desired.kept_to(held.domain, node, now_ms)
                             news.append((held, kept.apply))
+                            held.awaits_component = kept.awaits_component
                             if kept.until_ms is not None:
                                 after_s = min(MAX_WAIT_S, (kept.until_ms - now_ms) / 1000)
                         self._nodes.done(node, after_s)
@@ -91,6 +92,10 @@ class DriftCorrector:
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:
                 self._nodes.add(node)
+        for key in applied.of("actual_state"):
+            link = self._links.get(key.subject.partition("/")[2])
+            if link is not None and link.awaits_component:
+                self._nodes.add(link.node)
         changed = {key.domain for key in applied.of(*_OF_DOMAINS)}
         changed |= {k.domain for k in applied.of("existence") if k.subject.startswith(_DELETABLE)}
         if changed:

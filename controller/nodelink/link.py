@@ -79,6 +79,8 @@ class Link:
         self.backlog_reports = 0
         #: Digest of the desired state that the agent holds: b"" for none, and None if it is not known which.
         self.desired_state: bytes | None = b""
+        #: The content of the desired version depends on the component that the node's next report names.
+        self.awaits_component = False
         #: Another agent with the node's key, until it is known which of the two is alive.
         self.contest: Newcomer | None = None
         #: Set once, by the first of these: the agent leaves, the stream breaks, or the controller ends it.

@@ -50,6 +50,8 @@ class Kept(NamedTuple):
     apply: command_pb2.ApplyConfig
     #: When to ask again, in milliseconds since the epoch. None: once a fact changes.
     until_ms: int | None = None
+    #: The node's component is not known, and so neither is the content of its version. Ask again after each report.
+    awaits_component: bool = False
 
 
 def action_for(
@@ -97,9 +99,20 @@ class DesiredStates:
             verdict = self._judge(domain, subject, effective, now_ms, has_begun=rollout is not None)
         else:
             verdict = judge_levels(emergency, now_ms)
-        if not verdict.reasons:
-            return Kept(self._apply(domain, subject, effective), verdict.until_ms)
-        return Kept(_NOTHING, verdict.until_ms or now_ms + RECHECK_MS)
+        if verdict.reasons:
+            return Kept(_NOTHING, verdict.until_ms or now_ms + RECHECK_MS)
+        awaits = self._awaits_component(domain, subject, effective.desired.target_version)
+        # A version without its content would fail, and the first report is about to name the component.
+        if awaits and not self._facts.siblings(Key(domain, subject, "actual_state")):
+            return Kept(_NOTHING, awaits_component=True)
+        return Kept(self._apply(domain, subject, effective), verdict.until_ms, awaits)
+
+    def _awaits_component(self, domain: str, subject: str, version: str) -> bool:
+        """Tells whether the node would get a content for its version, if its component were known."""
+        if not version or self._artifact(domain, version, "") is not None:
+            return False
+        has_artifact = self._gate.standing(domain, version).artifact
+        return bool(has_artifact) and not component_type_of(self._facts, domain, subject)
 
     def judge(self, domain: str, node: str, now_ms: int) -> Verdict:
         """Returns whether a change of a node may begin."""

@@ -11,7 +11,7 @@ from controller.fleet.lifecycle.transitions import Asked, transit
 from federation.identifiers import Key
 from federation.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import command_pb2, domain_pb2, node_pb2, policy_pb2
+from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
 from tests.unit.controller.nodelink.served_links import Directory, Served
@@ -85,6 +85,24 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
     assert (await desired(agent)).target_version == "2.1.0"
     await write(served, "policies/base", existence=facts_pb2.Existence(exists=False))
     assert await desired(agent) == command_pb2.ApplyConfig(target_version="2.1.0")
+
+
+async def test_a_node_without_a_type_gets_its_version_with_the_content_after_its_first_report(
+    served: Served,
+) -> None:
+    await correct(served)
+    await declare_version(served, "2.0")
+    spec = artifact_pb2.ArtifactSpec(
+        component="gateway", version="2.0", digest=f"sha256:{'1' * 64}"
+    )
+    await write(served, "artifacts/a", existence=facts_pb2.Existence(exists=True), artifact=spec)
+    agent = ScriptedAgent(served)
+    await agent.greet(has_desired_state=True)
+    assert await desired(agent) == command_pb2.ApplyConfig()
+    first = report(1, "1.0")
+    first.actual_state.components.add(name="gateway")
+    await agent.say(report=first)
+    assert (await desired(agent)).payload_digest == spec.digest
 
 
 async def test_what_changed_during_an_absence_arrives_after_the_backlog(served: Served) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from controller.fleet.command.desired_state import DesiredStates, action_for
+from controller.fleet.command.desired_state import DesiredStates, Kept, action_for
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S
@@ -151,7 +151,7 @@ def test_a_node_keeps_to_nothing_while_its_window_is_closed() -> None:
     write(root, f"domains/{ROOT}", domain_spec=spec)
     opens_ms = SUNDAY_MS + 2 * HOUR_MS
     desired = DesiredStates(root.state)
-    assert desired.kept_to(ROOT, "n1", SUNDAY_MS) == (command_pb2.ApplyConfig(), opens_ms)
+    assert desired.kept_to(ROOT, "n1", SUNDAY_MS) == Kept(command_pb2.ApplyConfig(), opens_ms)
     last_begin_ms = SUNDAY_MS + 4 * HOUR_MS - DEFAULT_UPDATE_S * 1000
     kept = desired.kept_to(ROOT, "n1", opens_ms)
     assert (kept.apply.target_version, kept.until_ms) == ("1.4.7", last_begin_ms)
