@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Includes directories, because they change when a file is deleted. `proto` itself is left out: it is a target.
 PROTOS := $(shell find proto -mindepth 1 -type d -o -name '*.proto')
-SOURCES := $(wildcard controller federation nodeagent fleetsim souverixctl souverix_client settings telemetry trust airgap backups payloads console deploy benchmarks tests scripts hatch_build.py)
+SOURCES := controller federation souverix tools tests hatch_build.py
 
 INSTALLED := .venv/.installed
 GENERATED := .venv/.generated
@@ -40,7 +40,7 @@ $(INSTALLED): pyproject.toml client/pyproject.toml constraints.txt
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ./client -e '.[dev]'
 	touch $@ $(GENERATED)
 
-proto: $(INSTALLED) ## rebuild the generated packages souverix and etcdrpc from proto/
+proto: $(INSTALLED) ## rebuild the generated packages of the contract from proto/
 	$(BIN)/python hatch_build.py
 	touch $(GENERATED)
 
@@ -49,24 +49,24 @@ $(GENERATED): $(INSTALLED) hatch_build.py $(PROTOS)
 	touch $@
 
 tools: ## install etcd, etcdctl, buf, grpcurl and jemalloc into .tools, and fetch what the console sends to browsers
-	$(PYTHON) scripts/tools.py
-	$(PYTHON) scripts/browser_files.py
+	$(PYTHON) tools/install.py
+	$(PYTHON) tools/browser_files.py
 	touch $(TOOLS)
 
-$(TOOLS): scripts/tools.py scripts/browser_files.py
-	$(PYTHON) scripts/tools.py
-	$(PYTHON) scripts/browser_files.py
+$(TOOLS): tools/install.py tools/browser_files.py
+	$(PYTHON) tools/install.py
+	$(PYTHON) tools/browser_files.py
 	touch $@
 
 lint: setup $(TOOLS) ## check style, types, imports between packages, and the .proto files
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/mypy $(SOURCES)
-	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* nodeagent/updaters/* examples/interconnect/interconnect packaging/compose/setup.sh packaging/debian/man-page packaging/debian/*.p* packaging/image/build
+	$(BIN)/shellcheck --external-sources --source-path=SCRIPTDIR .ci/* souverix/node/updaters/* deploy/examples/interconnect/interconnect deploy/compose/setup.sh deploy/debian/man-page deploy/debian/*.p* deploy/image/build
 	$(BIN)/lint-imports
 	buf lint
 	buf format -d --exit-code
-	$(BIN)/python -m scripts.breaking
+	$(BIN)/python -m tools.breaking
 
 test-quick: setup ## run the tests that need no other process or network; use it at every change
 	$(PYTEST) -n auto -m quick
@@ -76,39 +76,39 @@ test: setup $(TOOLS) ## run all tests except those of test-system
 
 test-system: setup $(TOOLS) ## run the tests that need clusters, earlier releases, the host's tools, or minutes
 	$(BIN)/python -m tests.earlier_release
-	$(PYTHON) scripts/tools.py --system
+	$(PYTHON) tools/install.py --system
 	$(PYTEST) -n auto -m system
 
 sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --start $(START)
 
 bench: setup $(TOOLS) ## run all benchmarks, or one: make bench BENCH=catchup; AGAINST=commit compares with an earlier build
-	$(BIN)/python -m benchmarks$(if $(AGAINST),.against $(AGAINST)) $(BENCH)
+	$(BIN)/python -m tools.benchmarks$(if $(AGAINST),.against $(AGAINST)) $(BENCH)
 
 demo: setup $(TOOLS) ## run the demonstration, and keep its controllers running
-	$(BIN)/python -m deploy.demo
+	$(BIN)/python -m tools.demo
 
 demo-check: setup $(TOOLS) ## run the demonstration as a test, and exit; STEPS=1 only starts it
-	$(BIN)/python -m deploy.demo --check$(if $(STEPS), --steps $(STEPS))
+	$(BIN)/python -m tools.demo --check$(if $(STEPS), --steps $(STEPS))
 
 pictures: setup $(TOOLS) ## make a picture of every page of the console: make pictures TO=build/pictures
 	$(BIN)/python -m tests.pictures $(TO)
 
 docs: setup ## generate docs/api/, docs/state-machines.md and docs/settings.md
-	$(BIN)/python -m scripts.api_reference
-	$(BIN)/python -m scripts.diagrams
-	$(BIN)/python -m scripts.settings_reference
+	$(BIN)/python -m tools.api_reference
+	$(BIN)/python -m tools.diagrams
+	$(BIN)/python -m tools.settings_reference
 
 constraints: setup ## update constraints.txt with the versions in .venv
 	{ sed -n 1p constraints.txt; $(BIN)/pip freeze --exclude-editable; } > constraints.new
 	mv constraints.new constraints.txt
 
 packages: setup $(TOOLS) ## build the Debian packages into build/packages; needs debhelper and help2man
-	$(BIN)/python -m scripts.packages
+	$(BIN)/python -m tools.packages
 
 # Podman's own format knows no health checks.
 image: packages ## build the container image souverix: make image ENGINE=podman BASE=debian:bookworm-slim
-	BUILDAH_FORMAT=docker $(ENGINE) build --file packaging/container/Containerfile --build-arg BASE=$(BASE) --tag souverix build/packages
+	BUILDAH_FORMAT=docker $(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag souverix build/packages
 
 clean: ## delete everything that make has created
-	rm -rf .venv .tools console/static/vendor souverix etcdrpc build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
+	rm -rf .venv .tools souverix/console/static/vendor souverix/v1 souverix/agent souverix/internal souverix/etcdrpc souverix/contract.binpb build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache

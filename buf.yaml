@@ -7,7 +7,7 @@ lint:
     - COMMENTS
   ignore:
     # etcd's contract, not ours: its names are fixed.
-    - proto/etcdrpc
+    - proto/souverix/etcdrpc
 breaking:
   use:
     - WIRE
@@ -16,4 +16,4 @@ breaking:
     - PACKAGE_SERVICE_NO_DELETE
     - RPC_NO_DELETE
   ignore:
-    - proto/etcdrpc
+    - proto/souverix/etcdrpc

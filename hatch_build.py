@@ -1,4 +1,4 @@
-"""Generates the Python packages `souverix` and `etcdrpc` from `proto/`. They are not committed.
+"""Generates the contract's packages within `souverix` from `proto/`. They are not committed.
 
 It is a build hook of hatch, so that both a plain and an editable install work from a clone. `make proto` runs it as a
 command.
@@ -20,7 +20,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from grpc_tools import protoc
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-GENERATED_PACKAGES = ("souverix", "etcdrpc")
+GENERATED_PACKAGES = ("souverix/v1", "souverix/agent", "souverix/internal", "souverix/etcdrpc")
 
 #: All .proto files with their comments, for gRPC reflection.
 DESCRIBED = Path("souverix", "contract.binpb")
@@ -60,15 +60,14 @@ def _compile(proto_dir: Path, sources: list[str], out: Path) -> None:
     if status != 0:
         raise RuntimeError(f"protoc refused the files in {proto_dir}: see its messages above")
     for directory in {out.joinpath(source).parent for source in sources}:
-        while directory != out:
+        while directory != out / "souverix":
             directory.joinpath("__init__.py").touch()
             directory = directory.parent
-    out.joinpath("souverix", "py.typed").touch()
     _name_replies(out)
 
 
 def _name_replies(out: Path) -> None:
-    """Adds the type of the reply to each request's type stub, so that `souverix_client` can infer it.
+    """Adds the type of the reply to each request's type stub, so that `souverix.client` can infer it.
 
     These attributes exist only for type checkers.
     """
@@ -87,11 +86,11 @@ def _name_replies(out: Path) -> None:
 
 def _read_packages(root: Path) -> dict[Path, bytes]:
     """Returns all generated files below `root`, by relative path."""
+    patterns = [f"{package}/**/*.py{end}" for package in GENERATED_PACKAGES for end in ("", "i")]
     return {
         path.relative_to(root): path.read_bytes()
-        for package in GENERATED_PACKAGES
-        for path in root.joinpath(package).rglob("*")
-        if path.suffix in {".py", ".pyi", ".typed", DESCRIBED.suffix}
+        for pattern in (*patterns, str(DESCRIBED))
+        for path in root.glob(pattern)
     }
 
 
@@ -114,7 +113,7 @@ class GenerateContract(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Generates the packages in place, for a wheel as well as for an editable install.
 
-        `packages` in the hook's configuration names further packages beside this file that the wheel should contain.
+        `packages` in the hook's configuration names further paths beside this file that the wheel should contain.
         """
         root = Path(__file__).resolve().parent
         generate(root)
@@ -128,4 +127,4 @@ if __name__ == "__main__":
         compiled = generate(Path(__file__).resolve().parent)
     except RuntimeError as error:
         sys.exit(f"proto: {error}; the generated packages stay as they were")
-    print(f"proto: {compiled} files compiled into {' and '.join(GENERATED_PACKAGES)}")
+    print(f"proto: {compiled} files compiled into souverix")

@@ -17,71 +17,64 @@ from grpc_channelz.v1 import channelz
 from grpc_health.v1 import health
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
-from controller.api.access import AccessChecks, RoleBindingMethods
-from controller.api.attention import AttentionService
-from controller.api.attestation import AttestationService
-from controller.api.audit import AuditService
-from controller.api.availability import AvailabilityReports
-from controller.api.backups import BackupMethods
-from controller.api.bundles import BundleMethods
-from controller.api.calls import CallInterceptor, RefusalAudit
-from controller.api.commands import CommandService
-from controller.api.conflicts import ConflictService
-from controller.api.controllers import ControllerService
-from controller.api.current_reads import CurrentReads
-from controller.api.domain_lag import DomainLags
-from controller.api.domains import DomainMethods
-from controller.api.enrollment_wiring import EnrollmentWiring
-from controller.api.graph import GraphService
-from controller.api.health import HealthStatus
-from controller.api.health_listener import HealthListener
-from controller.api.listening import GenericRegistration, listen, new_server
-from controller.api.node_service import node_service
-from controller.api.payloads import PayloadMethods
-from controller.api.policy import PolicyMethods
-from controller.api.reflection import DescribedPool
-from controller.api.revocation import RevocationService
-from controller.api.rollout_reports import RolloutReports
-from controller.api.rollouts import RolloutMethods
-from controller.api.services import LocalCalls, Part, Services, names_in
-from controller.api.signing_keys import SigningKeyService
-from controller.api.supply import SupplyQueries
-from controller.api.supply_artifacts import ArtifactMethods, SbomUploads, SupplyPolicyMethods
-from controller.api.unapplied_batches import UnappliedBatchMethods
 from controller.auth.client_identity import CertificateAuthentication
 from controller.auth.oidc import OidcAuthentication
 from controller.auth.people import PeopleAuthentication
 from controller.auth.revocation_check import RevocationCheck
-from controller.backup.making import BackupMaker, BackupSources
-from controller.backup.schedule import BackupSchedule
 from controller.config.sections import ConfigError, ControllerConfig
-from controller.nodelink.relay_service import RelayLinkService
+from controller.features.access.api import AccessChecks, RoleBindingMethods
+from controller.features.access.certificates import CertificateReloader
+from controller.features.access.revocation_api import RevocationService
+from controller.features.access.trust_anchors import TrustAnchors
+from controller.features.alerts.receivers import Receivers
+from controller.features.attention.api import AttentionService
+from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.reconciler import MarkEnding
+from controller.features.attestation.api import AttestationService
+from controller.features.audit.api import AuditService
+from controller.features.backup.api import BackupMethods
+from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.schedule import BackupSchedule
+from controller.features.commands.api import CommandService
+from controller.features.conflicts.api import ConflictService
+from controller.features.domains.api import DomainMethods
+from controller.features.domains.availability_api import AvailabilityReports
+from controller.features.domains.lag_api import DomainLags
+from controller.features.domains.lag_recorder import LagRecorder
+from controller.features.domains.name_clashes import NameClashes
+from controller.features.domains.node_counts import NodeCountRecorder
+from controller.features.domains.outage_recorder import OutageRecorder
+from controller.features.enrollment.wiring import EnrollmentWiring
+from controller.features.graph.api import GraphService
+from controller.features.lifecycle.decommissioning import DecommissionReconciler
+from controller.features.lifecycle.maintenance import MaintenanceExpiry
+from controller.features.lifecycle.quarantine import QuarantineReconciler
+from controller.features.lifecycle.reconciler import LifecycleReconciler
+from controller.features.metrics.gauges import Gauges
+from controller.features.nodes.api import node_service
+from controller.features.nodes.writes_after_moves import WritesAfterMoves
+from controller.features.peers.api import ControllerService
+from controller.features.peers.bootstrap import bootstrap
+from controller.features.peers.bundles import BundleMethods
+from controller.features.peers.key_rotation import KeyRotation
+from controller.features.peers.peer_links import PeerLinkRecorder
+from controller.features.peers.reconciler import FederationReconciler
+from controller.features.peers.signing_keys import SigningKeyService
+from controller.features.peers.unapplied_batches import UnappliedBatchMethods
+from controller.features.policies.api import PolicyMethods
+from controller.features.rollouts.api import RolloutMethods
+from controller.features.rollouts.reconciler import RolloutReconciler
+from controller.features.rollouts.reports import RolloutReports
+from controller.features.supply.api import SupplyQueries
+from controller.features.supply.artifacts import ArtifactMethods, SbomUploads, SupplyPolicyMethods
+from controller.features.supply.content_owners import ContentOwners
+from controller.features.supply.payloads import PayloadMethods
+from controller.features.supply.sbom_index import LiveSboms
+from controller.features.supply.verifier import ArtifactVerifier
+from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
-from controller.outbound.receivers import Receivers
 from controller.pki.credentials import load_bundle_key, load_signer, read_credentials, read_oidc
 from controller.pki.held_certificates import HeldCertificates
-from controller.reconcilers.artifact_verifier import ArtifactVerifier
-from controller.reconcilers.attention import MarkEnding
-from controller.reconcilers.attention_feed import AttentionFeed
-from controller.reconcilers.bootstrap import bootstrap
-from controller.reconcilers.certificates import CertificateReloader
-from controller.reconcilers.content_owners import ContentOwners
-from controller.reconcilers.decommissioning import DecommissionReconciler
-from controller.reconcilers.federation import FederationReconciler
-from controller.reconcilers.gauges import Gauges
-from controller.reconcilers.key_rotation import KeyRotation
-from controller.reconcilers.lag_recorder import LagRecorder
-from controller.reconcilers.lifecycle import LifecycleReconciler
-from controller.reconcilers.maintenance import MaintenanceExpiry
-from controller.reconcilers.name_clashes import NameClashes
-from controller.reconcilers.node_counts import NodeCountRecorder
-from controller.reconcilers.outage_recorder import OutageRecorder
-from controller.reconcilers.peer_links import PeerLinkRecorder
-from controller.reconcilers.quarantine import QuarantineReconciler
-from controller.reconcilers.rollouts import RolloutReconciler
-from controller.reconcilers.sbom_index import LiveSboms
-from controller.reconcilers.trust_anchors import TrustAnchors
-from controller.reconcilers.writes_after_moves import WritesAfterMoves
 from controller.replica.blobs import ValueStore
 from controller.replica.compaction import Compaction
 from controller.replica.configured_log import open_log
@@ -89,16 +82,20 @@ from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.recovery import Recovery
 from controller.replica.replica import Replica
 from controller.replica.retention import Retention
+from controller.rpc.calls import CallInterceptor, RefusalAudit
+from controller.rpc.current_reads import CurrentReads
+from controller.rpc.health import HealthStatus
+from controller.rpc.health_listener import HealthListener
+from controller.rpc.listening import GenericRegistration, listen, new_server
+from controller.rpc.reflection import DescribedPool
+from controller.rpc.services import LocalCalls, Part, Services, names_in
 from controller.scheduling.tasks import end
 from controller.sync.dialer import Dialer
 from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
 from controller.sync.payloads import PayloadsOfParent
 from controller.sync.service import SyncService
-from federation.bounds import KnownInvalidations
-from payloads.files import PayloadStore
-from payloads.limited_link import limited
-from payloads.transfers import Payloads
+from federation.rules.bounds import KnownInvalidations
 from souverix.agent.v1 import (
     nodelink_pb2,
     nodelink_pb2_grpc,
@@ -107,6 +104,13 @@ from souverix.agent.v1 import (
     renewal_pb2,
 )
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.limited_link import limited
+from souverix.payloads.transfers import Payloads
+from souverix.telemetry.port import Telemetry, TelemetryUnavailable
+from souverix.telemetry.started import start
+from souverix.trust.channels import ListenerTls
+from souverix.trust.keys import EncryptionKey
 from souverix.v1 import (
     access_pb2,
     artifact_pb2,
@@ -128,10 +132,6 @@ from souverix.v1 import (
     rollout_pb2,
     signing_key_pb2,
 )
-from telemetry.port import Telemetry, TelemetryUnavailable
-from telemetry.started import start
-from trust.channels import ListenerTls
-from trust.keys import EncryptionKey
 
 _log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-from trust.errors import KeyUnreadable
+from souverix.trust.errors import KeyUnreadable
 
 if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = (
@@ -25,7 +25,6 @@ import click
 import grpc
 import uvloop
 
-from controller.api.health import LIVENESS, is_serving
 from controller.config.file import load_config
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.errors import LogError, LogUnavailable
@@ -33,10 +32,11 @@ from controller.pki.credentials import read_credentials
 from controller.pki.signing import Ed25519Signer
 from controller.readmodel.store.connections import StoreError, StoreInUse
 from controller.replica.genesis import make_genesis
+from controller.rpc.health import LIVENESS, is_serving
 from controller.telemetry import gc_tuning, logs
-from settings.commands import DeferredCommand, DeferringGroup
-from trust.channels import ClientTls
-from trust.passing_conditions import may_pass
+from souverix.settings.commands import DeferredCommand, DeferringGroup
+from souverix.trust.channels import ClientTls
+from souverix.trust.passing_conditions import may_pass
 
 #: Longest time in seconds that another thread holds the interpreter lock while the event loop waits for it. With
 #: Python's default (5 ms), a request that arrives while the store writes would wait that long several times.
@@ -232,12 +232,12 @@ for deferred in (
     ),
     DeferredCommand(
         "restore",
-        "controller.backup.command_line:restore_command",
+        "controller.features.backup.command_line:restore_command",
         "Restore a backup that `souverixctl backup create` or the schedule made.",
     ),
     DeferredCommand(
         "restore-drill",
-        "controller.backup.command_line:drill_command",
+        "controller.features.backup.command_line:drill_command",
         "Restore a backup on trial, read the restored log to its end, and delete everything again.",
     ),
 ):

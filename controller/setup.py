@@ -17,9 +17,9 @@ from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
-from trust.authority import Authority, ServerNames, new_root
-from trust.errors import TrustError
-from trust.files import (
+from souverix.trust.authority import Authority, ServerNames, new_root
+from souverix.trust.errors import TrustError
+from souverix.trust.files import (
     AUTHORITY_FILE,
     read_authority,
     write_authority,
@@ -27,8 +27,8 @@ from trust.files import (
     write_identity,
     write_roots,
 )
-from trust.identity import Kind, check_bearer_name
-from trust.keys import MIN_PASSPHRASE, EncryptionKey, SigningKey, new_tls_key, to_pem
+from souverix.trust.identity import Kind, check_bearer_name
+from souverix.trust.keys import MIN_PASSPHRASE, EncryptionKey, SigningKey, new_tls_key, to_pem
 
 #: Directory for the keys that no controller has.
 OFFLINE = Path("offline")

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from cryptography import x509
 
-from trust.authority import Authority, ServerNames, new_root
-from trust.files import TrustFiles, write_identity, write_roots
-from trust.identity import Kind
-from trust.keys import new_tls_key, to_pem
+from souverix.trust.authority import Authority, ServerNames, new_root
+from souverix.trust.files import TrustFiles, write_identity, write_roots
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, to_pem
 
 TRUST_DOMAIN = "souverix.test"
 

@@ -10,8 +10,9 @@ from typing import Any
 import grpc
 import pytest
 
-from deploy import local_layout, local_processes
 from tests import memory_channel
+from tools.lab import layout as local_layout
+from tools.lab import processes as local_processes
 
 #: Audit events of Python: https://docs.python.org/3/library/audit_events.html
 REFUSED = frozenset(

@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from deploy import local_processes
-from deploy.local_federation import LocalFederation
-from deploy.local_processes import RunningProcess
+from tools.lab import processes as local_processes
+from tools.lab.federation import LocalFederation
+from tools.lab.processes import RunningProcess
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -26,6 +26,14 @@ LAST = (ROOT / "proto" / "RELEASED").read_text().strip()
 
 #: The oldest commit whose logs and state directories must keep their outcome. Its programs need not run beside ours.
 OLDEST_DATA = "9e6a853bcefb8a2c8fa1bc8b4ff0a5fdb2d28633"
+
+
+#: The modules of the programs in those commits, by the modules that they have now.
+_MODULES = {
+    "souverix.cli.main": "souverixctl.main",
+    "souverix.fleetsim.main": "fleetsim.main",
+    "souverix.node.main": "nodeagent.main",
+}
 
 
 def missing() -> list[str]:
@@ -53,10 +61,14 @@ def release_environment(release: Path) -> dict[str, str]:
     return {"PYTHONPATH": str(release), "PYTHONSAFEPATH": "1"}
 
 
+def _in_release(command: Sequence[str]) -> list[str]:
+    return [_MODULES.get(word, word) for word in command]
+
+
 def run(release: Path, *command: str, **variables: str) -> subprocess.CompletedProcess[str]:
     """Runs a module of a release to its end."""
     return subprocess.run(
-        [sys.executable, "-m", *command],
+        [sys.executable, "-m", *_in_release(command)],
         env={**os.environ, **release_environment(release), **variables},
         capture_output=True,
         text=True,
@@ -79,7 +91,9 @@ class MixedFederation(LocalFederation):
         if name not in self.earlier:
             return super()._start(name, command, environment)
         variables = {**(environment or {}), **release_environment(self.release)}
-        running = local_processes.start_process(self.directory, name, command, variables)
+        running = local_processes.start_process(
+            self.directory, name, _in_release(command), variables
+        )
         self.processes[name] = running
         return running
 

@@ -7,17 +7,17 @@ from typing import Any, TypeVar
 
 from controller.fleet.facts import body_of
 from controller.pki.signing import Ed25519Signer
-from federation.bounds import KnownInvalidations
-from federation.clock import HybridClock
-from federation.codec import Write
-from federation.domains import DomainDeclaration, declare_domain
-from federation.identifiers import Identity, Key, StreamId
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.repair import reappend
-from federation.root_succession import genesis_message, succeed
-from federation.state import Applied, State
-from federation.stream_revocation import (
+from federation.events.clock import HybridClock
+from federation.events.codec import Write
+from federation.events.identifiers import Identity, Key, StreamId
+from federation.rules.bounds import KnownInvalidations
+from federation.rules.root_succession import genesis_message, succeed
+from federation.state.state import Applied, State
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from federation.writes.repair import reappend
+from federation.writes.stream_revocation import (
     Position,
     domain_below,
     new_key,
@@ -26,8 +26,8 @@ from federation.stream_revocation import (
     streams_below,
 )
 from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2, signing_key_pb2
-from trust.keys import Ed25519Verifier
 
 T = TypeVar("T")
 
@@ -42,7 +42,7 @@ MAX_FOLDS = 8
 def read_on(
     search: Generator[Any, Any, Any], read: Callable[[int], event_pb2.Commit], reply: Any = None
 ) -> Any:
-    """Continues a search of `federation.fork_search`. Returns its next question to the peer, or its outcome."""
+    """Continues a search of `federation.sync.fork_search`. Returns its next question to the peer, or its outcome."""
     try:
         wanted = search.send(reply)
         while isinstance(wanted, int):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from federation.applied import Applied
-from federation.checkpoint import CheckpointRecorder
-from federation.restoring import restore
-from federation.state import State
-from federation.stored_writes import pack_aspects, unpack_aspects
-from federation.table import Aspects
+from federation.state.applied import Applied
+from federation.state.state import State
+from federation.state.table import Aspects
+from federation.storage.checkpoint import CheckpointRecorder
+from federation.storage.restoring import restore
+from federation.storage.stored_writes import pack_aspects, unpack_aspects
 
 
 class MemoryStore:

@@ -19,10 +19,10 @@ from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 from typing import Any, cast
 
-from deploy import local_processes
-from deploy.local_processes import RunningProcess
+from tools.lab import processes as local_processes
+from tools.lab.processes import RunningProcess
 
-PROGRAMS = ("controller.main", "nodeagent.main", "fleetsim.main", "souverixctl.main")
+PROGRAMS = ("controller.main", "souverix.node.main", "souverix.fleetsim.main", "souverix.cli.main")
 
 #: Longest time that a program takes whose end is waited for.
 DEADLINE_S = 120.0
@@ -30,7 +30,7 @@ DEADLINE_S = 120.0
 _PR_SET_PDEATHSIG = 1
 
 #: What the programs import only when they use it. Each start would load it again: half a second for a controller.
-_LOADED_LATER = ("controller.app", "souverixctl.fleet_files", "grpc._channel")
+_LOADED_LATER = ("controller.app", "souverix.cli.commands.fleet_files", "grpc._channel")
 
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(["__main__", *PROGRAMS, *_LOADED_LATER])
@@ -80,7 +80,7 @@ def start_process(
     command: Sequence[str],
     environment: Mapping[str, str] | None = None,
 ) -> RunningProcess:
-    """Does the same as `deploy.local_processes.start_process`."""
+    """Does the same as `tools.lab.processes.start_process`."""
     if not _is_ours(command):
         return local_processes.start_process(directory, name, command, environment)
     log_path = directory / (name.replace("/", "-") + ".log")

@@ -10,9 +10,9 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.browser import PHONE, WIDE, chromium
 from tests.e2e.test_console import showing
 from tests.varied_fleet import varied_fleet
+from tools.lab.browser import PHONE, WIDE, chromium
 
 
 def take_pictures(home: str, addresses: Mapping[str, str], directory: Path) -> None:

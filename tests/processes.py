@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from deploy import local_processes
+from tools.lab import processes as local_processes
 
 READY_WITHIN_S = 60.0
 """Maximum time for a start in seconds. etcd or a controller needs about one second, and more on a busy machine."""

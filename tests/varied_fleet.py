@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from console.app import PAGES
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import wait_until
+from souverix.console.app import PAGES
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 TOP, REGION, HARBOUR, MINE = "global", "north", "north-harbour", "north-mine"
 

@@ -16,7 +16,7 @@ from controller.auth.roles import Role
 from controller.auth.scope import NOT_KNOWN, Place, domains_of, root_of, stated_domains
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import forwarded_from
-from federation.state import Applied, State
+from federation.state.state import Applied, State
 
 #: How many domains the message of a denial names.
 DOMAINS_NAMED = 5

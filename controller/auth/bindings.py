@@ -8,8 +8,8 @@ from typing import NamedTuple
 from controller.auth.roles import BINDABLE, Role
 from controller.fleet.facts import Facts, exists, state_of
 from controller.fleet.resource import ResourceKind
-from federation.authority import AuthorityTable
-from federation.identifiers import Key
+from federation.events.identifiers import Key
+from federation.rules.authority import AuthorityTable
 from souverix.v1 import access_pb2
 
 ROLE_BINDING = ResourceKind(access_pb2.RoleBinding, "bindings", "role_binding")

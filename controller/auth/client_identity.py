@@ -25,10 +25,10 @@ from cryptography import x509
 from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.fleet.revocation.targets import ASPECT as REVOCATION
 from controller.fleet.revocation.targets import Issued
-from federation.identifiers import Key
-from federation.state import Applied, State
-from trust.authority import BACKDATED
-from trust.certificates import (
+from federation.events.identifiers import Key
+from federation.state.state import Applied, State
+from souverix.trust.authority import BACKDATED
+from souverix.trust.certificates import (
     check_issued,
     fingerprint,
     identity_of,
@@ -38,10 +38,10 @@ from trust.certificates import (
     parse_pem,
     to_pem,
 )
-from trust.errors import CertificateRefused, Reason
-from trust.files import ReloadedCredentials
-from trust.identity import Identity, Kind
-from trust.lineage import Lineage, lineage_of
+from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.identity import Identity, Kind
+from souverix.trust.lineage import Lineage, lineage_of
 
 #: Aspect of the facts that name certificate authorities.
 ASPECT = "certificate_authority"

@@ -10,15 +10,16 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
-import souverix
 from controller.auth.roles import Role
 from controller.auth.scope import Place, place_of
+from souverix import agent, internal, v1
 from souverix.v1 import options_pb2
 
 #: The generated modules of the contract, with and without services.
 CONTRACT: Final = tuple(
     importlib.import_module(module.name)
-    for module in pkgutil.walk_packages(souverix.__path__, "souverix.")
+    for package in (agent, internal, v1)
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
     if module.name.endswith("_pb2")
 )
 

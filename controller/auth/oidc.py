@@ -1,4 +1,4 @@
-"""Authenticates people by tokens of an OpenID provider. `trust.tokens` validates the tokens.
+"""Authenticates people by tokens of an OpenID provider. `souverix.trust.tokens` validates the tokens.
 Permissions are checked in `controller.auth.authorizer`.
 """
 
@@ -16,8 +16,8 @@ import grpc
 
 from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.client_identity import AUTHORIZATION, TokenIdentity
-from trust.errors import TokenReason, TokenRefused, TrustError
-from trust.tokens import Person, ReloadedTokenKeys, TokenRules, judge_token
+from souverix.trust.errors import TokenReason, TokenRefused, TrustError
+from souverix.trust.tokens import Person, ReloadedTokenKeys, TokenRules, judge_token
 
 _log = logging.getLogger(__name__)
 

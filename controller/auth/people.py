@@ -21,9 +21,9 @@ from controller.auth.client_identity import (
     TokenIdentity,
 )
 from controller.auth.oidc import OidcAuthentication, shown_token
-from trust.certificate_tokens import certificate_in, judge_signed
-from trust.errors import CertificateRefused, TokenReason, TokenRefused
-from trust.identity import Kind
+from souverix.trust.certificate_tokens import certificate_in, judge_signed
+from souverix.trust.errors import CertificateRefused, TokenReason, TokenRefused
+from souverix.trust.identity import Kind
 
 
 class PeopleAuthentication:

@@ -9,7 +9,7 @@ import grpc
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import CertificateAuthentication, ClientIdentity
 from controller.fleet.revocation.entries import Entry, Revocations, RevokedCallers
-from trust.errors import Reason
+from souverix.trust.errors import Reason
 
 
 class RevocationCheck:

@@ -8,7 +8,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import MethodDescriptor
 
 from controller.fleet.facts import home_of
-from federation.state import State
+from federation.state.state import State
 from souverix.v1 import options_pb2
 
 #: Used as the domain of something that is not known here.

@@ -6,16 +6,16 @@ from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from pathlib import Path
 
-from backups.encryption import is_recipient
 from controller.config.sections import (
     ConfigError,
     ControllerConfig,
     DomainConnectivitySection,
     DomainLifecycleSection,
 )
-from settings.addresses import host_of, is_loopback
-from settings.declaration import from_table
-from settings.toml_file import read_toml
+from souverix.formats.backup.encryption import is_recipient
+from souverix.settings.addresses import host_of, is_loopback
+from souverix.settings.declaration import from_table
+from souverix.settings.toml_file import read_toml
 
 #: Sections with settings for single domains, which take their defaults from the section.
 _DOMAIN_SECTIONS: dict[str, type] = {

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from controller.config.receivers import Id
-from settings.declaration import at_least
+from souverix.settings.declaration import at_least
 
 
 @dataclass(frozen=True, slots=True)

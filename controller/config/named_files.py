@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from controller.config.sections import ControllerConfig
-from trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, ROOTS_FILE
+from souverix.trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, ROOTS_FILE
 
 
 class NamedFile(NamedTuple):

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Annotated
 
 from controller.fleet.attention.conditions import Kind, Severity
-from federation.identifiers import is_valid_id
-from settings.addresses import Address, is_safe_url
-from settings.declaration import Rule, at_least, one_of
+from federation.events.identifiers import is_valid_id
+from souverix.settings.addresses import Address, is_safe_url
+from souverix.settings.declaration import Rule, at_least, one_of
 
 Id = Annotated[str, Rule("an id: lower-case letters, digits and '-', at most 63", is_valid_id)]
 

@@ -1,4 +1,4 @@
-"""The settings of a replica: `settings.declaration` explains how they are declared.
+"""The settings of a replica: `souverix.settings.declaration` explains how they are declared.
 
 `controller.config.file` reads the file, and checks what depends on several settings.
 """
@@ -22,15 +22,15 @@ from controller.config.receivers import (
 from controller.fleet.attention import rules
 from controller.fleet.connectivity.spectrum import Thresholds
 from controller.fleet.lifecycle.evidence import Automation
-from payloads.link_limits import LinkLimits
-from settings.addresses import Address, LoopbackAddress
-from settings.declaration import Rule, above_zero, at_least, one_of
-from telemetry.settings import TelemetrySettings
-from trust.authority import MAX_LEAF_LIFE
-from trust.files import TrustFiles
-from trust.principals import is_member
-from trust.renewal import MAX_RECOVERY
-from trust.tokens import TokenRules
+from souverix.payloads.link_limits import LinkLimits
+from souverix.settings.addresses import Address, LoopbackAddress
+from souverix.settings.declaration import Rule, above_zero, at_least, one_of
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.trust.authority import MAX_LEAF_LIFE
+from souverix.trust.files import TrustFiles
+from souverix.trust.principals import is_member
+from souverix.trust.renewal import MAX_RECOVERY
+from souverix.trust.tokens import TokenRules
 
 PublicKey = Annotated[
     str, Rule("64 hexadecimal digits: an Ed25519 key", re.compile("[0-9a-fA-F]{64}").fullmatch)
@@ -41,7 +41,7 @@ Filled = Annotated[str, Rule("text that is not empty", bool)]
 class ConfigError(Exception):
     """A setting, or a file that it names, cannot be used. The message names the setting.
 
-    Raise it `from` its cause: that decides whether a supervisor tries again (`trust.passing_conditions`).
+    Raise it `from` its cause: that decides whether a supervisor tries again (`souverix.trust.passing_conditions`).
     """
 
 

@@ -15,7 +15,6 @@ from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
-from airgap.errors import BundleRefused
 from controller.errors.exceptions import (
     OUTCOME_UNKNOWN,
     AccessDenied,
@@ -29,7 +28,8 @@ from controller.errors.exceptions import (
 from controller.eventlog.errors import CommitTooLarge, LogCorrupt, LogError
 from controller.fleet.enrollment.errors import EnrollmentRefused, RequestRefused
 from federation import errors as core
-from payloads.errors import PayloadError
+from souverix.formats.bundle.errors import BundleRefused
+from souverix.payloads.errors import PayloadError
 
 #: `ErrorInfo.domain` of all errors of this project.
 ERROR_DOMAIN = "souverix.controller"

@@ -30,13 +30,13 @@ from controller.eventlog.etcd.access import Access, TlsFiles
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import Pauses
 from controller.eventlog.etcd.errors import EtcdError
-from trust.authority import MAX_LEAF_LIFE, ServerNames, new_root
-from trust.certificates import to_pem
-from trust.errors import FilesUnusable
-from trust.files import write_file
-from trust.identity import Kind
-from trust.keys import new_tls_key
-from trust.keys import to_pem as key_to_pem
+from souverix.trust.authority import MAX_LEAF_LIFE, ServerNames, new_root
+from souverix.trust.certificates import to_pem
+from souverix.trust.errors import FilesUnusable
+from souverix.trust.files import write_file
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.keys import to_pem as key_to_pem
 
 START_TIMEOUT_S = 30.0
 """Time limit for etcd to become healthy. After a crash, it needs seconds to replay a large log."""

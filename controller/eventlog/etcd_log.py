@@ -55,7 +55,7 @@ from controller.eventlog.port import (
     Reclaimed,
     Space,
 )
-from etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 RESOLVE_TIMEOUT_S = 20.0
 """Time limit for finding out the outcome of an append. It is several times a common lease: after that, this replica is

@@ -18,7 +18,7 @@ from controller.eventlog.etcd.errors import (
 )
 from controller.eventlog.etcd.lease import Lease
 from controller.eventlog.port import Mastership
-from etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 _log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from controller.eventlog.etcd.errors import (
 )
 from controller.eventlog.etcd_layout import Layout
 from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt
-from etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 PAGE_BYTES = 4 * MAX_COMMIT_BYTES
 """Target size of a page: larger pages gain no throughput, and two are held at a time."""

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from controller.eventlog.errors import HashUnknown, LogCorrupt
 from controller.eventlog.port import HASH_BYTES, NONCE_BYTES, Head, Log
-from trust.durable_files import write_durably
+from souverix.trust.durable_files import write_durably
 
 
 @dataclass(frozen=True, slots=True)

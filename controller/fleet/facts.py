@@ -14,16 +14,16 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from federation.authority import AuthorityTable
-from federation.clock import wall_ms_of
-from federation.codec import Write
-from federation.conflicts import ConflictLedger
-from federation.identifiers import Key, as_key
-from federation.merge import Siblings, concurrent_writes, winner_of
-from federation.node_chains import chains_of
-from federation.scan import Scan
-from federation.state import State
-from federation.streams import own_stream
+from federation.events.clock import wall_ms_of
+from federation.events.codec import Write
+from federation.events.identifiers import Key, as_key
+from federation.events.merge import Siblings, concurrent_writes, winner_of
+from federation.rules.authority import AuthorityTable
+from federation.rules.streams import own_stream
+from federation.state.conflicts import ConflictLedger
+from federation.state.scan import Scan
+from federation.state.state import State
+from federation.writes.node_chains import chains_of
 from souverix.internal.v1 import event_pb2
 
 #: Length of an etag in hexadecimal digits, the same as in `federation/`.
@@ -89,7 +89,7 @@ def domains_of(facts: Facts, subject: str) -> list[str]:
 
 
 def home_of(facts: Facts, subject: str, within: str = "", *, lived_in: str = "") -> Home | None:
-    """Returns the domain a node lives in, or None if that is not known here (see `federation.node_chains`).
+    """Returns the domain a node lives in, or None if that is not known here (see `federation.writes.node_chains`).
 
     Of several nodes with one id, the owner is meant, unless another one lives in the subtree `within`, or has
     `lived_in` a domain. The node may have no committed event in `within` yet.
@@ -192,7 +192,7 @@ def winners_of(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> dict[str, 
 
 
 def effective_time(facts: Facts, key: Key, write: Write) -> Timestamp:
-    """Returns the effective time of a write: its timestamp, limited by `federation/timestamp_caps.py`."""
+    """Returns the effective time of a write: its timestamp, limited by `federation/state/timestamp_caps.py`."""
     return timestamp(effective_ms(facts, key, write))
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
 
-from federation.state import Applied, State
+from federation.state.state import Applied, State
 from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import audit_pb2
 

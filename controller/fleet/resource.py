@@ -24,8 +24,8 @@ from controller.fleet.facts import (
 )
 from controller.fleet.twin.domain import is_known
 from federation.errors import InvalidWrite, NotFound
-from federation.identifiers import Key, is_valid_id
-from federation.state import State
+from federation.events.identifiers import Key, is_valid_id
+from federation.state.state import State
 from souverix.v1 import policy_pb2
 
 M = TypeVar("M", bound=Message)

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from federation.clock import wall_ms_of
-from federation.dropped_events import MAX_REMEMBERED
-from federation.identifiers import Identity, Key
-from federation.state import State
+from federation.events.clock import wall_ms_of
+from federation.events.identifiers import Identity, Key
+from federation.state.dropped_events import MAX_REMEMBERED
+from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 
 ASPECT = "log_set_back"

@@ -14,13 +14,13 @@ from controller.auth.client_identity import ClientIdentity
 from controller.fleet.facts import Facts, body_of, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.replica.writes import write_audit
-from federation.chain import key_id_of
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.chain import key_id_of
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
+from souverix.trust.errors import NameInvalid
+from souverix.trust.identity import Identity
 from souverix.v1 import audit_pb2, reconnect_pb2, supply_chain_pb2
-from trust.errors import NameInvalid
-from trust.identity import Identity
 
 
 def pinned_key(facts: Facts, domain: str, node: str) -> bytes:

@@ -35,11 +35,11 @@ from controller.replica.journal import Journal
 from controller.replica.patient_commits import commit
 from controller.replica.replica import Replica
 from controller.scheduling.deadline_queue import DeadlineQueue
-from federation.applied import Applied
-from federation.chain import Verifier
-from federation.proposal import Proposal
+from federation.events.chain import Verifier
+from federation.state.applied import Applied
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
-from trust.agent_proofs import DIGEST_BYTES, Speaker
+from souverix.trust.agent_proofs import DIGEST_BYTES, Speaker
 
 _log = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from controller.fleet.facts import body_of, timestamp
 from controller.fleet.lifecycle.transitions import transit
 from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.v1 import attestation_pb2, audit_pb2
 
 ACTION = "node.attest"

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from controller.fleet.facts import Facts, effective_ms
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 
 #: The aspects that reports write.
 REPORTED_ASPECTS = ("actual_state", "inventory", "local_event")

@@ -58,11 +58,11 @@ from controller.replica.recovery import LOOK_S
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
-from federation.clock import MAX_AHEAD_MS, wall_ms_of
-from federation.codec import Write
-from federation.identifiers import Key
-from federation.proposal import Proposal
-from federation.state import Applied, State
+from federation.events.clock import MAX_AHEAD_MS, wall_ms_of
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.state.state import Applied, State
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 

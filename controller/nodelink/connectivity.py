@@ -26,10 +26,10 @@ from controller.replica.patient_commits import MAX_SUBMISSION_FACTS, commit
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
-from federation.identifiers import Key
-from federation.invalid_values import remove_invalid
-from federation.proposal import Proposal
-from federation.scan import Scan
+from federation.events.identifiers import Key
+from federation.events.invalid_values import remove_invalid
+from federation.state.scan import Scan
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import connectivity_pb2
 

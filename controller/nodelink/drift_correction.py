@@ -20,7 +20,7 @@ from controller.replica.recovery import LOOK_S
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
-from federation.applied import Applied
+from federation.state.applied import Applied
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 

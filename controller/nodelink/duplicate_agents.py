@@ -11,7 +11,7 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from controller.fleet.facts import Facts
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2
 
 #: Least time between these two calls. By then, a controller that lost the node has noticed it (after three missed

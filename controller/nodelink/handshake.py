@@ -19,12 +19,12 @@ from controller.replica.patient_commits import commit
 from controller.replica.writes import WriteContext, write_audit
 from controller.scheduling.token_bucket import TokenBucket
 from federation.errors import AlreadyExists, InvalidWrite
-from federation.identifiers import is_valid_id
-from federation.proposal import Proposal
-from federation.state import State
+from federation.events.identifiers import is_valid_id
+from federation.state.state import State
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.agent_proofs import PUBLIC_KEY_BYTES
 from souverix.v1 import audit_pb2, node_pb2, reconnect_pb2
-from trust.agent_proofs import PUBLIC_KEY_BYTES
 
 #: Longest source id and agent version. Our agents send UUIDs and release numbers.
 MAX_WORD_BYTES = 128

@@ -15,10 +15,10 @@ from controller.replica.journal import Journal
 from controller.replica.patient_commits import commit
 from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from souverix.trust.identity import Identity
 from souverix.v1 import audit_pb2, reconnect_pb2
-from trust.identity import Identity
 
 #: Rate (per second) and burst of recorded incidents. Each incident is sent to every level above, so callers must not be
 #: able to cause many.

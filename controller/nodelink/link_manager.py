@@ -38,9 +38,9 @@ from controller.replica.replica import Replica
 from controller.scheduling.time_slices import Turns
 from controller.scheduling.token_bucket import TokenBucket
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.identity import Identity, Kind
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import reconnect_pb2
-from trust.identity import Identity, Kind
-from trust.keys import Ed25519Verifier
 
 _log = logging.getLogger(__name__)
 

@@ -10,16 +10,16 @@ import math
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
-from controller.fleet.attention.nodes import DROPS_MATTER_S
+from controller.features.attention.nodes import DROPS_MATTER_S
 from controller.fleet.facts import Facts, body_of, home_of, set_time
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, Budgets
 from controller.replica.patient_commits import MAX_SUBMISSION_BYTES
-from federation.identifiers import Key
-from federation.invalid_values import remove_invalid
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.events.invalid_values import remove_invalid
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.event_limits import MAX_NAME, MAX_TEXT, MAX_VALUE, MAX_VALUES
 from souverix.v1 import observation_pb2
-from trust.event_limits import MAX_NAME, MAX_TEXT, MAX_VALUE, MAX_VALUES
 
 #: Least time between two events with the counts of a node. Reports wait meanwhile, or the counts would fill the logs.
 COUNT_INTERVAL_S = 5.0

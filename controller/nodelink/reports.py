@@ -32,7 +32,7 @@ from controller.replica.patient_commits import (
     commit,
     room_for_reports,
 )
-from federation.proposal import MAX_EVENT_BYTES
+from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import observation_pb2
 

@@ -10,15 +10,15 @@ from typing import Any
 from controller.auth.client_identity import CertificateAuthentication, ClientIdentity
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import exists, home_of
-from controller.nodelink.agent_session import AgentSession
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import NOT_MASTER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
+from controller.nodelink.session.agent_session import AgentSession
 from controller.nodelink.session_states import SessionState, Step
 from controller.replica.blobs import ValueStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from federation.state import Applied
+from federation.state.state import Applied
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 
 Request = nodelink_pb2.ConnectRequest

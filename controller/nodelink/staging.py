@@ -15,10 +15,10 @@ from typing import NamedTuple
 from google.protobuf.message import DecodeError
 
 from controller.nodelink.reports import ProtocolBroken, check_report
-from federation.chain import key_id_of
+from federation.events.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.agent_proofs import chain_next, chain_start, custody_message, end_message
 from souverix.v1 import reconnect_pb2
-from trust.agent_proofs import chain_next, chain_start, custody_message, end_message
 
 #: Reports of one replay: as many as an agent keeps. The rest follows in the next replay.
 MAX_REPORTS = 4096

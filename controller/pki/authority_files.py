@@ -15,9 +15,9 @@ from cryptography import x509
 
 from controller.auth.client_identity import stated_authorities
 from controller.config.sections import ConfigError, ControllerConfig
-from federation.state import State
-from trust.bounded_files import read_bounded
-from trust.certificates import (
+from federation.state.state import State
+from souverix.trust.bounded_files import read_bounded
+from souverix.trust.certificates import (
     MAX_CHAIN,
     MAX_PEM_BYTES,
     identity_of,
@@ -27,8 +27,8 @@ from trust.certificates import (
     to_der,
     verify_authorities,
 )
-from trust.errors import CertificateRefused, Reason, TrustError
-from trust.files import ReloadedCredentials
+from souverix.trust.errors import CertificateRefused, Reason, TrustError
+from souverix.trust.files import ReloadedCredentials
 
 #: Authorities that one domain may have at once. Two are needed during a replacement; the rest is reserve.
 MAX_AUTHORITIES = 4

@@ -7,11 +7,11 @@ from pathlib import Path
 from controller.auth.oidc import OidcAuthentication
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.pki.signing_keys import SigningKeys
-from trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable
-from trust.files import ReloadedCredentials
-from trust.identity import Kind
-from trust.keys import EncryptionKey, read_encryption_key
-from trust.tokens import ReloadedTokenKeys
+from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.identity import Kind
+from souverix.trust.keys import EncryptionKey, read_encryption_key
+from souverix.trust.tokens import ReloadedTokenKeys
 
 
 def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:

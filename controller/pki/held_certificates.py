@@ -16,9 +16,9 @@ from controller.auth.client_identity import CertificateAuthentication, ClientIde
 from controller.config.sections import ControllerConfig
 from controller.fleet.attention.controllers import HeldCertificate
 from controller.pki.own_renewal import OwnRenewal
-from trust.certificates import identity_of
-from trust.files import ReloadedCredentials
-from trust.identity import Kind
+from souverix.trust.certificates import identity_of
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.identity import Kind
 
 #: Machines with long-lived connections, and the collection name for each in an attention item's subject.
 MACHINES = {Kind.CONTROLLER: "controllers", Kind.NODE: "nodes", Kind.RELAY: "relays"}

@@ -12,8 +12,8 @@ from controller.auth.client_identity import CertificateAuthentication
 from controller.config.sections import AuthoritySection
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from souverix.agent.v1 import join_pb2
-from trust.authority import Authority, ServerNames
-from trust.certificates import (
+from souverix.trust.authority import Authority, ServerNames
+from souverix.trust.certificates import (
     check_issued,
     dns_names_of,
     fingerprint,
@@ -21,9 +21,9 @@ from trust.certificates import (
     ip_addresses_of,
     to_der,
 )
-from trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable, NameInvalid
-from trust.files import ReloadedAuthority
-from trust.identity import Kind, dns_name_of, nodes_name_of
+from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable, NameInvalid
+from souverix.trust.files import ReloadedAuthority
+from souverix.trust.identity import Kind, dns_name_of, nodes_name_of
 
 
 class Issuer:

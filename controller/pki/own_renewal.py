@@ -1,6 +1,6 @@
 """Renews the certificate of a controller that has its domain's authority.
 
-`controller.reconcilers.certificates` then loads the new files, as if somebody had replaced them by hand.
+`controller.features.access.certificates` then loads the new files, as if somebody had replaced them by hand.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from pathlib import Path
 
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
-from trust.authority import is_from_future, renewal_time
-from trust.certificates import fingerprint
-from trust.errors import TrustError
-from trust.files import ReloadedCredentials, write_identity
-from trust.keys import new_tls_key, to_pem
+from souverix.trust.authority import is_from_future, renewal_time
+from souverix.trust.certificates import fingerprint
+from souverix.trust.errors import TrustError
+from souverix.trust.files import ReloadedCredentials, write_identity
+from souverix.trust.keys import new_tls_key, to_pem
 
 _log = logging.getLogger(__name__)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from airgap.root_chain import RootFileRefused, read_chain
 from controller.config.sections import ConfigError, ControllerConfig, TrustSection
-from federation.identifiers import Key
-from federation.root_succession import ROOT_UNKNOWN, roots_of
-from federation.state import State
+from federation.events.identifiers import Key
+from federation.rules.root_succession import ROOT_UNKNOWN, roots_of
+from federation.state.state import State
+from souverix.formats.bundle.root_chain import RootFileRefused, read_chain
 from souverix.v1 import signing_key_pb2
 
 _ADVICE = (

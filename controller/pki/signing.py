@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from federation.chain import key_id_of
-from trust.durable_files import write_durably
-from trust.errors import KeyUnreadable
-from trust.keys import SigningKey, read_signing_key, to_pem
+from federation.events.chain import key_id_of
+from souverix.trust.durable_files import write_durably
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.keys import SigningKey, read_signing_key, to_pem
 
 
 class Ed25519Signer:

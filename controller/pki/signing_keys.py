@@ -16,10 +16,10 @@ from pathlib import Path
 
 from controller.pki.signing import Ed25519Signer
 from federation.errors import WrongState
-from federation.identifiers import Origin
-from federation.signing_blocked import why_barred
-from federation.state import State
-from trust.durable_files import sync_directory
+from federation.events.identifiers import Origin
+from federation.state.state import State
+from federation.writes.signing_blocked import why_barred
+from souverix.trust.durable_files import sync_directory
 
 _log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager
 
 from controller.errors.exceptions import SlowWatcher
-from federation.state import Applied
+from federation.state.state import Applied
 
 #: Commits that a watcher may lag behind: two seconds at 1,000 commits per second. Above this, the watcher must start
 #: again from its last token.

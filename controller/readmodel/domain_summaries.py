@@ -21,7 +21,7 @@ from controller.fleet.twin.effective import PolicyAt, effective_state_of_all
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NEVER, NO_RELEASE, Release
-from federation.state import State
+from federation.state.state import State
 from souverix.v1 import domain_pb2, drift_pb2
 
 

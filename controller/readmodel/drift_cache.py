@@ -20,7 +20,7 @@ from controller.fleet.twin.drift_waivers import (
     VERSION_FIELD,
 )
 from controller.fleet.twin.effective import policies_of
-from federation.state import State
+from federation.state.state import State
 from souverix.v1 import artifact_pb2
 
 #: The fields that can be unknown in a drift, in the order of the bits of `Comparison.drift_unknown`. The last one

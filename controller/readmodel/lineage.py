@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from federation.codec import ASPECTS, Write
-from federation.identifiers import Dot, Key, Origin, StreamId
-from federation.merge import Siblings, merge
+from federation.events.codec import ASPECTS, Write
+from federation.events.identifiers import Dot, Key, Origin, StreamId
+from federation.events.merge import Siblings, merge
 from souverix.internal.v1 import event_pb2
 
 

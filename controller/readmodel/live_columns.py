@@ -32,9 +32,9 @@ from controller.readmodel.drift_cache import Alike, Basis
 from controller.readmodel.node_summary import FORM, Summariser, pack, unpack
 from controller.readmodel.store.connections import StoreDamaged
 from controller.scheduling.time_slices import TimeSlices
-from federation.identifiers import Key
-from federation.scan import Scan
-from federation.state import Applied, State
+from federation.events.identifiers import Key
+from federation.state.scan import Scan
+from federation.state.state import Applied, State
 from souverix.v1 import artifact_pb2
 
 _log = logging.getLogger(__name__)

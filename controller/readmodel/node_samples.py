@@ -14,9 +14,9 @@ from controller.fleet.twin.effective import PolicyAt
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import Judged
 from controller.readmodel.live_columns import LiveColumns
-from federation import names
-from federation.scan import Scan
-from federation.state import State
+from federation.state import names
+from federation.state.scan import Scan
+from federation.state.state import State
 
 #: Sets of tags whose matches are cached. Each takes a byte for each distinct set of tags that nodes have.
 MAX_KEPT: Final = 128

@@ -38,9 +38,9 @@ from controller.readmodel.drift_cache import (
     comparison_of,
     inputs_of,
 )
-from federation.codec import Write
-from federation.identifiers import Key
-from federation.state import State
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.state.state import State
 from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import node_pb2
 

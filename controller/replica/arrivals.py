@@ -9,8 +9,8 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 
 from controller.readmodel.changes import Changes
-from federation.identifiers import LANES, Lane, Origin, StreamId
-from federation.state import Applied, State
+from federation.events.identifiers import LANES, Lane, Origin, StreamId
+from federation.state.state import Applied, State
 from souverix.v1 import receipt_pb2
 
 #: Maximum wait in seconds. Events normally follow their receipt within tens of milliseconds. After this time, the link

@@ -17,9 +17,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from controller.replica.owners import Owned, Ownership
+from souverix.trust.documents import sha256_digest
+from souverix.trust.durable_files import sync_directory, write_durably
 from souverix.v1 import observation_pb2
-from trust.documents import sha256_digest
-from trust.durable_files import sync_directory, write_durably
 
 #: Maximum size of a chunk, as defined by the node link's protocol.
 MAX_CHUNK_BYTES = 256 * 1024

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from controller.config.sections import ChildSection, ControllerConfig
 from controller.fleet.twin.domain import is_known
-from federation.chain import key_id_of
-from federation.name_claims import serves_another
-from federation.names import lost_in
-from federation.state import State
+from federation.events.chain import key_id_of
+from federation.state.names import lost_in
+from federation.state.state import State
+from federation.sync.name_claims import serves_another
 
 
 def refused_children(config: ControllerConfig, state: State) -> dict[str, str]:

@@ -16,7 +16,7 @@ from controller.eventlog.etcd.access import Access, Password, TlsFiles
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.port import StoredLog
 from controller.eventlog.sqlite_log import SqliteLog
-from trust.durable_files import make_private_directory
+from souverix.trust.durable_files import make_private_directory
 
 _log = logging.getLogger(__name__)
 

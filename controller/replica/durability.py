@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 
-from federation.identifiers import StreamId
+from federation.events.identifiers import StreamId
 
 Position = tuple[StreamId, int]
 

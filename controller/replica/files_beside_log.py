@@ -16,8 +16,8 @@ from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError, LogLost
 from controller.eventlog.port import Head, Log
 from controller.eventlog.witness import Continuity, Witness, WitnessFile, check_continuity, is_lost
-from federation.state import State
-from trust.durable_files import write_durably
+from federation.state.state import State
+from souverix.trust.durable_files import write_durably
 
 #: Interval in seconds between two stores of the witness. Each costs an fsync, and a log that was set back has usually
 #: lost more than a second.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from controller.pki.signing import Ed25519Signer
-from federation.domains import FIRST_TERM
-from federation.root_succession import genesis_message
+from federation.rules.root_succession import genesis_message
+from federation.writes.domains import FIRST_TERM
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2
 

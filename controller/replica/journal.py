@@ -34,14 +34,14 @@ from controller.eventlog.errors import (
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Log, Mastership
 from controller.scheduling.tasks import end
 from controller.telemetry.commits import CommitTelemetry
-from federation.bounds import KnownInvalidations
-from federation.chain import Signer
-from federation.clock import HybridClock
-from federation.identifiers import Identity
-from federation.proposal import Proposal
-from federation.state import Applied, State
+from federation.events.chain import Signer
+from federation.events.clock import HybridClock
+from federation.events.identifiers import Identity
+from federation.rules.bounds import KnownInvalidations
+from federation.state.state import Applied, State
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
-from telemetry.port import OFF, Telemetry
+from souverix.telemetry.port import OFF, Telemetry
 
 _log = logging.getLogger(__name__)
 

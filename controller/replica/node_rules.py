@@ -18,7 +18,6 @@ from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from federation.authority import Permission
 from federation.errors import (
     AlreadyExists,
     AuthorityError,
@@ -26,8 +25,9 @@ from federation.errors import (
     NotFound,
     WrongState,
 )
-from federation.identifiers import Key
-from federation.state import State
+from federation.events.identifiers import Key
+from federation.rules.authority import Permission
+from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import lifecycle_pb2, node_pb2
 

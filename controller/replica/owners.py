@@ -12,9 +12,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from federation.identifiers import is_valid_id
-from payloads.files import is_digest
-from trust.durable_files import sync_directory, write_durably
+from federation.events.identifiers import is_valid_id
+from souverix.payloads.files import is_digest
+from souverix.trust.durable_files import sync_directory, write_durably
 
 T = TypeVar("T")
 

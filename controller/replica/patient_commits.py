@@ -21,9 +21,9 @@ from controller.eventlog.archive.archived_log import LogStorage
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import Log
 from controller.replica.journal import Journal
-from federation.proposal import Proposal
-from federation.repair import reappend
-from federation.state import State
+from federation.state.state import State
+from federation.writes.proposal import Proposal
+from federation.writes.repair import reappend
 from souverix.internal.v1 import event_pb2
 
 T = TypeVar("T")
@@ -88,7 +88,7 @@ async def kept_up(duty: Duty, journal: Journal) -> None:
 
 
 async def reappend_all(state: State, log: Log, journal: Journal) -> bool:
-    """Appends those events again that only this log held before it was repaired (see `federation.repair`).
+    """Appends those events again that only this log held before it was repaired (see `federation.writes.repair`).
 
     Nothing else may be written to the journal before. Returns False if the mastership was lost meanwhile; the next
     master then continues.

@@ -50,14 +50,14 @@ from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
 from controller.scheduling.tasks import end, finish
 from controller.telemetry.gc_tuning import GC_TUNER
-from federation.bounds import KnownInvalidations
-from federation.identifiers import Identity, Origin
-from federation.signing_blocked import why_barred
-from federation.state import Applied, State
+from federation.events.identifiers import Identity, Origin
+from federation.rules.bounds import KnownInvalidations
+from federation.state.state import Applied, State
+from federation.writes.signing_blocked import why_barred
 from souverix.internal.v1 import event_pb2
-from telemetry.port import OFF, Telemetry
-from trust.files import ReloadedCredentials
-from trust.keys import Ed25519Verifier
+from souverix.telemetry.port import OFF, Telemetry
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.keys import Ed25519Verifier
 
 _log = logging.getLogger(__name__)
 

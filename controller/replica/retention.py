@@ -25,8 +25,8 @@ from controller.eventlog.errors import LogError
 from controller.replica.replica import Replica
 from controller.replica.shortening import Cutoff, Job
 from controller.scheduling.steady_clock import PacedClock, boot_clock_ms
-from federation.retention import may_shorten
-from federation.state import State
+from federation.state.state import State
+from federation.storage.retention import may_shorten
 from souverix.internal.v1 import event_pb2
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import SEGMENT_BYTES, Segment, shortened_segment
-from federation.identifiers import Lane, Origin, StreamId
-from federation.retention import Superseded, shorten
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.storage.retention import Superseded, shorten
 from souverix.internal.v1 import event_pb2
 
 #: Priority of the process: it gets the time that nobody else needs.

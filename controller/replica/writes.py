@@ -1,6 +1,6 @@
 """The path of every client write: permission, idempotency, authority, decision, audit, commit, durability, receipt.
 
-The service defines what a write contains. `federation/authority.py` decides where it may be made.
+The service defines what a write contains. `federation/rules/authority.py` decides where it may be made.
 """
 
 from __future__ import annotations
@@ -20,8 +20,6 @@ from controller.fleet.twin.freshness import Reach
 from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability, Position
 from controller.replica.journal import Journal
-from federation.authority import Permission, Placement, WriteDecision
-from federation.codec import Write
 from federation.errors import (
     AuthorityError,
     InvalidField,
@@ -29,14 +27,16 @@ from federation.errors import (
     OutOfReach,
     RequestIdReused,
 )
-from federation.forwarded_requests import ForwardedRequests
-from federation.identifiers import StreamId
-from federation.proposal import Proposal
-from federation.requests import request_digest
-from federation.state import State
-from federation.streams import own_stream
+from federation.events.codec import Write
+from federation.events.identifiers import StreamId
+from federation.rules.authority import Permission, Placement, WriteDecision
+from federation.rules.streams import own_stream
+from federation.state.requests import request_digest
+from federation.state.state import State
+from federation.writes.forwarded_requests import ForwardedRequests
+from federation.writes.proposal import Proposal
+from souverix.telemetry.port import OFF, Telemetry
 from souverix.v1 import audit_pb2, receipt_pb2
-from telemetry.port import OFF, Telemetry
 
 #: Maximum length of a request_id. UUIDs and hashes fit easily.
 MAX_REQUEST_ID_BYTES = 128

@@ -16,7 +16,7 @@ from typing import Generic, TypeVar
 
 from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.time_slices import TimeSlices
-from telemetry.port import Instrument
+from souverix.telemetry.port import Instrument
 
 K = TypeVar("K")
 

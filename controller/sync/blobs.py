@@ -2,8 +2,8 @@
 
 A chunk is requested when an event that names it arrives. When a session begins, missing chunks of the present
 inventories are requested again. The event is acknowledged only when its chunks are here
-(`federation/pending_acknowledgements.py`). A parent may request a chunk that a child has not delivered yet. It gets the
-answer when the chunk arrives.
+(`federation/sync/pending_acknowledgements.py`). A parent may request a chunk that a child has not delivered yet. It
+gets the answer when the chunk arrives.
 
 A chunk is always requested and sent for one domain, and only if that domain owns it. So an event that names the chunk
 of another domain gives no right to it, at any level.
@@ -29,12 +29,12 @@ from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms
-from federation.child_limits import Limited
-from federation.codec import stream_from_message
-from federation.data_policy import BLOBS, keeper_of
 from federation.errors import InvalidWrite
-from federation.identifiers import Key, Lane, StreamId
-from federation.scan import Scan
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.state.data_policy import BLOBS, keeper_of
+from federation.state.scan import Scan
+from federation.sync.child_limits import Limited
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import observation_pb2
 

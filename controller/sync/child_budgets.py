@@ -1,4 +1,4 @@
-"""What the children of one replica may still send (`federation/child_limits.py`).
+"""What the children of one replica may still send (`federation/sync/child_limits.py`).
 
 What they have used is written to a small file beside the log, so that a restart does not refill their limits. Each
 replica has its own file: after a fail-over, the new master counts from what it noted when it last was master.
@@ -15,8 +15,8 @@ from functools import partial
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.sync.driver import monotonic_ms, wall_ms
-from federation.child_limits import ChildBudget, Limited, Measure, limit_of
-from trust.durable_files import write_durably
+from federation.sync.child_limits import ChildBudget, Limited, Measure, limit_of
+from souverix.trust.durable_files import write_durably
 
 #: File in the data directory.
 FILE_NAME = "child-limits.json"

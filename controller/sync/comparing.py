@@ -1,7 +1,7 @@
 """Compares streams with a peer that holds another version of them, and acts on the result.
 
-`federation/fork_search.py` finds the point where the versions part. This module reads the log for it, and exchanges its
-questions and answers with the peer.
+`federation/sync/fork_search.py` finds the point where the versions part. This module reads the log for it, and
+exchanges its questions and answers with the peer.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import Any
 from controller.errors.exceptions import DataKept
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from federation import fork_search
-from federation.codec import stream_from_message, stream_to_message
-from federation.data_policy import OBSERVATIONS, keeper_of
 from federation.errors import PeerError
-from federation.identifiers import Lane, StreamId
-from federation.repair import adopt, truncate
-from federation.session import Session
-from federation.session_effects import Compare
-from federation.session_settings import PeerRole
+from federation.events.codec import stream_from_message, stream_to_message
+from federation.events.identifiers import Lane, StreamId
+from federation.state.data_policy import OBSERVATIONS, keeper_of
+from federation.sync import fork_search
+from federation.sync.effects import Compare
+from federation.sync.session import Session
+from federation.sync.settings import PeerRole
+from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 

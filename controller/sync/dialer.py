@@ -18,16 +18,16 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
 from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
-from federation.backoff import Backoff
-from federation.names import is_declined
-from federation.session import Session
-from federation.session_effects import Close
-from federation.session_settings import HEARTBEAT_MS, PeerRole, Settings
-from federation.state import Applied
+from federation.state.names import is_declined
+from federation.state.state import Applied
+from federation.sync.backoff import Backoff
+from federation.sync.effects import Close
+from federation.sync.session import Session
+from federation.sync.settings import HEARTBEAT_MS, PeerRole, Settings
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
+from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.files import Credentials
 from souverix.v1 import authority_pb2
-from trust.channels import ClientTls, open_channel
-from trust.files import Credentials
 
 _log = logging.getLogger(__name__)
 

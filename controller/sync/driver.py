@@ -1,6 +1,6 @@
 """Runs one sync session: sends its frames, submits received runs to the journal, and reads the log for the peer.
 
-`federation/session.py` decides what to send and when.
+`federation/sync/session.py` decides what to send and when.
 """
 
 from __future__ import annotations
@@ -24,27 +24,18 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
 from controller.sync.comparing import StreamComparison
 from controller.telemetry.sessions import SessionTrace
-from federation.codec import stream_from_message
 from federation.errors import InvalidWrite, PeerError
-from federation.identifiers import StreamId
-from federation.name_claims import receive_on_link
-from federation.outbox import LogReading
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.run_verification import Examiner
-from federation.session import Session
-from federation.session_effects import (
-    Acknowledged,
-    Close,
-    Compare,
-    Effect,
-    Ingest,
-    Live,
-    Passed,
-    Send,
-)
-from federation.session_settings import PeerRole
-from federation.state import Applied
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import StreamId
+from federation.state.state import Applied
+from federation.sync.effects import Acknowledged, Close, Compare, Effect, Ingest, Live, Passed, Send
+from federation.sync.name_claims import receive_on_link
+from federation.sync.outbox import LogReading
+from federation.sync.session import Session
+from federation.sync.settings import PeerRole
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from federation.writes.run_verification import Examiner
 from souverix.internal.v1 import sync_pb2
 
 if TYPE_CHECKING:

@@ -18,9 +18,9 @@ from controller.errors.status import status_of
 from controller.replica.replica import Replica
 from controller.sync.driver import SessionDriver
 from souverix.internal.v1 import sync_pb2
-from telemetry.context import current, parse
-from trust.principals import is_member, is_principal
-from trust.tokens import MAX_GROUPS
+from souverix.telemetry.context import current, parse
+from souverix.trust.principals import is_member, is_principal
+from souverix.trust.tokens import MAX_GROUPS
 
 #: Maximum number of hops of a forwarded write. No known tree of authority is deeper, and a loop must end.
 MAX_HOPS = 8

@@ -19,12 +19,12 @@ from controller.sync.blobs import Blobs
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms, wall_ms
 from controller.sync.forwarded_writes import Forwards, Local
-from federation.backlog import SyncDebt
-from federation.child_limits import Use, Wait
-from federation.identifiers import StreamId
-from federation.session import Session
-from federation.session_phases import Phase
-from federation.session_settings import PeerRole
+from federation.events.identifiers import StreamId
+from federation.rules.stream_index import SyncDebt
+from federation.sync.child_limits import Use, Wait
+from federation.sync.phases import Phase
+from federation.sync.session import Session
+from federation.sync.settings import PeerRole
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 _log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from controller.fleet.supply.content_rights import may_have
 from controller.replica.owners import Owned, Owners
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
-from payloads.errors import PayloadAbsent, PayloadError, PayloadUnavailable
+from souverix.payloads.errors import PayloadAbsent, PayloadError, PayloadUnavailable
 from souverix.v1 import payload_pb2
 
 #: Asks the parent for the owners of a payload. Raises `PayloadError`.

@@ -11,11 +11,11 @@ from controller.config.sections import ParentSection
 from controller.replica.replica import Replica
 from controller.sync.dialer import strategy_of
 from controller.sync.links import Links
-from payloads.download import OPTIONS, Pieces, download
-from payloads.errors import PayloadUnavailable
-from payloads.link_limits import NO_LIMITS, LinkLimits
+from souverix.payloads.download import OPTIONS, Pieces, download
+from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
+from souverix.trust.channels import ClientTls, open_channel
 from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc
-from trust.channels import ClientTls, open_channel
 
 #: Longest wait for the owners of a payload, in seconds: new connections over a few satellite links, one after another.
 ASK_TIMEOUT_S = 20.0

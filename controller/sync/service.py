@@ -17,10 +17,10 @@ from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
 from controller.sync.driver import FAREWELL_S, SessionDriver
 from controller.sync.links import Links
-from federation.session import Session
-from federation.session_settings import PeerRole, Settings
+from federation.sync.session import Session
+from federation.sync.settings import PeerRole, Settings
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
-from trust.identity import Kind
+from souverix.trust.identity import Kind
 
 #: Maximum number of children that send a backlog at once, because verifying one fills a CPU. Others are told when to
 #: return.
@@ -38,7 +38,7 @@ MAX_SESSIONS = 1024
 
 
 class ReplayAdmission:
-    """Limits how many children send a backlog at once (see `federation.session.Admission`).
+    """Limits how many children send a backlog at once (see `federation.sync.session.Admission`).
 
     Each session has its own instance. A newer session of the same child takes over the place of the earlier one. The
     end of the earlier session then frees nothing.

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 from controller.telemetry import catalogue
-from telemetry.context import of_metadata
-from telemetry.port import NO_SPAN, Telemetry
+from souverix.telemetry.context import of_metadata
+from souverix.telemetry.port import NO_SPAN, Telemetry
 
 
 class CallTelemetry:

@@ -6,7 +6,7 @@ ever names a node, so the number of time series depends only on methods, domains
 
 from __future__ import annotations
 
-from telemetry.port import Metric
+from souverix.telemetry.port import Metric
 
 SECONDS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0)
 BYTES = (512.0, 4096.0, 16384.0, 65536.0, 262144.0, 1048576.0)

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from controller.fleet.command.delivery import TERMINAL, Target
 from controller.fleet.command.messages import subject_of_command
-from federation.identifiers import Key
-from federation.state import Applied, State
+from federation.events.identifiers import Key
+from federation.state.state import Applied, State
 from souverix.agent.v1 import nodelink_pb2
-from telemetry.context import parse
-from telemetry.port import Attributes, Kind, Telemetry
+from souverix.telemetry.context import parse
+from souverix.telemetry.port import Attributes, Kind, Telemetry
 
 _FINISHED = {int(state): state.name for state in TERMINAL}
 

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from itertools import islice
 
 from controller.telemetry import catalogue
-from telemetry.port import NO_SPAN, Telemetry
+from souverix.telemetry.port import NO_SPAN, Telemetry
 
 #: Most requests of one commit whose traces the span links to. A commit can be shared by a thousand requests.
 MAX_LINKS = 32

@@ -7,7 +7,7 @@ import logging
 import sys
 from datetime import UTC, datetime
 
-from telemetry.context import log_fields
+from souverix.telemetry.context import log_fields
 
 _STANDARD = frozenset(logging.LogRecord("", 0, "", 0, "", (), None).__dict__) | {
     "message",

@@ -6,10 +6,10 @@ import time
 from collections.abc import Sequence
 
 from controller.scheduling.token_bucket import TokenBucket
-from federation.session import Session
-from federation.session_phases import Phase
+from federation.sync.phases import Phase
+from federation.sync.session import Session
 from souverix.internal.v1 import event_pb2
-from telemetry.port import NO_SPAN, Span, Telemetry
+from souverix.telemetry.port import NO_SPAN, Span, Telemetry
 
 #: Most spans for batches in one second of a session. A catch-up brings hundreds of batches.
 MAX_INGEST_SPANS_PER_S = 10

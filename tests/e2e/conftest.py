@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from deploy import local_federation
 from tests import forked_programs
+from tools.lab import federation as local_federation
 
 
 @pytest.fixture(autouse=True)

@@ -58,7 +58,7 @@ class Ctl:
         )
 
     def _command(self, *arguments: str) -> list[str]:
-        return [sys.executable, "-m", "souverixctl.main", *arguments]
+        return [sys.executable, "-m", "souverix.cli.main", *arguments]
 
     def _environment(self) -> dict[str, str]:
         kept = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}

@@ -6,8 +6,8 @@ import threading
 
 import grpc
 
-from deploy.local_federation import LocalFederation
-from tests.e2e.clients import Clients
+from tools.lab.clients import Clients
+from tools.lab.federation import LocalFederation
 
 #: What a client meets while the log or the master changes, and answers by asking again.
 RETRIED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)

@@ -27,15 +27,15 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from controller.eventlog.encoding import Chain
 from controller.pki.signing import Ed25519Signer
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from nodeagent.event_socket import tell_event
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.internal.v1 import event_pb2
+from souverix.node.work.event_socket import tell_event
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
 from tests import forked_programs
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 TOP = "region-a"
 #: Its controller has two replicas.
@@ -71,7 +71,7 @@ class Fleet:
 
     def observe(self, event_type: str, program: str) -> subprocess.CompletedProcess[str]:
         """Tells an event as a script does."""
-        command = [sys.executable, "-m", "nodeagent.main", "observe", event_type]
+        command = [sys.executable, "-m", "souverix.node.main", "observe", event_type]
         options = ["--program", program, "--socket", str(self.event_socket)]
         return forked_programs.run([*command, *options])
 
@@ -92,7 +92,7 @@ class Fleet:
     def status(self, node: str = NODE) -> dict[str, Any]:
         """What the agent knows, as `souverix-node status` prints it."""
         directory = self.federation.directory / f"agent-{node}"
-        command = [sys.executable, "-m", "nodeagent.main", "status", "--json"]
+        command = [sys.executable, "-m", "souverix.node.main", "status", "--json"]
         printed = forked_programs.run([*command, "--state-dir", directory])
         assert printed.returncode == 0, printed.stderr
         found = json.loads(printed.stdout)

@@ -17,7 +17,7 @@ from tests.small_disk import may_mount
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
 
-PLAYBOOK = Path(__file__).parents[2] / "packaging" / "ansible"
+PLAYBOOK = Path(__file__).parents[2] / "deploy" / "ansible"
 
 CONTROLLERS = {"control-1": "192.0.2.1", "control-2": "192.0.2.2", "control-3": "192.0.2.3"}
 NODES = {"edge-1": "192.0.2.11", "edge-2": "192.0.2.12"}
@@ -33,7 +33,7 @@ def operator(outside: None, tmp_path: Path) -> Iterator[Machine]:
     if not may_mount(tmp_path):
         pytest.skip("needs the permission to mount")
     clone = tmp_path / "operator"
-    shutil.copytree(PLAYBOOK, clone / "packaging" / "ansible")
+    shutil.copytree(PLAYBOOK, clone / "deploy" / "ansible")
     built = clone / "build" / "packages"
     built.mkdir(parents=True)
     for package in built_packages():
@@ -64,7 +64,7 @@ def inventory(controllers: dict[str, str] = CONTROLLERS) -> str:
 
 
 def test_empty_hosts_become_a_region(operator: Machine, tmp_path: Path) -> None:
-    directory = tmp_path / "operator" / "packaging" / "ansible"
+    directory = tmp_path / "operator" / "deploy" / "ansible"
     (directory / "hosts.yml").write_text(inventory())
 
     def run(command: str) -> str:

@@ -12,13 +12,13 @@ from pathlib import Path
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import attention_pb2, connectivity_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy
 from tests.e2e.test_spectrum import CONNECTIVITY, AgentsByProxy
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 TOP = "region-a"
 ZONE = "edge-zone-a1"

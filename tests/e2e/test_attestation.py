@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import wait_until
 from tests.e2e.ctl import Ctl
+from tools.lab.clients import wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 REGION, ZONE, NODE = "region-a", "edge-zone-a1", "a1-gw-1"
 

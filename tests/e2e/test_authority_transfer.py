@@ -14,11 +14,11 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import audit_pb2, authority_pb2, conflict_pb2, controller_pb2, domain_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 ZONE = "edge-zone-a1"
 ZONE_CONTROL = f"{ZONE}-control"

@@ -16,14 +16,14 @@ import pytest
 
 from controller.replica.blobs import ValueStore
 from controller.replica.owners import Owned
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from payloads.files import PIECE_BYTES
+from souverix.payloads.files import PIECE_BYTES
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import attention_pb2, controller_pb2
 from tests import forked_programs
-from tests.e2e.clients import DEADLINE_S, STEADY_LEASE_TTL_S, Clients, wait_until
 from tests.e2e.ctl import Ctl
-from trust.documents import sha256_digest
+from tools.lab.clients import DEADLINE_S, STEADY_LEASE_TTL_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ROOT, ZONE = "global", "edge-zone-a1"
 USAGE = 2

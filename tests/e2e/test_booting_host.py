@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from console.main import main as console_main
 from controller.main import EXIT_NOT_NOW
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
+from souverix.console.main import main as console_main
+from souverix.trust.identity import Kind
 from tests import forked_programs
 from tests.processes import free_port
 from tests.unit.console.test_settings import write_settings
-from trust.identity import Kind
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -117,7 +117,7 @@ def test_programs_whose_files_are_not_mounted_are_started_again(tmp_path: Path) 
     console = CliRunner().invoke(console_main, ["run", "--config", str(write_settings(tmp_path))])
     assert console.exit_code == EXIT_NOT_NOW
     agent = ("--node", "edge-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
-    code, said = ended("nodeagent.main", "run", *agent, "--tls", unmounted)
+    code, said = ended("souverix.node.main", "run", *agent, "--tls", unmounted)
     assert code == 1
     assert "identity.pem cannot be read" in said
 
@@ -128,7 +128,7 @@ def test_a_relay_without_its_address_is_started_again(
     tls = federation.certificates.leaf(ROOT, Kind.RELAY, "relay-7")
     relay = ("--node", "relay-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
     code, said = ended(
-        "nodeagent.main", "relay", *relay, "--tls", tls, "--listen", "203.0.113.7:7600"
+        "souverix.node.main", "relay", *relay, "--tls", tls, "--listen", "203.0.113.7:7600"
     )
     assert code == 1
     assert "listen 203.0.113.7:7600 cannot be bound" in said
@@ -141,7 +141,7 @@ def test_a_machine_with_a_wrong_clock_tries_to_enroll_again(
     federation.start_all()
     roots = federation.certificates.leaf(ROOT, Kind.USER, "operator") / "roots.pem"
     code, said = ended_in_1970(
-        *("nodeagent.main", "enroll", "--node", "edge-7", "--token", f"{ROOT}.id.secret"),
+        *("souverix.node.main", "enroll", "--node", "edge-7", "--token", f"{ROOT}.id.secret"),
         *("--controller", federation.enrollment_address(ROOT)),
         *("--roots", roots, "--tls", tmp_path / "tls"),
     )

@@ -10,12 +10,12 @@ import httpx
 import pytest
 from google.protobuf.struct_pb2 import Struct
 
-from deploy.local_federation import LocalFederation
 from souverix.v1 import node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import linked_zone
 from tests.e2e.test_console import showing
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.link_proxy import linked_zone
 
 TOP, ZONE = "global", "edge-zone-a1"
 

@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import Clients, wait_until
+from souverix.trust.documents import sha256_digest
+from souverix.trust.keys import read_encryption_key
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy
 from tests.small_disk import MIB
-from trust.documents import sha256_digest
-from trust.keys import read_encryption_key
+from tools.lab.clients import Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 TOP, ZONE, NODE = "global", "island", "pump-1"
 

@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import wait_until
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 ZONE = "edge-zone-a1"
 OTHER_ZONE = "edge-zone-a2"

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 TOP, CHILD = "global", "region-a"
 POLICIES = 200

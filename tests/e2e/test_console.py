@@ -15,13 +15,13 @@ from pathlib import Path
 import httpx
 import pytest
 
-from console.domains import MAX_ROWS
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
+from souverix.client import Client, Context
+from souverix.console.pages.domains import MAX_ROWS
 from souverix.v1 import domain_pb2
-from souverix_client import Client, Context
-from tests.e2e.clients import DEADLINE_S, wait_until
 from tests.e2e.ctl import Ctl
+from tools.lab.clients import DEADLINE_S, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 TOP = "global"
 ROLLOUT = f"{TOP}/gateway"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import wait_until
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy
 from tests.e2e.test_console_nodes import console_of
+from tools.lab.clients import wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 TOP, ZONE = "global", "zone"
 

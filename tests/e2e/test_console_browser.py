@@ -10,8 +10,6 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, ViewportSize, expect
 
-from tests.browser import PHONE, WIDE, chromium
-from tests.e2e.clients import DEADLINE_S, wait_until
 from tests.e2e.ctl import Ctl
 from tests.e2e.test_console import showing
 from tests.varied_fleet import (
@@ -24,6 +22,8 @@ from tests.varied_fleet import (
     VariedFleet,
     varied_fleet,
 )
+from tools.lab.browser import PHONE, WIDE, chromium
+from tools.lab.clients import DEADLINE_S, wait_until
 
 PAUSE = f"/do/pause-rollout?name=domains/{HARBOUR}/rollouts/gateway"
 ON_MANY = f"/do/quarantine?domain={HARBOUR}&filter="

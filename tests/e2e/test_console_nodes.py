@@ -11,13 +11,13 @@ from dataclasses import dataclass
 import httpx
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import DEADLINE_S, wait_until
+from souverix.trust.identity import Kind
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy
 from tests.e2e.test_console import showing
-from trust.identity import Kind
+from tools.lab.clients import DEADLINE_S, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 TOP, ZONE = "global", "zone"
 GATEWAY = "gateway"

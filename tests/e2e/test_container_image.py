@@ -16,7 +16,7 @@ from tests.small_disk import may_mount
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
-PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
+PACKAGING = Path(__file__).resolve().parents[2] / "deploy"
 TOOLS = ("podman", "netavark", "aardvark-dns", "iptables", "mmdebstrap")
 
 # Containers have the machine's control group, and limits that every machine permits.

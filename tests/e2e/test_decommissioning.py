@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from deploy.local_processes import RunningProcess
+from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, lifecycle_pb2, node_pb2, revocation_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, wait_until
-from trust.identity import Kind
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.processes import RunningProcess
 
 ROOT = "global"
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import httpx
 import pytest
 
-from deploy.local_federation import LocalFederation
 from souverix.v1 import domain_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, wait_until
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy, linked_zone
 from tests.e2e.test_console import showing
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.link_proxy import LinkProxy, linked_zone
 
 TOP, ZONE = "global", "edge-zone-a1"
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from deploy.local_layout import DomainPlan
-from nodeagent.event_socket import tell_event
+from souverix.node.work.event_socket import tell_event
+from souverix.trust.identity import Kind
 from souverix.v1 import (
     access_pb2,
     artifact_pb2,
@@ -25,11 +25,11 @@ from souverix.v1 import (
     rollout_pb2,
 )
 from tests import earlier_release
-from tests.e2e.clients import DEADLINE_S, Clients, wait_until
 from tests.e2e.ctl import Ctl
 from tests.e2e.test_earlier_release import TOP, ZONE, linked_nodes, ping
 from tests.earlier_release import MixedFederation
-from trust.identity import Kind
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.layout import DomainPlan
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
@@ -68,7 +68,7 @@ class Upgrade:
         """The earlier command line."""
         server, tls = self.federation.server(domain), self._certificate(domain, user)
         return lambda *command: self.earlier(
-            "souverixctl.main", *command, SOUVERIX_SERVER=server, SOUVERIX_TLS=tls
+            "souverix.cli.main", *command, SOUVERIX_SERVER=server, SOUVERIX_TLS=tls
         )
 
     def start(self, domain: str) -> None:
@@ -181,7 +181,7 @@ def test_logs_and_state_directories_keep_their_outcome(
             upgrade.stop(domain)
         tell_event(socket, type="before_the_upgrade", program="test")
         agent.stop()
-        status = ("nodeagent.main", "status", "--json", "--state-dir", str(state_dir))
+        status = ("souverix.node.main", "status", "--json", "--state-dir", str(state_dir))
         [agent_before] = json.loads(upgrade.earlier(*status))
 
         federation.earlier = set()

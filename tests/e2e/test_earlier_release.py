@@ -9,13 +9,13 @@ from pathlib import Path
 import httpx
 import pytest
 
-from deploy.local_layout import DomainPlan
 from souverix.v1 import command_pb2, node_pb2, rollout_pb2
 from tests import earlier_release
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, STEADY_LEASE_TTL_S, Clients, wait_until
 from tests.e2e.ctl import Ctl
 from tests.e2e.test_console import showing
 from tests.earlier_release import MixedFederation
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, STEADY_LEASE_TTL_S, Clients, wait_until
+from tools.lab.layout import DomainPlan
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
@@ -221,5 +221,5 @@ def test_the_tools_of_the_last_release_show_a_present_controller(
             ("federation", "status"),
             ("audit", "verify", "--all-lanes"),
         ):
-            done = earlier_release.run(release, "souverixctl.main", *command, **server)
+            done = earlier_release.run(release, "souverix.cli.main", *command, **server)
             assert done.returncode == 0, done

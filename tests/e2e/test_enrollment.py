@@ -15,14 +15,14 @@ from pathlib import Path
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
+from souverix.trust.certificates import fingerprint
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind, dns_name_of
 from souverix.v1 import attention_pb2, connectivity_pb2, node_pb2
 from tests import forked_programs
-from tests.e2e.clients import DEADLINE_S, Clients, wait_until
-from trust.certificates import fingerprint
-from trust.files import TrustFiles
-from trust.identity import Kind, dns_name_of
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ROOT, ZONE = "global", "edge-zone-a1"
 TREE = [
@@ -44,7 +44,7 @@ class Zone:
         """Runs `souverixctl` as the zone's operator."""
         operator = self.federation.certificates.leaf(ZONE, Kind.USER, "operator")
         name = dns_name_of((ROOT, ZONE), "souverix.local")
-        command = [sys.executable, "-m", "souverixctl.main", *words]
+        command = [sys.executable, "-m", "souverix.cli.main", *words]
         command += ["--server", self.federation.address(ZONE), "--server-name", name]
         return forked_programs.run([*command, "--tls", str(operator)])
 
@@ -57,7 +57,7 @@ class Zone:
         return found.group()
 
     def enroll_command(self, node: str, token: str, directory: Path) -> list[str]:
-        command = [sys.executable, "-m", "nodeagent.main", "enroll", "--node", node]
+        command = [sys.executable, "-m", "souverix.node.main", "enroll", "--node", node]
         command += ["--controller", self.federation.enrollment_address(ZONE), "--token", token]
         command += ["--root-fingerprint", self.federation.certificates.root_fingerprint]
         return [*command, "--tls", str(directory), "--wait", str(DEADLINE_S)]
@@ -137,7 +137,7 @@ def test_a_machine_whose_certificate_ended_while_it_was_away_comes_back(zone: Zo
 
     listener = zone.federation.enrollment_address(ZONE)
     by_hand = ended("edge-9")
-    command = [sys.executable, "-m", "nodeagent.main", "recover", "--controller", listener]
+    command = [sys.executable, "-m", "souverix.node.main", "recover", "--controller", listener]
     ran = forked_programs.run([*command, "--tls", str(by_hand)])
     assert ran.returncode == 0, ran.stderr
     TrustFiles.in_directory(by_hand).read().verified(datetime.now(UTC))

@@ -20,15 +20,15 @@ from grpc_status import rpc_status
 
 from controller.eventlog.etcd.access import Access
 from controller.eventlog.etcd_log import EtcdLog
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.internal.v1 import event_pb2
 from tests.conftest import find_program
-from tests.e2e.clients import Clients, reason_of, wait_until
 from tests.e2e.etcd_logs import NONCE, read_all, use_up_quota
 from tests.e2e.policy_load import PolicyLoad, all_policies
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
+from tools.lab.clients import Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 pytestmark = pytest.mark.system
 

@@ -20,7 +20,6 @@ from controller.eventlog.etcd.errors import Compacted
 from controller.eventlog.etcd_mastership import campaign
 from controller.eventlog.port import CommitAt
 from controller.eventlog.witness import Continuity, Witness, check_continuity
-from deploy.tcp_proxy import TcpProxy
 from tests.e2e.etcd_logs import (
     PATIENCE_S,
     TTL_S,
@@ -32,6 +31,7 @@ from tests.e2e.etcd_logs import (
 )
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter, free_port
+from tools.lab.tcp_proxy import TcpProxy
 
 
 @pytest.fixture

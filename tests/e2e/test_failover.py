@@ -10,10 +10,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import command_pb2, controller_pb2, node_pb2
-from tests.e2e.clients import (
+from tests.e2e.policy_load import PolicyLoad, all_policies
+from tools.lab.clients import (
     DEADLINE_S,
     PRINCIPAL,
     STEADY_LEASE_TTL_S,
@@ -21,7 +20,8 @@ from tests.e2e.clients import (
     reason_of,
     wait_until,
 )
-from tests.e2e.policy_load import PolicyLoad, all_policies
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 DOMAIN = "region-a"
 

@@ -11,10 +11,10 @@ import grpc
 import pytest
 from google.protobuf import struct_pb2
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import audit_pb2, command_pb2, domain_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 SERVICES = (
     "souverix.v1.NodeService",

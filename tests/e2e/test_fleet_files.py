@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from souverixctl.errors import ExitCode
+from souverix.cli.errors import ExitCode
 from tests.e2e.ctl import Ctl
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 
 @pytest.fixture(scope="module")

@@ -14,12 +14,12 @@ from typing import NamedTuple
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from nodeagent.statedir import StateDir
+from souverix.node.storage.statedir import StateDir
 from souverix.v1 import attention_pb2, command_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
 from tests.small_disk import MIB, SmallDisk, allow_writes, may_mount, refuse_writes
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 pytestmark = pytest.mark.system
 
@@ -261,7 +261,7 @@ def test_agent_that_starts_on_a_full_disk_waits_for_room(
 def use_and_die(path: Path, writes: int) -> None:
     """Opens a state directory in a process that writes to it, and ends without closing it."""
     code = (
-        "import os, pathlib, sys; from nodeagent.statedir import StateDir\n"
+        "import os, pathlib, sys; from souverix.node.storage.statedir import StateDir\n"
         "database = StateDir.open(pathlib.Path(sys.argv[1])).database\n"
         "for _ in range(int(sys.argv[2])):\n"
         "    database.write('INSERT INTO chunk VALUES (?, ?)', os.urandom(8).hex(), bytes(3000))\n"

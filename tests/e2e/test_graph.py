@@ -15,12 +15,12 @@ from typing import Any
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import connectivity_pb2, graph_pb2
 from tests import forked_programs
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 REGION, ZONE_1, ZONE_2 = "region-a", "edge-zone-a1", "edge-zone-a2"
 ONE, TWO = "a1-gw-1", "a2-gw-1"
@@ -46,7 +46,7 @@ class Running:
         return self.clients[domain].stub
 
     def ctl(self, domain: str, *arguments: str) -> str:
-        command = [sys.executable, "-m", "souverixctl.main", *arguments]
+        command = [sys.executable, "-m", "souverix.cli.main", *arguments]
         command += ["--server", self.federation.address(domain), "--principal", "user:tester"]
         ran = forked_programs.run(command)
         assert ran.returncode == 0, ran.stderr

@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 import yaml
 
-from console.settings import load_settings
 from controller.config.file import load_config
+from souverix.console.settings import load_settings
 from tests.conftest import find_program
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter, free_port
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
-HELM = Path(__file__).resolve().parents[2] / "packaging" / "helm"
+HELM = Path(__file__).resolve().parents[2] / "deploy" / "helm"
 CHART = HELM / "souverix"
 EXAMPLES = {path.stem: path for path in HELM.glob("examples/*.yaml")}
 
@@ -142,7 +142,7 @@ def secrets_in(manifest: str) -> list[str]:
         ("edge-zone", "controller.tlsSecret=x", "either controller.authoritySecret or"),
         ("region", "controller.sharedStorage.accessMode=ReadWriteOnce", "ReadWriteMany"),
         ("region", "controller.settings.controller.id=A_1", "controller/id"),
-        ("region", "console.settings.public_url=console.example", "public_url"),
+        ("region", "souverix.console.settings.public_url=console.example", "public_url"),
         ("region", "controller.replica=3", "replica"),
     ],
 )

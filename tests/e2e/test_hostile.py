@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.hostile import SEED, Harmed, attack
-from benchmarks.hostile_bundles import Bundles, bundles
-from benchmarks.hostile_runs import Runs, runs
-from federation.keys import KeyRing
+from federation.rules.keys import KeyRing
+from tests.hostile.attack import SEED, Harmed, attack
+from tests.hostile.bundles import Bundles, bundles
+from tests.hostile.runs import Runs, runs
 
 pytestmark = pytest.mark.system
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import wait_until
 from tests.e2e.ctl import Ctl
+from tools.lab.clients import wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ROOT = Path(__file__).parents[2]
 ZONE, NODE = "edge-zone-a1", "interconnect-1"
@@ -28,7 +28,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
 
 
 def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path) -> None:
-    readme = ROOT.joinpath("examples/interconnect/README.md").read_text()
+    readme = ROOT.joinpath("deploy/examples/interconnect/README.md").read_text()
     make_files, _, set_limits, waive = re.findall(r"```sh\n(.*?)```", readme, re.DOTALL)
     directory = tmp_path / "interconnect"
     make_files = re.sub(r"^DIRECTORY=.*", f"DIRECTORY={directory}", make_files)

@@ -8,10 +8,10 @@ from pathlib import Path
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import controller_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ZONE = "edge-zone-b1"
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from controller.replica.files_beside_log import witness_in
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import controller_pb2
 from tests import forked_programs
-from tests.e2e.clients import DEADLINE_S, STEADY_LEASE_TTL_S, Clients, wait_until
 from tests.e2e.ctl import Ctl
+from tools.lab.clients import DEADLINE_S, STEADY_LEASE_TTL_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 pytestmark = [pytest.mark.usefixtures("outside"), pytest.mark.timeout(300)]
 

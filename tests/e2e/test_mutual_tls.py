@@ -18,10 +18,13 @@ from pathlib import Path
 import grpc
 import pytest
 
-from deploy.local_certificates import TRUST_DOMAIN
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.trust.authority import Authority, new_root
+from souverix.trust.certificates import fingerprint
+from souverix.trust.channels import ClientTls, open_channel, served_certificate
+from souverix.trust.files import TrustFiles, read_authority, write_identity, write_roots
+from souverix.trust.identity import Kind, dns_name_of, nodes_name_of
+from souverix.trust.keys import new_tls_key, to_pem
 from souverix.v1 import (
     attention_pb2,
     audit_pb2,
@@ -32,13 +35,10 @@ from souverix.v1 import (
 )
 from tests import forked_programs
 from tests.certificates import authority_below
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
-from trust.authority import Authority, new_root
-from trust.certificates import fingerprint
-from trust.channels import ClientTls, open_channel, served_certificate
-from trust.files import TrustFiles, read_authority, write_identity, write_roots
-from trust.identity import Kind, dns_name_of, nodes_name_of
-from trust.keys import new_tls_key, to_pem
+from tools.lab.certificates import TRUST_DOMAIN
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ROOT, REGION, ZONE, SIBLING = "global", "region-a", "edge-zone-a1", "edge-zone-a2"
 TREE = [
@@ -160,7 +160,7 @@ def test_a_refusal_is_audited_with_whom_the_certificate_names(secured: Secured) 
 def test_the_command_line_asks_by_its_certificate(secured: Secured) -> None:
     federation = secured.federation
     alice = federation.certificates.leaf(REGION, Kind.USER, "alice")
-    command = [sys.executable, "-m", "souverixctl.main", "--server", federation.address(REGION)]
+    command = [sys.executable, "-m", "souverix.cli.main", "--server", federation.address(REGION)]
     command += ["--tls", str(alice), "federation", "status"]
     right = ["--server-name", dns_name_of((ROOT, REGION), TRUST_DOMAIN)]
     wrong = ["--server-name", dns_name_of((ROOT,), TRUST_DOMAIN)]

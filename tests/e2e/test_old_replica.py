@@ -16,7 +16,6 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from controller.api import health
 from controller.app import running
 from controller.config.sections import (
     ControllerConfig,
@@ -28,12 +27,13 @@ from controller.config.sections import (
 from controller.pki.signing import Ed25519Signer
 from controller.replica import log_freshness
 from controller.replica.genesis import make_genesis
-from deploy.tcp_proxy import TcpProxy
+from controller.rpc import health
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
-from tests.e2e.clients import DEADLINE_S, reason_of
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter, free_port
-from tests.stubs import Stub
+from tools.lab.clients import DEADLINE_S, reason_of
+from tools.lab.stubs import Stub
+from tools.lab.tcp_proxy import TcpProxy
 
 CURRENT = (("souverix-read", "current"),)
 POLICY = "domains/global/policies/p1"

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import lifecycle_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, STEADY_LEASE_TTL_S, Clients, wait_until
 from tests.e2e.ctl import Ctl
 from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, STEADY_LEASE_TTL_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 DOMAIN = "global"
 QUARANTINE = lifecycle_pb2.LIFECYCLE_TRANSITION_QUARANTINE

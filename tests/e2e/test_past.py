@@ -12,14 +12,14 @@ from typing import Any
 import httpx
 import pytest
 
-from controller.api.node_past import MAX_PAST_NODES
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
+from controller.rpc.past import MAX_PAST_NODES
 from souverix.v1 import node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy, linked_zone
 from tests.e2e.test_console import showing
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy, linked_zone
 
 TOP, ZONE = "global", "edge-zone-a1"
 

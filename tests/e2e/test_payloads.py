@@ -14,22 +14,22 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from nodeagent.certificates import certificate_of
-from nodeagent.payloads import fetch
-from payloads.download import download
-from payloads.errors import NoRoom, PayloadDamaged, PayloadUnavailable
-from payloads.files import PIECE_BYTES, name_of
+from souverix.node.link.certificates import certificate_of
+from souverix.node.work.payloads import fetch
+from souverix.payloads.download import download
+from souverix.payloads.errors import NoRoom, PayloadDamaged, PayloadUnavailable
+from souverix.payloads.files import PIECE_BYTES, name_of
+from souverix.trust.documents import sha256_digest
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
 from souverix.v1 import controller_pb2, payload_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, wait_until
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy
 from tests.processes import accepts_connections
 from tests.small_disk import MIB, SmallDisk, may_mount
-from trust.documents import sha256_digest
-from trust.files import TrustFiles
-from trust.identity import Kind
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 ROOT, REGION, ZONE = "global", "region-a", "edge-zone-a1"
 SIZE_BYTES = 20 * MIB

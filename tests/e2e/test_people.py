@@ -15,16 +15,16 @@ from typing import Any
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from deploy.local_processes import free_port
+from souverix.trust.channels import ClientTls
+from souverix.trust.files import ROOTS_FILE
+from souverix.trust.identity import Kind
 from souverix.v1 import access_pb2, audit_pb2, options_pb2, policy_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, reason_of, wait_until
 from tests.e2e.ctl import Ctl
 from tests.tokens import AUDIENCE, ISSUER, Provider
-from trust.channels import ClientTls
-from trust.files import ROOTS_FILE
-from trust.identity import Kind
+from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.processes import free_port
 
 ROOT, ZONE = "global", "edge-zone-a1"
 TREE = [

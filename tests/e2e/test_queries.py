@@ -11,11 +11,11 @@ import grpc
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from benchmarks import queries
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import connectivity_pb2, domain_pb2, history_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, wait_until
+from tools.benchmarks import queries
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ZONE = "edge-zone-a1"
 AGENTS = 2

@@ -14,12 +14,12 @@ import grpc
 import pytest
 
 from controller.eventlog.encoding import Chain
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 ZONE = "edge-zone"
 RELAY = "relay-1"

@@ -14,16 +14,16 @@ from pathlib import Path
 import grpc
 import pytest
 
-from deploy.local_certificates import TRUST_DOMAIN
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
+from souverix.trust.certificates import fingerprint, issuer_among, parse_pem
+from souverix.trust.channels import ClientTls, served_certificate
+from souverix.trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, IDENTITY_FILE, ROOTS_FILE
+from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, connectivity_pb2, controller_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, reason_of, wait_until
 from tests.e2e.ctl import Ctl
-from trust.certificates import fingerprint, issuer_among, parse_pem
-from trust.channels import ClientTls, served_certificate
-from trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, IDENTITY_FILE, ROOTS_FILE
-from trust.identity import Kind
+from tools.lab.certificates import TRUST_DOMAIN
+from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ROOT, ZONE = "global", "edge-zone-a1"
 TREE = [

@@ -12,12 +12,12 @@ from pathlib import Path
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import audit_pb2, command_pb2, conflict_pb2, controller_pb2, node_pb2, stream_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, wait_until
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 #: How `souverixctl` ends when something is in the way.
 REFUSED = 4

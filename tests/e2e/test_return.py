@@ -20,9 +20,8 @@ import grpc
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.trust.agent_proofs import chain_next, chain_start, proof_message
 from souverix.v1 import (
     attention_pb2,
     audit_pb2,
@@ -32,10 +31,11 @@ from souverix.v1 import (
     node_pb2,
     reconnect_pb2,
 )
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
-from tests.e2e.link_proxy import LinkProxy
-from tests.stubs import Stub
-from trust.agent_proofs import chain_next, chain_start, proof_message
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
+from tools.lab.stubs import Stub
 
 ZONE = "edge-zone-a1"
 NODE = "a1-gw-1"
@@ -359,7 +359,7 @@ SET_CLOCK = """
 import sys, time
 began, later_s = time.monotonic_ns(), sys.argv.pop(1)
 time.time_ns = lambda: time.monotonic_ns() - began + int(open(later_s).read()) * 10**9
-from nodeagent.main import main
+from souverix.node.main import main
 main()
 """
 

@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import wait_until
 from tests.e2e.ctl import Ctl
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 TOP, NEAR, FAR = "global", "zone-near", "zone-far"
 CANARY, LATE = "canary", "late"

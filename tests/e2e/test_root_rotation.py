@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from federation.root_succession import succeed
-from tests.e2e.clients import wait_until
+from federation.rules.root_succession import succeed
 from tests.e2e.ctl import Ctl
-from tests.unit.airgap.bundle_files import manifest_of, with_manifest
+from tests.unit.formats.bundle_files import manifest_of, with_manifest
+from tools.lab.clients import wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 TOP, REGION, ZONE, ISLAND = "global", "region-a", "edge-zone-a1", "island"
 

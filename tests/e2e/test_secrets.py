@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 import zstandard
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import wait_until
+from souverix.trust.identity import Kind
 from tests.e2e.ctl import Ctl
-from trust.identity import Kind
+from tools.lab.clients import wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 TOP, ZONE = "global", "edge-zone-a1"
 #: One node has a component, and the other one keeps its configuration as a file.

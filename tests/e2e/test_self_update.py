@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from tests.e2e.clients import wait_until
 from tests.e2e.ctl import Ctl
+from tools.lab.clients import wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ROOT = Path(__file__).parents[2]
 TOP, REGION, NODE = "global", "region-a", "host-1"
@@ -23,10 +23,7 @@ COMPONENTS = ("agent", "controller", "relay")
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
 #: What an installation consists of. Other packages come from the environment of the tests.
-PACKAGES = (
-    "airgap", "backups", "controller", "etcdrpc", "federation", "nodeagent", "payloads", "settings", "souverix",
-    "telemetry", "trust",
-)  # fmt: skip
+PACKAGES = ("controller", "federation", "souverix")
 
 #: Keeps the program in `current` running, as a service manager does. SIGUSR1 restarts it.
 SUPERVISOR = """\
@@ -59,14 +56,14 @@ class Host:
         config = federation.config_path(REGION, 1)
         relay = f"--node relay-1 --listen {federation.relay_address('relay-1')} --state-dir {directory}/relay-state"
         self._starts = {
-            "agent": f"nodeagent.main run --config {self._settings}",
+            "agent": f"souverix.node.main run --config {self._settings}",
             "controller": f"controller.main run --config {config}",
-            "relay": f"nodeagent.main relay {relay} --controller {federation.address(TOP)}",
+            "relay": f"souverix.node.main relay {relay} --controller {federation.address(TOP)}",
         }
         checks = {
-            "agent": f"nodeagent.main status --check --state-dir {self._state_dir}",
+            "agent": f"souverix.node.main status --check --state-dir {self._state_dir}",
             "controller": f"controller.main health --config {config}",
-            "relay": f"nodeagent.main status --check --state-dir {directory}/relay-state",
+            "relay": f"souverix.node.main status --check --state-dir {directory}/relay-state",
         }
         settings = f"""\
 node = "{NODE}"
@@ -117,7 +114,7 @@ PYTHONPATH = "{home}/current"
     def begin_updating(self) -> None:
         """Starts the process that updates the components. It outlives the agent."""
         arguments = (str(self._settings), str(self._state_dir))
-        command = [sys.executable, "-m", "nodeagent.updates", *arguments]
+        command = [sys.executable, "-m", "souverix.node.updates", *arguments]
         self._federation.start_program("updates", command)
 
 

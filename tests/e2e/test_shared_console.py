@@ -15,16 +15,16 @@ import httpx
 import pytest
 from playwright.sync_api import Route
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from deploy.local_processes import free_port
-from tests.browser import chromium
-from tests.e2e.clients import DEADLINE_S, wait_until
+from souverix.trust.files import IDENTITY_FILE, ROOTS_FILE
+from souverix.trust.identity import Kind
 from tests.e2e.ctl import Ctl
 from tests.e2e.oidc_provider import CLIENT, SECRET, OidcProvider
 from tests.processes import accepts_connections
-from trust.files import IDENTITY_FILE, ROOTS_FILE
-from trust.identity import Kind
+from tools.lab.browser import chromium
+from tools.lab.clients import DEADLINE_S, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.processes import free_port
 
 TOP = "global"
 #: Groups of each person. The first is domain-admin, the second viewer.
@@ -112,7 +112,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
             f'[sign_in]\nissuer = "{provider.issuer}"\nclient_id = "{CLIENT}"\n'
             f'client_secret_file = "{secret}"\n'
         )
-        command = [sys.executable, "-m", "console.main", "run", "--config", str(settings)]
+        command = [sys.executable, "-m", "souverix.console.main", "run", "--config", str(settings)]
         program = federation.start_program("console", command)
         wait_until(lambda: accepts_connections(port), "the console")
         yield Shared(url, roots, provider, ctl, program.log_path)

@@ -12,10 +12,10 @@ import grpc
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import audit_pb2, controller_pb2, signing_key_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ZONE = "edge-zone-a1"
 ZONE_CONTROL = f"{ZONE}-control"

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from fleetsim.faults import LABEL, SCENARIOS, faults_of
+from souverix.fleetsim.faults import LABEL, SCENARIOS, faults_of
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ZONE = "edge-zone"
 
@@ -38,7 +38,7 @@ class Controller:
     @contextmanager
     def fleet(self, prefix: str, *options: str) -> Iterator[subprocess.Popen[str]]:
         """A made-up fleet that lives while the block runs."""
-        command = [sys.executable, "-m", "fleetsim.main", "--prefix", prefix]
+        command = [sys.executable, "-m", "souverix.fleetsim.main", "--prefix", prefix]
         process = subprocess.Popen(
             [*command, "--controller", self.federation.server(ZONE), "--register", *options],
             stdout=subprocess.PIPE,
@@ -180,7 +180,7 @@ def test_unruly_nodes_are_labelled_and_harm_nobody_else(
 
 def test_help_teaches() -> None:
     shown = subprocess.run(
-        [sys.executable, "-m", "fleetsim.main", "--help"],
+        [sys.executable, "-m", "souverix.fleetsim.main", "--help"],
         capture_output=True,
         text=True,
         check=True,

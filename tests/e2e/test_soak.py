@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.soak import run
+from tools.benchmarks.soak import run
 
 DURATION_S = 180.0
 

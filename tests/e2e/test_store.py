@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 DOMAIN = "global"
 KILLS = 3

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
-from tests.e2e.link_proxy import LinkProxy
 from tests.processes import free_port
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 ZONE = "edge-zone-a1"
 REGION = "region-a"

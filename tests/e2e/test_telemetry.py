@@ -16,14 +16,14 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from controller.telemetry import catalogue
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from nodeagent import telemetry as agent_telemetry
+from souverix.node import telemetry as agent_telemetry
 from tests import forked_programs
-from tests.e2e.clients import DEADLINE_S, wait_until
-from tests.e2e.link_proxy import LinkProxy
 from tests.e2e.otlp_receiver import OtlpReceiver, SeenSpan
 from tests.processes import free_port
+from tools.lab.clients import DEADLINE_S, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 ROOT, ZONE, NODE = "region-a", "edge-zone-a1", "n1"
 
@@ -39,7 +39,7 @@ class Told:
 
     def ctl(self, *arguments: str) -> tuple[str, str]:
         """Runs the command line against the region in a new trace: its output, and the trace's id."""
-        command = [sys.executable, "-m", "souverixctl.main", *arguments]
+        command = [sys.executable, "-m", "souverix.cli.main", *arguments]
         command += ["--server", self.federation.server(ROOT), "--traceparent", "new", "-o", "json"]
         done = forked_programs.run(command)
         assert done.returncode == 0, done.stderr

@@ -12,11 +12,11 @@ from pathlib import Path
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, policy_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, reason_of, wait_until
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 REGION, ZONE = "region-a", "edge-zone-a1"
 NODE, REGIONS_NODE, TOPS_NODE = "a1-gw-1", "ra-gw-1", "g-gw-1"

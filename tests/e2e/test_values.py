@@ -15,11 +15,11 @@ from typing import Any
 import grpc
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, observation_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, reason_of, wait_until
-from tests.e2e.link_proxy import LinkProxy
+from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
 
 ZONE = "edge-zone-a1"
 

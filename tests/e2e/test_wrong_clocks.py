@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from deploy.local_processes import RunningProcess
+from souverix.trust.certificates import fingerprint
+from souverix.trust.files import TrustFiles
+from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, wait_until
-from trust.certificates import fingerprint
-from trust.files import TrustFiles
-from trust.identity import Kind
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.processes import RunningProcess
 
 ROOT, ZONE, NODE = "global", "edge-zone-a1", "n1"
 TREE = [

@@ -11,8 +11,8 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from souverix.trust.documents import sha256_digest
 from tests.isolation.neighbours import BLOB, METHODS, NODES_OF_B, PAYLOAD, SBOM
-from trust.documents import sha256_digest
 
 OWN_DOMAINS = ("zone-a", "site")
 FOREIGN_DOMAINS = ("zone-b", "staging", "region", "global")

@@ -28,11 +28,11 @@ from controller.auth.methods import CONTRACT
 from controller.config.sections import AccessSection
 from controller.replica.blobs import ValueStore
 from controller.replica.owners import Owned
-from federation.identifiers import Key
+from federation.events.identifiers import Key
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2
 from tests.memory_channel import MemoryLink
 from tests.unit.controller.sync.tree import DEADLINE_S, Tree, tree_in, until
-from trust.documents import sha256_digest
 
 MARK = "property-of-b"
 SECRET_DOMAIN = f"{MARK}-site"

@@ -7,19 +7,19 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from controller.api import (
+from controller.auth.authorizer import Authorizer, sees_all
+from controller.auth.roles import Role
+from controller.features.nodes import history as node_history
+from controller.rpc import past as node_past
+from controller.rpc.blobs import BlobDownloads
+from controller.rpc.facts import (
     approval_checks,
     freeze_checks,
-    node_history,
-    node_past,
     policy_checks,
     rollout_checks,
     supply_gate,
 )
-from controller.api.blobs import BlobDownloads
-from controller.api.fact_rules import RULES, FactRule
-from controller.auth.authorizer import Authorizer, sees_all
-from controller.auth.roles import Role
+from controller.rpc.facts.rules import RULES, FactRule
 from souverix.internal.v1 import event_pb2
 from tests.isolation.guesses import FOREIGN_DIGESTS
 from tests.simulation.planted import planted

@@ -28,9 +28,9 @@ from hypothesis import HealthCheck, Phase, currently_in_test_context, note, sett
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
-from controller.api.calls import READING
 from controller.auth.bindings import Bearing
 from controller.auth.roles import Role
+from controller.rpc.calls import READING
 from souverix.v1 import rollout_pb2
 from tests.isolation.guesses import (
     FOREIGN_DIGESTS,

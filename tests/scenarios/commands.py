@@ -8,23 +8,23 @@ from itertools import pairwise
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.writes import WriteContext, check_repeat, write_audit
-from federation.authority import Permission, Placement
-from federation.bundles import Follower, Selection, held_positions, positions
-from federation.chain import seal
-from federation.clock import HybridClock
-from federation.codec import stream_to_message
 from federation.errors import AuthorityError, FederationError
-from federation.fork_search import chain_hash_at
-from federation.identifiers import Lane, StreamId
-from federation.link_scope import LinkScope
-from federation.placement import common_ancestor, move_node
-from federation.proposal import Proposal
-from federation.requests import request_digest
-from federation.session_settings import PeerRole
-from federation.state import State
-from federation.stream_revocation import streams_below
-from federation.streams import own_stream
-from federation.transfers import authority_key, transfer
+from federation.events.chain import seal
+from federation.events.clock import HybridClock
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Lane, StreamId
+from federation.rules.authority import Permission, Placement
+from federation.rules.streams import own_stream
+from federation.state.requests import request_digest
+from federation.state.state import State
+from federation.sync.bundles import Follower, Selection, held_positions, positions
+from federation.sync.fork_search import chain_hash_at
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from federation.writes.placement import common_ancestor, move_node
+from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import streams_below
+from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, domain_pb2
 from tests.federation_fixture import MemoryController, genesis_of, read_on

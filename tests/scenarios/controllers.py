@@ -10,16 +10,16 @@ from typing import TypeVar
 from controller.fleet.pending_audit import PendingAudit
 from controller.pki.signing import Ed25519Signer
 from controller.replica.writes import write_audit
-from federation.codec import stream_to_message
-from federation.confirmations import confirm
-from federation.deletions import show_lost_changes
-from federation.fork_search import truncated_by_parent
-from federation.identifiers import Identity, StreamId
-from federation.placement import carry_late_writes
-from federation.proposal import Proposal
-from federation.repair import reappend_overlooked, truncate
-from federation.session_effects import Ingest
-from federation.session_settings import PeerRole
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Identity, StreamId
+from federation.state.confirmations import confirm
+from federation.state.deletions import show_lost_changes
+from federation.sync.effects import Ingest
+from federation.sync.fork_search import truncated_by_parent
+from federation.sync.settings import PeerRole
+from federation.writes.placement import carry_late_writes
+from federation.writes.proposal import Proposal
+from federation.writes.repair import reappend_overlooked, truncate
 from souverix.internal.v1 import sync_pb2
 from tests.federation_fixture import MemoryController, read_on
 from tests.scenarios import words

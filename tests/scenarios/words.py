@@ -5,11 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from controller.api.unapplied_batches import unapplied_batches
-from federation.codec import Write, stream_from_message
-from federation.identifiers import Key, Origin, StreamId
-from federation.merge import WIN_EXPLANATIONS, Siblings, concurrent_writes, why_wins, winner_of
-from federation.state import State
+from controller.features.peers.unapplied_batches import unapplied_batches
+from federation.events.codec import Write, stream_from_message
+from federation.events.identifiers import Key, Origin, StreamId
+from federation.events.merge import (
+    WIN_EXPLANATIONS,
+    Siblings,
+    concurrent_writes,
+    why_wins,
+    winner_of,
+)
+from federation.state.state import State
 from souverix.internal.v1 import event_pb2
 
 #: Aspect -> the one field of it that scripts write and show.

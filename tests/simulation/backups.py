@@ -19,12 +19,12 @@ from functools import partial
 from itertools import chain, product
 from typing import TYPE_CHECKING, NamedTuple
 
-from federation.causality import covers
-from federation.codec import ASPECTS, EventDecoder, Write, stream_from_message
-from federation.identifiers import Key, Lane, Origin
-from federation.proposal import Proposal
-from federation.state import State
-from federation.transfers import authority_key, transfer
+from federation.events.causality import covers
+from federation.events.codec import ASPECTS, EventDecoder, Write, stream_from_message
+from federation.events.identifiers import Key, Lane, Origin
+from federation.state.state import State
+from federation.writes.proposal import Proposal
+from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import node_pb2
 from tests.simulation.history import SHARED_IDS
@@ -32,7 +32,7 @@ from tests.simulation.network import DOWN, SLOW_MS, UP
 from tests.simulation.world import InvariantViolated
 
 if TYPE_CHECKING:
-    from federation.proposal import Built
+    from federation.writes.proposal import Built
     from tests.simulation.fleet import Controller, Fleet
     from tests.simulation.simulated_log import LogCopy
 

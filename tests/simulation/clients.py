@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from controller.replica.writes import write_audit
-from federation.authority import Permission, Placement
-from federation.causality import Context, join
-from federation.deletions import VALUES
 from federation.errors import AuthorityError, FederationError, NotFound
-from federation.identifiers import Key
-from federation.proposal import Proposal
-from federation.transfers import transfer
+from federation.events.causality import Context, join
+from federation.events.identifiers import Key
+from federation.rules.authority import Permission, Placement
+from federation.state.deletions import VALUES
+from federation.writes.proposal import Proposal
+from federation.writes.transfers import transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import STRATEGIES, Controller, Fleet

@@ -7,18 +7,18 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from federation.confirmations import confirm, confirmations_due
-from federation.conflicts import conflict_record, conflicts_due
-from federation.deletions import lost_changes_due, show_lost_changes
-from federation.domains import DomainDeclaration, declare_domain
-from federation.dropped_events import drops_due
-from federation.name_claims import give_up, giving_up_due
-from federation.node_chains import clashes_due, record_clashes
-from federation.proposal import Proposal
-from federation.repair import reappend_overlooked
-from federation.state import Applied
-from federation.timestamp_caps import admissions_due
-from federation.transfers import authority_key, claims_due, release_key, releases_due
+from federation.state.confirmations import confirm, confirmations_due
+from federation.state.conflicts import conflict_record, conflicts_due
+from federation.state.deletions import lost_changes_due, show_lost_changes
+from federation.state.dropped_events import drops_due
+from federation.state.state import Applied
+from federation.state.timestamp_caps import admissions_due
+from federation.sync.name_claims import give_up, giving_up_due
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.node_chains import clashes_due, record_clashes
+from federation.writes.proposal import Proposal
+from federation.writes.repair import reappend_overlooked
+from federation.writes.transfers import authority_key, claims_due, release_key, releases_due
 from souverix.v1 import authority_pb2, domain_pb2
 
 if TYPE_CHECKING:

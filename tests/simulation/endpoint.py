@@ -5,29 +5,20 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from federation import fork_search
-from federation.codec import stream_from_message, stream_to_message
 from federation.errors import PeerError
-from federation.identifiers import StreamId
-from federation.name_claims import receive_on_link
-from federation.outbox import LogReading
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.repair import adopt, truncate
-from federation.run_verification import RunVerification, examine
-from federation.session import Session
-from federation.session_effects import (
-    Acknowledged,
-    Close,
-    Compare,
-    Effect,
-    Ingest,
-    Live,
-    Passed,
-    Send,
-)
-from federation.session_phases import Phase
-from federation.session_settings import PeerRole, Settings
+from federation.events.codec import stream_from_message, stream_to_message
+from federation.events.identifiers import StreamId
+from federation.sync import fork_search
+from federation.sync.effects import Acknowledged, Close, Compare, Effect, Ingest, Live, Passed, Send
+from federation.sync.name_claims import receive_on_link
+from federation.sync.outbox import LogReading
+from federation.sync.phases import Phase
+from federation.sync.session import Session
+from federation.sync.settings import PeerRole, Settings
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from federation.writes.repair import adopt, truncate
+from federation.writes.run_verification import RunVerification, examine
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
 from tests.simulation.network import DOWN, UP, Connection

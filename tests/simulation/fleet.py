@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from federation.backoff import Backoff
-from federation.child_limits import ChildBudget
-from federation.clock import MAX_AHEAD_MS, stamp_of
-from federation.codec import stream_from_message
-from federation.identifiers import Origin
-from federation.proposal import Built, Proposal
-from federation.root_succession import genesis_message
-from federation.session_settings import PeerRole
-from federation.signing_blocked import why_barred
-from federation.state import State
+from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Origin
+from federation.rules.root_succession import genesis_message
+from federation.state.state import State
+from federation.sync.backoff import Backoff
+from federation.sync.child_limits import ChildBudget
+from federation.sync.settings import PeerRole
+from federation.writes.proposal import Built, Proposal
+from federation.writes.signing_blocked import why_barred
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import authority_pb2, child_limit_pb2, domain_pb2
 from tests.simulation import duties

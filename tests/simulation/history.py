@@ -7,12 +7,12 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from federation.causality import Context
-from federation.clock import MAX_AHEAD_MS, stamp_of
-from federation.codec import ASPECTS, Term, Write
-from federation.identifiers import Key, StreamId
-from federation.proposal import Built
-from federation.state import State
+from federation.events.causality import Context
+from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.codec import ASPECTS, Term, Write
+from federation.events.identifiers import Key, StreamId
+from federation.state.state import State
+from federation.writes.proposal import Built
 from souverix.internal.v1 import event_pb2
 from tests.simulation.world import InvariantViolated
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from federation.authority import Permission, Placement
-from federation.chain import extend, seal
-from federation.codec import stream_to_message
-from federation.identifiers import Lane, Origin, StreamId
-from federation.proposal import Proposal
-from federation.state import State
-from federation.stream_revocation import (
+from federation.events.chain import extend, seal
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.rules.authority import Permission, Placement
+from federation.state.state import State
+from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import (
     Position,
     domain_below,
     new_key,

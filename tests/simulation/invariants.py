@@ -6,13 +6,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from federation.causality import covers
-from federation.clock import MAX_AHEAD_MS, stamp_of
-from federation.codec import ASPECTS, Write
-from federation.deletions import VALUES
-from federation.identifiers import Dot, Key, Lane, Origin, StreamId
-from federation.merge import concurrent_writes
-from federation.state import State
+from federation.events.causality import covers
+from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.codec import ASPECTS, Write
+from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
+from federation.events.merge import concurrent_writes
+from federation.state.deletions import VALUES
+from federation.state.state import State
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.history import SHARED_IDS, Mastership
 from tests.simulation.keys import ROOT, VERIFIER

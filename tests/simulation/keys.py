@@ -6,7 +6,7 @@ import hashlib
 import hmac
 from functools import cache
 
-from federation.chain import key_id_of
+from federation.events.chain import key_id_of
 
 
 class KeyedHashSigner:

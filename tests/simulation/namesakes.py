@@ -12,13 +12,13 @@ from functools import partial
 from typing import NamedTuple
 
 from controller.fleet.facts import body_of, exists, home_of
-from federation.domains import DomainDeclaration, declare_domain
-from federation.identifiers import Key
-from federation.name_claims import serves_another
-from federation.names import is_stranded, lost_in
-from federation.placement import move_node
-from federation.proposal import Proposal
-from federation.state import State
+from federation.events.identifiers import Key
+from federation.state.names import is_stranded, lost_in
+from federation.state.state import State
+from federation.sync.name_claims import serves_another
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.placement import move_node
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import Controller, Fleet

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from federation.bounds import KnownInvalidations
-from federation.chain import REMOVED, Verifier
-from federation.codec import Write
-from federation.identifiers import StreamId
-from federation.state import Applied, State
-from federation.streams import ReceivedRun
+from federation.events.chain import REMOVED, Verifier
+from federation.events.codec import Write
+from federation.events.identifiers import StreamId
+from federation.rules.bounds import KnownInvalidations
+from federation.rules.streams import ReceivedRun
+from federation.state.state import Applied, State
 from souverix.internal.v1 import event_pb2
 from tests.simulation.history import SHARED_IDS, History
 from tests.simulation.world import InvariantViolated

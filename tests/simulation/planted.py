@@ -10,34 +10,34 @@ from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import patch
 
-import federation.fork_search as fork_search_module
-import federation.name_claims as name_claims_module
-import federation.node_chains as node_chains_module
-import federation.progress as progress_module
-import federation.receipt as receipt_module
-import federation.state as state_module
-import federation.transfers as transfers_module
-from controller.fleet.rollout import course as course_module
-from controller.fleet.rollout import run as run_module
-from controller.fleet.rollout.budget import Ledger
-from federation.authority import AuthorityTable
-from federation.bounds import Bounds
-from federation.clock import HybridClock, stamp_of
-from federation.codec import stream_from_message
-from federation.conflicts import ConflictLedger
-from federation.domains import KnownStrategies
-from federation.forwarded_requests import ForwardedRequests
-from federation.keys import KeyRing
-from federation.link_scope import LinkScope
-from federation.merge import Siblings, Weight, weight_of
-from federation.outbox import Outbox
-from federation.progress import Progress
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.retention import Superseded
-from federation.state import State
-from federation.timestamp_caps import TimestampCaps
-from federation.validity import Validity
+import federation.state.progress as progress_module
+import federation.state.state as state_module
+import federation.sync.fork_search as fork_search_module
+import federation.sync.name_claims as name_claims_module
+import federation.writes.node_chains as node_chains_module
+import federation.writes.receipt as receipt_module
+import federation.writes.transfers as transfers_module
+from controller.features.rollouts import course as course_module
+from controller.features.rollouts import run as run_module
+from controller.features.rollouts.budget import Ledger
+from federation.events.clock import HybridClock, stamp_of
+from federation.events.codec import stream_from_message
+from federation.events.merge import Siblings, Weight, weight_of
+from federation.rules.authority import AuthorityTable
+from federation.rules.bounds import Bounds
+from federation.rules.keys import KeyRing
+from federation.rules.validity import Validity
+from federation.state.conflicts import ConflictLedger
+from federation.state.progress import Progress
+from federation.state.state import State
+from federation.state.timestamp_caps import TimestampCaps
+from federation.storage.retention import Superseded
+from federation.sync.link_scope import LinkScope
+from federation.sync.outbox import Outbox
+from federation.writes.domains import KnownStrategies
+from federation.writes.forwarded_requests import ForwardedRequests
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
 from tests.simulation import clients as clients_module
 from tests.simulation.replica import Decision, Replica
 from tests.simulation.simulated_log import SimulatedLog

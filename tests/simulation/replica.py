@@ -10,15 +10,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from federation.bounds import KnownInvalidations
-from federation.clock import HybridClock
 from federation.errors import FederationError
-from federation.forwarded_requests import ForwardedRequests
-from federation.identifiers import Identity, Origin
-from federation.proposal import Built, Proposal
-from federation.repair import reappend
-from federation.session_settings import PeerRole
-from federation.state import Applied, State
+from federation.events.clock import HybridClock
+from federation.events.identifiers import Identity, Origin
+from federation.rules.bounds import KnownInvalidations
+from federation.state.state import Applied, State
+from federation.sync.settings import PeerRole
+from federation.writes.forwarded_requests import ForwardedRequests
+from federation.writes.proposal import Built, Proposal
+from federation.writes.repair import reappend
 from souverix.internal.v1 import event_pb2
 from tests.simulation import duties
 from tests.simulation.endpoint import Endpoint

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from federation.identifiers import StreamId
-from federation.retention import IsOld, Superseded, may_shorten, shorten
-from federation.state import State
+from federation.events.identifiers import StreamId
+from federation.state.state import State
+from federation.storage.retention import IsOld, Superseded, may_shorten, shorten
 from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
 

@@ -7,20 +7,13 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from controller.features.rollouts.run import Next, Own, Run, holder_of, next_run, seen_from
 from controller.fleet.facts import Facts, body_of
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.rollout.orders import declared, strictest_order
-from controller.fleet.rollout.run import (
-    Next,
-    Own,
-    Run,
-    holder_of,
-    next_run,
-    seen_from,
-)
-from federation.identifiers import Key
-from federation.proposal import Proposal
-from federation.state import State as FleetState
+from federation.events.identifiers import Key
+from federation.state.state import State as FleetState
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, rollout_pb2
 from tests.simulation.world import InvariantViolated

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from federation.codec import stream_from_message
-from federation.identifiers import StreamId
-from federation.proposal import Built
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import StreamId
+from federation.writes.proposal import Built
 from souverix.internal.v1 import event_pb2
 from tests.simulation.world import InvariantViolated
 

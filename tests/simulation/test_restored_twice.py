@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from federation.dropped_events import DroppedEvents
+from federation.state.dropped_events import DroppedEvents
 from tests.simulation import invariants
 from tests.simulation.backups import Backups
 from tests.simulation.clients import Clients

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from federation.retention import Superseded
+from federation.storage.retention import Superseded
 from tests.simulation.world import InvariantViolated
 from tests.simulation.year import MONTHS, NODES, play_year
 

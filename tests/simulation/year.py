@@ -16,9 +16,9 @@ from collections.abc import Callable, Mapping, Set
 from typing import Any
 
 from controller.replica.shortening import REPORTED_ASPECTS
-from federation.codec import EventDecoder, stream_from_message
-from federation.identifiers import Lane, StreamId
-from federation.state import State
+from federation.events.codec import EventDecoder, stream_from_message
+from federation.events.identifiers import Lane, StreamId
+from federation.state.state import State
 from souverix.internal.v1 import event_pb2
 from tests.simulation import invariants
 from tests.simulation.backups import Backup, Backups

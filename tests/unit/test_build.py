@@ -31,7 +31,7 @@ def write_proto(root: Path, path: str, name: str) -> None:
 
 def test_oldest_allowed_runtime_is_not_older_than_what_the_compiler_generates_for() -> None:
     marker = "# Protobuf Python Version: "
-    generated = (ROOT / "etcdrpc" / "etcdrpc_pb2.py").read_text().splitlines()
+    generated = (ROOT / "souverix" / "etcdrpc" / "etcdrpc_pb2.py").read_text().splitlines()
     compiler = Version(next(line for line in generated if line.startswith(marker))[len(marker) :])
     allowed = next(
         requirement
@@ -67,10 +67,10 @@ def test_constraints_name_exact_versions_only() -> None:
 def test_the_commands_are_installed() -> None:
     commands = {point.name: point.value for point in entry_points(group="console_scripts")}
     assert commands["souverix-controller"] == "controller.main:main"
-    assert commands["souverix-node"] == "nodeagent.main:main"
-    assert commands["souverix-fleetsim"] == "fleetsim.main:main"
-    assert commands["souverixctl"] == "souverixctl.main:main"
-    assert commands["souverix-console"] == "console.main:main"
+    assert commands["souverix-node"] == "souverix.node.main:main"
+    assert commands["souverix-fleetsim"] == "souverix.fleetsim.main:main"
+    assert commands["souverixctl"] == "souverix.cli.main:main"
+    assert commands["souverix-console"] == "souverix.console.main:main"
 
 
 @pytest.mark.usefixtures("outside")
@@ -83,7 +83,7 @@ def test_the_client_needs_nothing_but_its_requirements(tmp_path: Path) -> None:
         assert found is not None
         place = Path(next(iter(found.submodule_search_locations or ()), found.origin or ""))
         tmp_path.joinpath(place.name).symlink_to(place)
-    use = "import sys; sys.path += sys.argv[1:]; import souverix_client, souverix.v1.node_pb2"
+    use = "import sys; sys.path += sys.argv[1:]; import souverix.client, souverix.v1.node_pb2"
     subprocess.run([sys.executable, "-I", "-S", "-c", use, tmp_path, wheel], check=True)
 
 
@@ -95,51 +95,51 @@ def test_updaters_are_shipped_as_programs(tmp_path: Path) -> None:
     shipped = {
         Path(file.filename).name: file.external_attr >> 16 & 0o111
         for file in ZipFile(wheel).infolist()
-        if file.filename.startswith("nodeagent/updaters/")
+        if file.filename.startswith("souverix/node/updaters/")
     }
     assert shipped["files"] == 0o111
     assert shipped == {
-        path.name: path.stat().st_mode & 0o111 for path in ROOT.glob("nodeagent/updaters/*")
+        path.name: path.stat().st_mode & 0o111 for path in ROOT.glob("souverix/node/updaters/*")
     }
 
 
 def test_generation_makes_importable_packages(tmp_path: Path) -> None:
-    write_proto(tmp_path, "souverix/a/v1/a.proto", "First")
-    write_proto(tmp_path, "etcdrpc/b.proto", "Second")
+    write_proto(tmp_path, "souverix/agent/v1/a.proto", "First")
+    write_proto(tmp_path, "souverix/etcdrpc/b.proto", "Second")
     assert hatch_build.generate(tmp_path) == 2
     made = {
-        str(path.relative_to(tmp_path / "souverix")) for path in tmp_path.glob("souverix/**/*.py*")
+        str(path.relative_to(tmp_path / "souverix"))
+        for path in tmp_path.glob("souverix/agent/**/*.py*")
     }
     assert made == {
-        "__init__.py",
-        "a/__init__.py",
-        "a/v1/__init__.py",
-        "a/v1/a_pb2.py",
-        "a/v1/a_pb2.pyi",
-        "a/v1/a_pb2_grpc.py",
+        "agent/__init__.py",
+        "agent/v1/__init__.py",
+        "agent/v1/a_pb2.py",
+        "agent/v1/a_pb2.pyi",
+        "agent/v1/a_pb2_grpc.py",
     }
-    assert tmp_path.joinpath("etcdrpc", "b_pb2.py").exists()
+    assert tmp_path.joinpath("souverix", "etcdrpc", "b_pb2.py").exists()
 
 
 def test_generation_drops_modules_whose_proto_is_gone_and_leaves_the_others_alone(
     tmp_path: Path,
 ) -> None:
-    write_proto(tmp_path, "souverix/a/v1/a.proto", "First")
-    write_proto(tmp_path, "souverix/b/v1/b.proto", "Second")
+    write_proto(tmp_path, "souverix/agent/v1/a.proto", "First")
+    write_proto(tmp_path, "souverix/internal/v1/b.proto", "Second")
     hatch_build.generate(tmp_path)
-    kept = tmp_path / "souverix/a/v1/a_pb2.py"
+    kept = tmp_path / "souverix/agent/v1/a_pb2.py"
     written_at = kept.stat().st_mtime_ns
-    tmp_path.joinpath("proto/souverix/b/v1/b.proto").unlink()
+    tmp_path.joinpath("proto/souverix/internal/v1/b.proto").unlink()
     hatch_build.generate(tmp_path)
-    assert not tmp_path.joinpath("souverix/b/v1/b_pb2.py").exists()
+    assert not tmp_path.joinpath("souverix/internal/v1/b_pb2.py").exists()
     assert kept.stat().st_mtime_ns == written_at
 
 
 def test_a_proto_that_does_not_compile_leaves_the_packages_as_they_were(tmp_path: Path) -> None:
-    write_proto(tmp_path, "souverix/a/v1/a.proto", "First")
+    write_proto(tmp_path, "souverix/agent/v1/a.proto", "First")
     hatch_build.generate(tmp_path)
-    before = tmp_path.joinpath("souverix/a/v1/a_pb2.py").read_bytes()
-    tmp_path.joinpath("proto/souverix/a/v1/a.proto").write_text("this is no contract")
+    before = tmp_path.joinpath("souverix/agent/v1/a_pb2.py").read_bytes()
+    tmp_path.joinpath("proto/souverix/agent/v1/a.proto").write_text("this is no contract")
     with pytest.raises(RuntimeError, match="refused"):
         hatch_build.generate(tmp_path)
-    assert tmp_path.joinpath("souverix/a/v1/a_pb2.py").read_bytes() == before
+    assert tmp_path.joinpath("souverix/agent/v1/a_pb2.py").read_bytes() == before

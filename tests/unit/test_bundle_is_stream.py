@@ -15,18 +15,18 @@ from typing import Any
 
 import pytest
 
-from airgap.reader import BundleReader
-from airgap.writer import BundleWriter
 from controller.fleet.facts import digest_of, held_of
-from federation.bundles import Follower, Selection, Standing
-from federation.clock import HybridClock
-from federation.codec import stream_from_message
-from federation.identifiers import Identity, StreamId
-from federation.link_scope import LinkScope
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.session_settings import PeerRole
-from federation.state import State
+from federation.events.clock import HybridClock
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Identity, StreamId
+from federation.state.state import State
+from federation.sync.bundles import Follower, Selection, Standing
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from souverix.formats.bundle.reader import BundleReader
+from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.keys import ROOT as ROOT_KEY

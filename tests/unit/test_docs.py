@@ -12,14 +12,14 @@ from pathlib import Path
 import click
 import pytest
 
-import console.main
 import controller.main
-import fleetsim.main
-import nodeagent.main
-import souverixctl.program
-from scripts import api_reference, diagrams, settings_reference
-from souverixctl.session import ShowingVerbs
+import souverix.cli.program
+import souverix.console.main
+import souverix.fleetsim.main
+import souverix.node.main
+from souverix.cli.session import ShowingVerbs
 from tests.simulation.planted import PLANTED
+from tools import api_reference, diagrams, settings_reference
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -28,11 +28,11 @@ GENERATED = sorted((DOCS / "api").glob("*.md"))
 WRITTEN = [page for page in PAGES if page not in GENERATED]
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
 PROGRAMS: dict[str, click.Command] = {
-    "souverix-console": console.main.main,
+    "souverix-console": souverix.console.main.main,
     "souverix-controller": controller.main.main,
-    "souverix-node": nodeagent.main.main,
-    "souverix-fleetsim": fleetsim.main.main,
-    "souverixctl": souverixctl.program.program,
+    "souverix-node": souverix.node.main.main,
+    "souverix-fleetsim": souverix.fleetsim.main.main,
+    "souverixctl": souverix.cli.program.program,
 }
 #: What the fences of shell sessions are called.
 SHELL = ("sh", "shell", "bash", "console")
@@ -190,13 +190,15 @@ def test_commands_shown_exist() -> None:
 
 
 def test_commands_in_messages_of_programs_exist() -> None:
-    for package in ("controller", "federation", "nodeagent", "souverixctl", "airgap", "trust"):
+    for package in ("controller", "federation", "souverix"):
         for path in (ROOT / package).rglob("*.py"):
             text = re.sub(r"\{[^{}\n]*\}", "x", path.read_text())
             shown = r"([\"'`(]|\n *)souverixctl ([a-z][^\"'`\n;,()…\\]*)"
             for before, line in re.findall(shown, text):
                 words = line.partition("#")[0].split()
-                is_prose = before.isspace() and words[0] not in souverixctl.program.program.commands
-                assert is_prose or misused(souverixctl.program.program, words) is None, (
+                is_prose = (
+                    before.isspace() and words[0] not in souverix.cli.program.program.commands
+                )
+                assert is_prose or misused(souverix.cli.program.program, words) is None, (
                     f"{path}: {line}"
                 )

@@ -11,11 +11,11 @@ import grimp
 import pytest
 from packaging.utils import canonicalize_name
 
-from nodeagent.measurements import PROGRAM_PACKAGES
+from souverix.node.host.measurements import PROGRAM_PACKAGES
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-ENVIRONMENTS = tomllib.loads((ROOT / "packaging" / "environments.toml").read_text())
+ENVIRONMENTS = tomllib.loads((ROOT / "deploy" / "environments.toml").read_text())
 
 #: Many distributions share this package, so an import does not tell which of them is meant.
 TELEMETRY = "opentelemetry"
@@ -25,6 +25,12 @@ BY_TELEMETRY = {"prometheus-client"}
 
 #: Starlette imports it when a form is sent.
 NOT_IMPORTED_HERE = {"python-multipart"}
+
+
+def package_of(module: str) -> str:
+    """The unit that an environment has wholly or not at all."""
+    parts = module.split(".")
+    return ".".join(parts[:2]) if parts[0] == "souverix" else parts[0]
 
 
 @pytest.fixture(scope="module")
@@ -38,14 +44,14 @@ def test_an_environment_has_what_its_programs_import(
     graph: grimp.ImportGraph, environment: dict[str, Any]
 ) -> None:
     scripts = PROJECT["project"]["scripts"]
-    programs = {scripts[program].partition(".")[0] for program in environment["programs"]}
+    programs = {package_of(scripts[program]) for program in environment["programs"]}
     modules = {
         module
         for program in programs
         for module in graph.find_upstream_modules(program, as_package=True)
     }
     libraries = {module for module in modules if graph.is_module_squashed(module)}
-    packages = {module.partition(".")[0] for module in modules - libraries} | programs
+    packages = {package_of(module) for module in modules - libraries - {"souverix"}} | programs
     assert environment["packages"] == sorted(packages)
 
     distributions = packages_distributions()
@@ -60,4 +66,4 @@ def test_an_environment_has_what_its_programs_import(
 
 
 def test_the_agent_measures_all_its_packages() -> None:
-    assert sorted(PROGRAM_PACKAGES) == ENVIRONMENTS["node"]["packages"]
+    assert [f"souverix.{each}" for each in PROGRAM_PACKAGES] == ENVIRONMENTS["node"]["packages"]

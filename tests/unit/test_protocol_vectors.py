@@ -15,20 +15,20 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
-from federation.chain import chain_start, seal_message
-from federation.clock import HybridClock, wall_ms_of
-from federation.codec import Write
-from federation.conflicts import DueConflict, conflict_record
-from federation.domains import DomainDeclaration, declare_domain
-from federation.identifiers import Identity, Key, Lane, Origin, StreamId
-from federation.merge import etag_of
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.root_succession import genesis_message
-from federation.state import State
+from federation.events.chain import chain_start, seal_message
+from federation.events.clock import HybridClock, wall_ms_of
+from federation.events.codec import Write
+from federation.events.identifiers import Identity, Key, Lane, Origin, StreamId
+from federation.events.merge import etag_of
+from federation.rules.root_succession import genesis_message
+from federation.state.conflicts import DueConflict, conflict_record
+from federation.state.state import State
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2
-from trust.keys import Ed25519Verifier
 
 PROTOCOL = Path(__file__).resolve().parents[2] / "docs" / "protocol.md"
 

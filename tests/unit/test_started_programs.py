@@ -12,8 +12,8 @@ import pytest
 from controller.config.sections import ControllerConfig, ControllerSection, LogSection, TrustSection
 from controller.eventlog.child_process import run_module
 from controller.replica.configured_log import open_log
-from nodeagent.errors import StateDirUnusable
-from nodeagent.statedir import StateDir
+from souverix.node.errors import StateDirUnusable
+from souverix.node.storage.statedir import StateDir
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -23,16 +23,7 @@ UNSAFE_START = re.compile(
 )
 
 #: What is installed on hosts, or starts such programs.
-SHIPPED = (
-    "controller",
-    "nodeagent",
-    "console",
-    "souverixctl",
-    "fleetsim",
-    "deploy",
-    "packaging",
-    "examples",
-)
+SHIPPED = ("controller", "souverix", "deploy", "tools/lab", "tools/demo")
 
 
 def test_python_is_never_started_with_the_working_directory_on_its_path() -> None:
@@ -46,9 +37,9 @@ def test_python_is_never_started_with_the_working_directory_on_its_path() -> Non
 async def test_a_child_process_ignores_a_module_in_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "settings.py").write_text("print('planted')")
+    (tmp_path / "souverix.py").write_text("print('planted')")
     monkeypatch.chdir(tmp_path)
-    assert await run_module("settings.toml_file") == b""
+    assert await run_module("souverix.settings.toml_file") == b""
 
 
 def test_an_agent_makes_an_existing_state_directory_private(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from controller.eventlog.archive.segment import (
 )
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import CommitAt
-from trust.durable_files import drafts_in, sync_directory, write_durably
+from souverix.trust.durable_files import drafts_in, sync_directory, write_durably
 
 SUFFIX = ".segment"
 LOCK_FILE = ".shortening.lock"

@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from trust.durable_files import write_durably
+from souverix.trust.durable_files import write_durably
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,8 +4,8 @@ The header names the log, the offsets, and the chain's hashes before the first a
 follows, with the sizes of the commits and then the commits. The hashes in between are not stored. A reader computes
 them from the first hash, and must arrive at the last one. So every read proves that the commits belong to the log.
 
-A *shortened* segment lacks old events (`federation/retention.py`). Its place in the chain is the same, but the hashes
-in between cannot be computed any more. Its header has the SHA-256 of the content instead.
+A *shortened* segment lacks old events (`federation/storage/retention.py`). Its place in the chain is the same, but the
+hashes in between cannot be computed any more. Its header has the SHA-256 of the content instead.
 """
 
 from __future__ import annotations

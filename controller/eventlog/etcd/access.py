@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 
 from controller.eventlog.etcd.errors import EtcdRefused
-from settings.addresses import host_of, is_loopback
+from souverix.settings.addresses import host_of, is_loopback
 
 
 @dataclass(frozen=True, slots=True)

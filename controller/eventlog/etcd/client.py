@@ -13,7 +13,7 @@ from controller.eventlog.etcd.connection import TRY_TIMEOUT_S, Connection
 from controller.eventlog.etcd.errors import EtcdRefused
 from controller.eventlog.etcd.lease import Lease, now_s
 from controller.eventlog.etcd.watch import watch
-from etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 
 def prefix_end(prefix: bytes) -> bytes:

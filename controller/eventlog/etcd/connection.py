@@ -29,8 +29,8 @@ from controller.eventlog.etcd.errors import (
     TokenStale,
     translate,
 )
-from etcdrpc import etcdrpc_pb2 as pb
-from etcdrpc import etcdrpc_pb2_grpc as rpc
+from souverix.etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
 
 CONNECT_TIMEOUT_S = 1.0
 """Time limit for one member to prove that it is alive. A dead or hung member must not use up the lease (commonly 5 s)

@@ -25,7 +25,7 @@ from controller.eventlog.etcd.errors import (
     TokenStale,
     translate,
 )
-from etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 PINGS_PER_TTL = 3
 """Pings per time to live: two may fail before the lease is in danger."""

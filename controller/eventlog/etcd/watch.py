@@ -31,7 +31,7 @@ from controller.eventlog.etcd.errors import (
     TokenStale,
     translate,
 )
-from etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 QUIET_S = 3.0
 """Silence after which the client asks the member for a sign of life."""

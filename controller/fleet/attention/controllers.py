@@ -24,12 +24,12 @@ from controller.fleet.twin.hops import (
     recorded_down_since_ms,
     speakers,
 )
-from federation.bounds import STREAM_SEALED
-from federation.chain import key_id_of
-from federation.clock import wall_ms_of
-from federation.identifiers import Key
-from federation.names import is_stranded
-from federation.state import State
+from federation.events.chain import key_id_of
+from federation.events.clock import wall_ms_of
+from federation.events.identifiers import Key
+from federation.rules.bounds import STREAM_SEALED
+from federation.state.names import is_stranded
+from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2
 

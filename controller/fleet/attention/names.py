@@ -1,4 +1,4 @@
-"""Conditions about ids that were given twice (see `federation.names`). Each names the way out."""
+"""Conditions about ids that were given twice (see `federation.state.names`). Each names the way out."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from controller.fleet.attention.conditions import Condition, Judgement, Kind, Severity
 from controller.fleet.facts import Facts, body_of, exists, home_of, state_of
-from federation.names import clash_key, is_declined
+from federation.state.names import clash_key, is_declined
 from souverix.internal.v1 import facts_pb2
 
 

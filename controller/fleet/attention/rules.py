@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Final, NamedTuple
 
 from controller.fleet.attention.conditions import Kind, Severity
-from settings.declaration import at_least
+from souverix.settings.declaration import at_least
 
 #: Weights of kinds; 10 is normal. Threats to the control of the fleet come first, then nodes that cannot be trusted,
 #: then nodes with faults, and announcements last.

@@ -14,8 +14,8 @@ from typing import Final
 
 from controller.fleet.attestation.statement import Measurements, digest_text
 from controller.fleet.facts import timestamp
+from souverix.trust.agent_proofs import extended
 from souverix.v1 import attestation_pb2, node_pb2
-from trust.agent_proofs import extended
 
 #: The register of the files that the operator named. Updates change it file by file.
 FILES: Final = "files"

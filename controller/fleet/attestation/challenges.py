@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from controller.fleet.attestation.statement import StatementRefused
-from trust.agent_proofs import Speaker
+from souverix.trust.agent_proofs import Speaker
 
 #: How long a challenge is valid, in seconds: enough for a satellite link and a slow host that measures itself.
 CHALLENGE_TTL_S: Final = 30.0

@@ -22,7 +22,7 @@ from controller.fleet.attestation.baseline import (
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import Evidence
 from controller.fleet.facts import Facts, state_of
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import attestation_pb2
 

@@ -16,7 +16,7 @@ from controller.fleet.attestation.states import Evidence, Integrity, moved
 from controller.fleet.facts import Facts, body_of, exists, home_of, some_of
 from controller.fleet.lifecycle.stages import TRANSITIONS, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2
 
 #: Share of the validity time after which a verification is recorded again.

@@ -12,9 +12,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from federation.chain import Verifier
+from federation.events.chain import Verifier
 from souverix.agent.v1 import nodelink_pb2
-from trust.agent_proofs import DIGEST_BYTES, SOFTWARE_SCHEME, Speaker, extended, statement_message
+from souverix.trust.agent_proofs import (
+    DIGEST_BYTES,
+    SOFTWARE_SCHEME,
+    Speaker,
+    extended,
+    statement_message,
+)
 
 #: Most registers of a statement. A TPM has 24.
 MAX_REGISTERS: Final = 32

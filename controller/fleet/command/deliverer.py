@@ -24,7 +24,7 @@ from controller.fleet.command.delivery import (
     advance,
 )
 from controller.fleet.command.messages import CommandForNodes
-from federation.backoff import Backoff
+from federation.sync.backoff import Backoff
 
 #: Most commands that are sent to one node and not answered yet. This is below the agent's own queue limit, so that the
 #: agent does not refuse commands, and enough to use a satellite link fully.

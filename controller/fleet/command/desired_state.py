@@ -31,7 +31,7 @@ from controller.fleet.twin.effective import (
     policy_to_follow,
 )
 from federation.errors import InvalidWrite
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, domain_pb2, node_pb2
 
 PlannedUpdate = attestation_pb2.PlannedUpdate

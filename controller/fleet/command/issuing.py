@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from controller.fleet.facts import timestamp
 from federation.errors import InvalidWrite
-from federation.identifiers import is_valid_id
-from federation.proposal import MAX_EVENT_BYTES
+from federation.events.identifiers import is_valid_id
+from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 

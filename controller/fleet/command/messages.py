@@ -24,11 +24,11 @@ from controller.fleet.facts import (
     state_of,
     timestamp,
 )
-from federation.clock import wall_ms_of
-from federation.codec import Write
-from federation.identifiers import Key
-from federation.invalid_values import remove_invalid
-from federation.merge import etag_of
+from federation.events.clock import wall_ms_of
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.events.invalid_values import remove_invalid
+from federation.events.merge import etag_of
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 
 from controller.fleet.facts import exists, home_of, some_of
 from controller.fleet.twin.node_flags import LIVES_HERE
-from federation.authority import AuthorityTable
 from federation.errors import InvalidWrite, NotFound, OutOfReach
-from federation.scan import Scan
-from federation.state import State
+from federation.rules.authority import AuthorityTable
+from federation.state.scan import Scan
+from federation.state.state import State
 from souverix.v1 import command_pb2
 
 #: Most target nodes of one command. The largest zone has this many; larger commands are issued for one domain at a

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Final, NamedTuple
 
-from settings.declaration import above_zero, at_least
+from souverix.settings.declaration import above_zero, at_least
 
 
 class Mode(enum.IntEnum):

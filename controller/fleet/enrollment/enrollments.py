@@ -14,11 +14,11 @@ from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
 from controller.fleet.facts import Facts, body_of, domains_of, resource_name, timestamp
 from federation.errors import WrongState
-from federation.identifiers import Key
-from federation.state import Applied, State
+from federation.events.identifiers import Key
+from federation.state.state import Applied, State
 from souverix.internal.v1 import facts_pb2
+from souverix.trust.identity import Kind
 from souverix.v1 import enrollment_pb2
-from trust.identity import Kind
 
 ASPECT = "enrollment"
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from federation.errors import FederationError, WrongState
-from trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRefused
 
 
 class EnrollmentRefused(FederationError):

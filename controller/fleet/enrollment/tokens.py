@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import Facts, body_of, resource_name
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import enrollment_pb2
 

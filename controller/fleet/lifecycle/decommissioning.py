@@ -7,7 +7,7 @@ from typing import Final
 
 from controller.fleet.lifecycle.stages import Stage, stage_of
 from controller.fleet.lifecycle.transitions import CHECKLIST
-from federation.codec import Write
+from federation.events.codec import Write
 from souverix.v1 import lifecycle_pb2
 
 #: Stages that a node does not leave any more, except to another of them.

@@ -17,10 +17,10 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked
-from federation.clock import stamp_of
-from federation.codec import Write
-from federation.identifiers import Key
-from settings.declaration import one_of
+from federation.events.clock import stamp_of
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from souverix.settings.declaration import one_of
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 
 M = TypeVar("M", bound=Message)

@@ -23,12 +23,12 @@ from controller.fleet.revocation.targets import (
     subject_of_identity,
 )
 from controller.scheduling.deadline_queue import DeadlineQueue
-from federation.applied import Applied
-from federation.clock import wall_ms_of
-from federation.codec import Write
 from federation.errors import InvalidWrite
-from federation.identifiers import Key
-from federation.state import State
+from federation.events.clock import wall_ms_of
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.state.applied import Applied
+from federation.state.state import State
 from souverix.v1 import revocation_pb2
 
 #: Maximum number of revocations in force in one domain. If more certificates are compromised, replace the domain's

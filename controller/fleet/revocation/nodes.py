@@ -10,10 +10,10 @@ from controller.fleet.revocation.targets import (
     spec_of,
     subject_of_identity,
 )
-from federation.identifiers import Key
+from federation.events.identifiers import Key
+from souverix.trust.errors import NameInvalid
+from souverix.trust.identity import Identity, Kind
 from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
-from trust.errors import NameInvalid
-from trust.identity import Identity, Kind
 
 
 def certificate_owner(facts: Facts, domain: str, subject: str) -> tuple[str, str]:

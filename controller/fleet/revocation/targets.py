@@ -17,13 +17,13 @@ from cryptography import x509
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.errors import InvalidWrite, WrongState
-from federation.state import State
+from federation.state.state import State
+from souverix.trust.authority import BACKDATED, MAX_LEAF_LIFE
+from souverix.trust.certificates import fingerprint, identity_of, parse_der, parse_pem
+from souverix.trust.errors import CertificateRefused, NameInvalid
+from souverix.trust.identity import Kind, check_bearer_name
+from souverix.trust.renewal import MAX_RECOVERY
 from souverix.v1 import revocation_pb2
-from trust.authority import BACKDATED, MAX_LEAF_LIFE
-from trust.certificates import fingerprint, identity_of, parse_der, parse_pem
-from trust.errors import CertificateRefused, NameInvalid
-from trust.identity import Kind, check_bearer_name
-from trust.renewal import MAX_RECOVERY
 
 ASPECT: Final = "revocation"
 COLLECTION: Final = "revocations"

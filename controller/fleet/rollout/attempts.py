@@ -15,7 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.facts import Facts, body_of
 from controller.fleet.twin.configuration_drift import configuration_hash
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, node_pb2, rollout_pb2
 

@@ -13,7 +13,7 @@ from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.twin.change_rules import Level, freezes_above, levels_above
 from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
 from controller.fleet.twin.effective import versions_in
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, rollout_pb2
 

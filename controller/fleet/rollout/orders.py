@@ -9,7 +9,7 @@ import hashlib
 from typing import Final
 
 from controller.fleet.facts import Facts
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
 

@@ -13,16 +13,16 @@ from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from controller.features.supply.envelopes import SummaryKey
+from controller.features.supply.verdict import Judgement
 from controller.fleet.facts import Facts, body_of, exists, state_of, timestamp
-from controller.fleet.supply.artifact_verdict import Judgement
-from controller.fleet.supply.envelopes import SummaryKey
 from controller.fleet.supply.trust import effective_policy, trust_digest
-from federation.codec import Write
-from federation.identifiers import Key
-from federation.state import State
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.state.state import State
 from souverix.internal.v1 import event_pb2
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
-from trust.documents import sha256_digest
 
 
 def policy_name(domain: str) -> str:

@@ -14,9 +14,9 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
+from souverix.trust.certificates import check_time, extension_of, parse_der
+from souverix.trust.errors import CertificateRefused
 from souverix.v1 import supply_chain_pb2
-from trust.certificates import check_time, extension_of, parse_der
-from trust.errors import CertificateRefused
 
 #: Most certificates between signer and root, including the signer's.
 MAX_CHAIN: Final = 6

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from controller.fleet.facts import exists
-from federation.identifiers import Key
-from federation.state import State
+from federation.events.identifiers import Key
+from federation.state.state import State
 from souverix.v1 import artifact_pb2
 
 

@@ -19,12 +19,12 @@ from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.supply.certificates import BadChain, PublicKey, accepted_key
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
+from souverix.trust.certificates import parse_pem
+from souverix.trust.documents import sha256_digest
+from souverix.trust.errors import CertificateRefused
 from souverix.v1 import artifact_pb2
-from trust.certificates import parse_pem
-from trust.documents import sha256_digest
-from trust.errors import CertificateRefused
 
 #: Size of the cache of combined policies, keyed by their events. Every write of a desired version needs one.
 JOINED_KEPT: Final = 1024

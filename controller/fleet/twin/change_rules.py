@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 from controller.fleet.facts import Facts, body_of
 from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.effective import EffectiveState
-from federation.identifiers import Key
-from settings.time_windows import read_windows
+from federation.events.identifiers import Key
+from souverix.settings.time_windows import read_windows
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 
 #: Expected duration of an update of a node that has made none.

@@ -20,8 +20,8 @@ import rfc8785
 from google.protobuf.struct_pb2 import Struct, Value
 
 from federation.errors import InvalidWrite
+from souverix.trust.documents import document_of, sha256_digest
 from souverix.v1 import drift_pb2
-from trust.documents import document_of, sha256_digest
 
 #: Size of the cache for hashes, by the document's bytes. The same configuration is often declared for many nodes and
 #: reported by them. Larger documents are not cached, so that the cache stays below 4 MiB.

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from controller.fleet.connectivity.table import Measured
 from controller.fleet.facts import Facts, body_of, set_span, set_time
 from controller.fleet.twin.freshness import Freshness
-from federation.codec import Write
-from federation.identifiers import Key
+from federation.events.codec import Write
+from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2, node_pb2
 
 _LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)

@@ -25,12 +25,12 @@ from controller.fleet.twin.domain_rules import (
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.fleet.twin.node_flags import LIVES_HERE, may_be
-from federation.domains import strategy_of
 from federation.errors import NotFound
-from federation.identifiers import Key
-from federation.merge import etag_of
-from federation.scan import Scan
-from federation.transfers import authority_key
+from federation.events.identifiers import Key
+from federation.events.merge import etag_of
+from federation.state.scan import Scan
+from federation.writes.domains import strategy_of
+from federation.writes.transfers import authority_key
 from souverix.v1 import domain_pb2
 
 #: Aspects of a domain. The etag covers those that clients write.

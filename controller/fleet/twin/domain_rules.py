@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from controller.fleet.facts import Facts, authority_in, body_of
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import domain_pb2
 
 

@@ -49,7 +49,7 @@ from controller.fleet.twin.value_limits import (
     within_until_ms,
 )
 from controller.fleet.twin.versions import component_of, version_difference
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
 
 #: Score of one difference, by severity. A node with more severe differences ranks first. One difference of high

@@ -19,8 +19,8 @@ from controller.fleet.facts import Facts, body_of, exists, state_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.twin.configuration_drift import configuration_hash, spell_path
 from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, VERSION_FIELD
-from federation.codec import Write
-from federation.identifiers import Key
+from federation.events.codec import Write
+from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 
 #: What declares a part of the desired state: the node itself, or a policy.

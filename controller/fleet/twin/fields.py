@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.value_limits import check_value_limits
 from federation.errors import InvalidWrite
-from federation.identifiers import is_valid_id
-from settings.time_windows import read_windows
+from federation.events.identifiers import is_valid_id
+from souverix.settings.time_windows import read_windows
 from souverix.v1 import domain_pb2, drift_pb2, graph_pb2, node_pb2, policy_pb2
 
 #: Largest value that the log holds. Larger values are kept elsewhere and named by digest.

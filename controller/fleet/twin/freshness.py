@@ -28,8 +28,8 @@ from controller.fleet.twin.hops import (
     is_kept_open,
     recorded_down_since_ms,
 )
-from federation.data_policy import BLOBS, OBSERVATIONS, keeper_of
-from federation.state import State
+from federation.state.data_policy import BLOBS, OBSERVATIONS, keeper_of
+from federation.state.state import State
 from souverix.v1 import data_policy_pb2
 
 

@@ -12,10 +12,10 @@ from operator import itemgetter
 
 from controller.fleet.facts import domains_of
 from controller.fleet.twin.updates import tells_installation
-from federation.applied import Applied
-from federation.codec import Write
-from federation.identifiers import Key
-from federation.state import State
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.state.applied import Applied
+from federation.state.state import State
 
 #: Transitions kept for each node and aspect: a month for a node that connects and disconnects daily, about 20 KiB.
 MAX_TRANSITIONS = 64

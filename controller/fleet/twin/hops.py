@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from controller.fleet.connectivity.peer_links import PeerLinkState
 from controller.fleet.facts import Facts, arrived_ms, effective_ms
-from federation.authority import AuthorityTable
-from federation.identifiers import Key
+from federation.events.identifiers import Key
+from federation.rules.authority import AuthorityTable
 from souverix.v1 import authority_pb2
 
 #: Aspect that holds the state of a link between controllers.

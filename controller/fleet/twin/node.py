@@ -41,12 +41,12 @@ from controller.fleet.twin.connectivity import (
     reported_until_ms,
 )
 from controller.fleet.twin.freshness import Freshness
-from federation.codec import Write
-from federation.identifiers import Key
-from federation.invalid_values import MAX_SPAN_SECONDS
-from federation.merge import Siblings
-from federation.state import State
-from federation.table import Aspects
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.events.invalid_values import MAX_SPAN_SECONDS
+from federation.events.merge import Siblings
+from federation.state.state import State
+from federation.state.table import Aspects
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attestation_pb2, authority_pb2, node_pb2, supply_chain_pb2
 

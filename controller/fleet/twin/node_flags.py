@@ -5,8 +5,8 @@ the nodes that it needs.
 from __future__ import annotations
 
 from controller.fleet.lifecycle.evidence import is_at_rest
-from federation.state import State
-from federation.table import Aspects
+from federation.state.state import State
+from federation.state.table import Aspects
 from souverix.v1 import lifecycle_pb2, node_pb2
 
 #: The node exists in this domain and lives there.

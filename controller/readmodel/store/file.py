@@ -22,10 +22,10 @@ from controller.eventlog.disk import is_refusal
 from controller.fleet.twin.history import Transitions, newest
 from controller.fleet.twin.node_flags import mark_of
 from controller.readmodel.store.connections import Connections
-from federation.checkpoint import Parts
-from federation.codec import EventDecoder, Write
-from federation.stored_writes import pack_aspects, pack_history, unpack_history
-from federation.table import Aspects
+from federation.events.codec import EventDecoder, Write
+from federation.state.table import Aspects
+from federation.storage.checkpoint import Parts
+from federation.storage.stored_writes import pack_aspects, pack_history, unpack_history
 
 #: A good ratio at about 10 µs for each row. Higher levels cost more than they gain.
 LEVEL = 3

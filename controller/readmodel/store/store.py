@@ -25,14 +25,14 @@ from controller.eventlog.errors import HashUnknown
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.connections import StoreDamaged
 from controller.readmodel.store.file import COOLED_KINDS, Batch, Cut, Grounds, StoreFile
-from federation.applied import Applied
-from federation.checkpoint import CheckpointRecorder
-from federation.codec import ASPECTS, Write
 from federation.errors import CorruptStore
-from federation.restoring import restore
-from federation.state import State
-from federation.stored_writes import unpack_aspects, unpack_history
-from federation.table import Aspects
+from federation.events.codec import ASPECTS, Write
+from federation.state.applied import Applied
+from federation.state.state import State
+from federation.state.table import Aspects
+from federation.storage.checkpoint import CheckpointRecorder
+from federation.storage.restoring import restore
+from federation.storage.stored_writes import unpack_aspects, unpack_history
 
 _log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Exports one bundle, in one or more volumes. `federation/bundles.py` selects the events, and `airgap` writes the
+"""Exports one bundle, in one or more volumes. `federation/sync/bundles.py` selects the events, and `airgap` writes the
 format.
 """
 
@@ -13,7 +13,6 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from airgap.writer import BundleWriter
 from controller.replica.blobs import ValueStore, ValueStoreError
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
@@ -21,13 +20,14 @@ from controller.scheduling.tasks import end
 from controller.sync.blobs import named_by
 from controller.sync.bundle.payloads import PayloadChoice
 from controller.sync.bundle.peers import BundlePeer
-from federation.bundles import Selection, positions
-from federation.chain import Signer
-from federation.codec import stream_to_message
-from federation.data_policy import BLOBS, keeper_of
-from federation.identifiers import Lane, StreamId
-from payloads.transfers import Payloads
+from federation.events.chain import Signer
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Lane, StreamId
+from federation.state.data_policy import BLOBS, keeper_of
+from federation.sync.bundles import Selection, positions
+from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2, sync_pb2
+from souverix.payloads.transfers import Payloads
 
 #: Bytes of the log read at once, as in a sync session.
 READ_BYTES = 1024 * 1024

@@ -19,8 +19,6 @@ from typing import NamedTuple
 import grpc
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from airgap.errors import BundleRefused, Reason
-from airgap.reader import BundleReader
 from controller.errors.exceptions import ServiceError
 from controller.replica.blobs import ValueStore, ValueStoreError
 from controller.replica.journal import Committed
@@ -30,19 +28,21 @@ from controller.scheduling.tasks import finish
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.own_streams import OwnStreams
 from controller.sync.bundle.peers import BundlePeer, RingKeys, link_with, peer_of
-from federation.bundles import Follower, Reread, Standing, held_positions
-from federation.clock import wall_ms_of
-from federation.codec import stream_from_message, stream_to_message
 from federation.errors import InvalidWrite
-from federation.link_scope import LinkScope
-from federation.name_claims import receive_on_link
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.root_succession import Difference
-from payloads.download import Piece, Pieces
-from payloads.errors import PayloadUnavailable
-from payloads.transfers import Payloads
+from federation.events.clock import wall_ms_of
+from federation.events.codec import stream_from_message, stream_to_message
+from federation.rules.root_succession import Difference
+from federation.sync.bundles import Follower, Reread, Standing, held_positions
+from federation.sync.link_scope import LinkScope
+from federation.sync.name_claims import receive_on_link
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import bundle_pb2, event_pb2
+from souverix.payloads.download import Piece, Pieces
+from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, payload_pb2
 
 #: Number of proposals in progress at once: the next ones are verified while the log writes the last one.
@@ -418,7 +418,7 @@ def _count(taken: Iterable[_Taken], result: controller_pb2.ImportResult) -> None
 
 
 async def _beyond(pieces: Pieces, digest: str, held_bytes: int) -> Pieces:
-    """Yields pieces of a payload without its first `held_bytes` bytes (`payloads.download.Source`)."""
+    """Yields pieces of a payload without its first `held_bytes` bytes (`souverix.payloads.download.Source`)."""
     async for piece in pieces:
         yield piece._replace(data=piece.data[max(0, held_bytes - piece.offset) :])
 

@@ -12,13 +12,13 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from federation.bundles import held_positions
-from federation.codec import stream_from_message, stream_to_message
 from federation.errors import InvalidWrite
-from federation.identifiers import StreamId
-from federation.state import State
+from federation.events.codec import stream_from_message, stream_to_message
+from federation.events.identifiers import StreamId
+from federation.state.state import State
+from federation.sync.bundles import held_positions
 from souverix.internal.v1 import bundle_pb2, sync_pb2
-from trust.durable_files import write_durably
+from souverix.trust.durable_files import write_durably
 
 _log = logging.getLogger(__name__)
 

@@ -13,9 +13,10 @@ import grpc
 
 from controller.errors.exceptions import JournalClosed, ServiceError, WriteOutcomeUnknown
 from controller.replica.replica import Replica
-from federation.chain import REMOVED, extend, leads_to_seal
-from federation.codec import stream_from_message
-from federation.fork_search import (
+from federation.events.chain import REMOVED, extend, leads_to_seal
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import StreamId
+from federation.sync.fork_search import (
     PeerPosition,
     Reading,
     chain_hash_at,
@@ -23,8 +24,7 @@ from federation.fork_search import (
     last_in_common,
     peer_position,
 )
-from federation.identifiers import StreamId
-from federation.repair import truncate
+from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from controller.fleet.twin.effective import effective_state_of_all, policies_alo
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from federation.errors import NotFound
-from payloads.transfers import Payloads
+from souverix.payloads.transfers import Payloads
 from souverix.v1 import payload_pb2
 
 #: Leaves out all payloads that are not named.

@@ -7,16 +7,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
-from airgap.layout import AUDITORS
 from controller.config.sections import ControllerConfig, ParentSection
 from controller.replica.children import refused_children
-from federation.chain import key_id_of
 from federation.errors import NotFound, WrongState
-from federation.identifiers import Lane, StreamId
-from federation.keys import KeyRing
-from federation.link_scope import LinkScope
-from federation.session_settings import PeerRole
-from federation.state import State
+from federation.events.chain import key_id_of
+from federation.events.identifiers import Lane, StreamId
+from federation.rules.keys import KeyRing
+from federation.state.state import State
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from souverix.formats.bundle.layout import AUDITORS
 
 
 class Scope(Protocol):
@@ -89,7 +89,7 @@ def link_with(config: ControllerConfig, state: State, controller: str) -> LinkSc
 
 class RingKeys:
     """The keys of controllers, as granted by control facts, and the parent's key from the configuration
-    (`airgap.reader.ExporterKeys`).
+    (`souverix.formats.bundle.reader.ExporterKeys`).
     """
 
     def __init__(self, ring: KeyRing, parent: ParentSection | None) -> None:

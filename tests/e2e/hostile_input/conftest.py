@@ -10,11 +10,11 @@ from dataclasses import dataclass
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
 from souverix.v1 import controller_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, lane_of
 from tests.e2e.hostile_input.played_child import Forger, HostileChild
+from tools.lab.clients import DEADLINE_S, Clients, lane_of
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ROOT = "region-a"
 HOSTILE = "edge-zone-h1"

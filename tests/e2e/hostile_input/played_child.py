@@ -12,11 +12,11 @@ from typing import Any, Self
 import grpc
 
 from controller.pki.signing import Ed25519Signer
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2, sync_pb2_grpc
 from souverix.v1 import policy_pb2
-from tests.e2e.clients import DEADLINE_S
 from tests.federation_fixture import MemoryController
+from tools.lab.clients import DEADLINE_S
 
 
 class HostileChild:

@@ -21,8 +21,8 @@ from souverix.v1 import (
     policy_pb2,
     signing_key_pb2,
 )
-from tests.e2e.clients import DEADLINE_S, PRINCIPAL, reason_of
 from tests.e2e.hostile_input.conftest import ROOT, Attacked
+from tools.lab.clients import DEADLINE_S, PRINCIPAL, reason_of
 
 METHODS = [
     method

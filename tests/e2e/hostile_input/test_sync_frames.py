@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from federation.clock import stamp_of
+from federation.events.clock import stamp_of
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import controller_pb2
-from tests.e2e.clients import DEADLINE_S, wait_until
 from tests.e2e.hostile_input.conftest import HOSTILE, HOSTILE_CONTROL, ROOT, Attacked
 from tests.e2e.hostile_input.played_child import HostileChild, changed
+from tools.lab.clients import DEADLINE_S, wait_until
 
 
 def _goodbye(child: HostileChild, reason: sync_pb2.GoodbyeReason) -> str:

@@ -4,17 +4,17 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import fleet as under_test
-from benchmarks import fleet_log
-from benchmarks.fleet import fleet
-from benchmarks.fleet_log import write_fleet_log
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.fleet.twin.domain import nodes_in
 from controller.pki.signing import Ed25519Signer
-from federation.identifiers import Identity
-from federation.state import State
+from federation.events.identifiers import Identity
+from federation.state.state import State
 from souverix.internal.v1 import event_pb2
-from trust.keys import Ed25519Verifier
+from souverix.trust.keys import Ed25519Verifier
+from tools.benchmarks import fleet as under_test
+from tools.benchmarks import fleet_log
+from tools.benchmarks.fleet import fleet
+from tools.benchmarks.fleet_log import write_fleet_log
 
 NOW_S = 1_800_000_000
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks.hostile import ACCEPTED, IDENTICAL, KINDS, SEED, Harmed, attack
-from benchmarks.mutations import mutated
+from tests.hostile.attack import ACCEPTED, IDENTICAL, KINDS, SEED, Harmed, attack
+from tests.hostile.mutations import mutated
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -44,7 +44,7 @@ def test_hostile_input_does_no_harm(name: str, count: int, tmp_path: Path) -> No
 def test_a_signature_that_is_not_checked_is_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.fleet.supply.artifact_verdict.signed_by", lambda *_: True)
+    monkeypatch.setattr("controller.features.supply.verdict.signed_by", lambda *_: True)
     with KINDS["envelope"].target(tmp_path) as target, pytest.raises(Harmed, match="for genuine"):
         attack("envelope", target, SEED, 100)
 
@@ -54,11 +54,11 @@ def test_a_signature_that_is_not_checked_is_noticed(
     ("kind", "unchecked", "instead"),
     [
         # A node is shown live that did not prove itself, or whose backlog is not what it recorded.
-        ("link", "benchmarks.hostile_links.Ed25519Verifier.verify", lambda *_: True),
+        ("link", "tests.hostile.links.Ed25519Verifier.verify", lambda *_: True),
         ("link", "controller.nodelink.staging.Staging.check_end", lambda *_: None),
         ("deposit", "controller.nodelink.staging.Staging.check_custody", lambda *_: None),
         ("token", "jwt.api_jws.PyJWS._verify_signature", lambda *_, **__: None),
-        ("token", "trust.tokens._end", lambda *_: NOW),
+        ("token", "souverix.trust.tokens._end", lambda *_: NOW),
         ("enrollment", "controller.fleet.enrollment.tokens.check_open", lambda *_: None),
         ("enrollment", "controller.fleet.enrollment.tokens.hmac.compare_digest", lambda *_: True),
     ],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from benchmarks.hostile_links import judge, mutations, says_the_same
+from tests.hostile.links import judge, mutations, says_the_same
 
 SEED = 35
 CASES = 10_000

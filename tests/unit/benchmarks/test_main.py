@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks import __main__ as runner
-from benchmarks.report import report
+from tools.benchmarks import __main__ as runner
+from tools.benchmarks.report import report
 
 
 @pytest.fixture

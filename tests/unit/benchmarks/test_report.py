@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks.report import line, percentile, report, rounded
+from tools.benchmarks.report import line, percentile, report, rounded
 
 
 def test_report_holds_medians_and_the_ratio_to_the_first_baseline() -> None:

@@ -5,12 +5,12 @@ from collections import Counter
 
 import pytest
 
-from benchmarks import zone_log
-from benchmarks.workload import MIX, facts, values
 from controller.eventlog.port import EMPTY_HASH, Head
-from federation.codec import ASPECTS
+from federation.events.codec import ASPECTS
 from souverix.internal.v1 import event_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
+from tools.benchmarks import zone_log
+from tools.benchmarks.workload import MIX, facts, values
 
 
 def test_the_same_seed_makes_the_same_facts() -> None:

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from console import live
-from console.app import MAX_MADE, Console, Renderer, local
+from souverix.client import AsyncClient, Context, Refused, StatusCode
+from souverix.console import live
+from souverix.console.app import MAX_MADE, Console, Renderer, local
 from souverix.v1 import conflict_pb2
-from souverix_client import AsyncClient, Context, Refused, StatusCode
 
 CONFLICTS = "/domains/global/conflicts"
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from google.protobuf.json_format import ParseDict
 
-from console.comparison import compare
+from souverix.console.pages.comparison import compare
 from souverix.v1 import node_pb2
 
 POLICY = "domains/zone/policies/base"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from console.domains import unusual
+from souverix.console.pages.domains import unusual
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import httpx
 
-from console.app import Console, Renderer
-from console.doors import KeyDoor, application
-from console.hand_over import HandOver
-from console.sessions import Sessions
-from console.sign_in import SignInDoor
-from souverix_client import AsyncClient, Context
+from souverix.client import AsyncClient, Context
+from souverix.console.app import Console, Renderer
+from souverix.console.doors import KeyDoor, application
+from souverix.console.hand_over import HandOver
+from souverix.console.sessions import Sessions
+from souverix.console.sign_in import SignInDoor
 
 
 async def test_a_browser_can_open_two_consoles() -> None:

@@ -6,9 +6,9 @@ from datetime import UTC, datetime
 
 from markupsafe import Markup
 
-from console.charts import trend
-from console.lag import LagView, Stretch, stretches
-from console.words import span
+from souverix.console.pages.charts import trend
+from souverix.console.pages.lag import LagView, Stretch, stretches
+from souverix.console.words import span
 from souverix.v1 import domain_pb2
 
 #: A full hour.

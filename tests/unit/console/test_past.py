@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from console.past import in_present, keep_time
+from souverix.console.past import in_present, keep_time
 
 AT = "2026-12-24T08:00"
 KEPT = "at=2026-12-24T08%3A00"

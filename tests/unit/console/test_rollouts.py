@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from console.rollouts import may_begin_unheard
+from souverix.console.pages.rollouts import may_begin_unheard
 from souverix.v1.rollout_pb2 import RolloutDomain, RolloutTokens
 
 

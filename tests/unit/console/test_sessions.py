@@ -8,11 +8,11 @@ import time
 import httpx
 import pytest
 
-from console import sessions
-from console.app import Renderer
-from console.oidc import Provider, Tokens
-from console.sessions import Sessions
-from souverix_client import Context
+from souverix.client import Context
+from souverix.console import sessions
+from souverix.console.app import Renderer
+from souverix.console.oidc import Provider, Tokens
+from souverix.console.sessions import Sessions
 
 
 def signed_in(person: str, token: str = "", life_s: float = 600) -> Tokens:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from console.main import EXIT_CONFIG, main
-from console.settings import load_settings
+from souverix.console.main import EXIT_CONFIG, main
+from souverix.console.settings import load_settings
 
 LOCAL = "127.0.0.1:8443"
 TLS = '[tls]\ncertificate = "console.pem"\nkey = "console.key"\n'

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from console.topology import MAX_DOMAINS, arrange
+from souverix.console.pages.topology import MAX_DOMAINS, arrange
 from souverix.v1.domain_pb2 import Domain
 
 

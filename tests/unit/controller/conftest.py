@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from controller.api import attention as attention_service
-from controller.api import watching
+from controller.features.attention import api as attention_service
+from controller.features.attention import feed as attention_feed
+from controller.features.attention import reconciler as attention
+from controller.features.lifecycle import quarantine
+from controller.features.lifecycle.reconciler import LifecycleReconciler
 from controller.nodelink import connectivity
-from controller.reconcilers import attention, attention_feed, quarantine
-from controller.reconcilers.lifecycle import LifecycleReconciler
 from controller.replica import files_beside_log
+from controller.rpc import watching
 
 #: Intervals that affect only how soon something is noticed.
 PAUSES_S: tuple[tuple[object, str, float], ...] = (

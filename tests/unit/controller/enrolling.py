@@ -13,17 +13,17 @@ from typing import Any
 from controller.app import running
 from controller.config.file import load_config
 from controller.replica.replica import Replica
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from nodeagent.joining import Issued, Pinned
 from souverix.agent.v1 import join_pb2
+from souverix.node.link.joining import Issued, Pinned
+from souverix.trust.authority import new_request
+from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.files import write_identity, write_roots
+from souverix.trust.keys import TlsKey, to_pem
 from souverix.v1 import audit_pb2, enrollment_pb2
-from tests.stubs import Stub
 from tests.unit.controller.live_controllers import until
-from trust.authority import new_request
-from trust.channels import ClientTls, open_channel
-from trust.files import write_identity, write_roots
-from trust.keys import TlsKey, to_pem
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.stubs import Stub
 
 DOMAIN = "global"
 PLAN = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")

@@ -12,17 +12,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from controller.api.audit import AuditService
-from controller.api.calls import RefusalAudit
-from controller.api.conflicts import ConflictService
-from controller.api.controllers import ControllerService
-from controller.api.domain_lag import DomainLags
-from controller.api.domains import DomainMethods
-from controller.api.rollout_reports import RolloutReports
-from controller.api.rollouts import RolloutMethods
-from controller.api.services import LocalCalls, Part, Services
-from controller.api.signing_keys import SigningKeyService
-from controller.api.unapplied_batches import UnappliedBatchMethods
 from controller.auth.caller import Caller
 from controller.config.sections import (
     ControllerConfig,
@@ -33,21 +22,32 @@ from controller.config.sections import (
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.port import Log
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.features.audit.api import AuditService
+from controller.features.conflicts.api import ConflictService
+from controller.features.domains.api import DomainMethods
+from controller.features.domains.lag_api import DomainLags
+from controller.features.domains.lag_recorder import LagRecorder
+from controller.features.domains.node_counts import NodeCountRecorder
+from controller.features.peers.api import ControllerService
+from controller.features.peers.reconciler import FederationReconciler
+from controller.features.peers.signing_keys import SigningKeyService
+from controller.features.peers.unapplied_batches import UnappliedBatchMethods
+from controller.features.rollouts.api import RolloutMethods
+from controller.features.rollouts.reports import RolloutReports
 from controller.pki.signing import Ed25519Signer
-from controller.reconcilers.federation import FederationReconciler
-from controller.reconcilers.lag_recorder import LagRecorder
-from controller.reconcilers.node_counts import NodeCountRecorder
 from controller.replica.replica import Replica
+from controller.rpc.calls import RefusalAudit
+from controller.rpc.services import LocalCalls, Part, Services
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.links import Links, PeerView
-from federation.bounds import KnownInvalidations
-from federation.domains import DomainDeclaration, declare_domain
-from federation.identifiers import Key
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.root_succession import succeed
-from payloads.files import PayloadStore
-from payloads.transfers import Payloads
+from federation.events.identifiers import Key
+from federation.rules.bounds import KnownInvalidations
+from federation.rules.root_succession import succeed
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.transfers import Payloads
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, rollout_pb2, signing_key_pb2
 from tests.federation_fixture import ROOT, genesis_of
 

@@ -18,23 +18,23 @@ from click.testing import CliRunner
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from benchmarks.client import create_nodes, node_ids
 from controller.app import running
 from controller.auth.methods import CONTRACT
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
+from controller.features.supply.sbom_index import LiveSboms
 from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from controller.pki.signing import Ed25519Signer
-from controller.reconcilers.sbom_index import LiveSboms
 from controller.replica.journal import Journal
 from controller.replica.patient_commits import Duty
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
+from souverix.trust.passing_conditions import may_pass
 from souverix.v1 import node_pb2
-from tests.e2e.clients import DEADLINE_S, Clients, wait_until
 from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
 from tests.unit.controller.sync.tree import until
-from trust.passing_conditions import may_pass
+from tools.benchmarks.client import create_nodes, node_ids
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 

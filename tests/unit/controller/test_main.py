@@ -134,7 +134,7 @@ def test_an_unknown_log_level_is_refused_with_the_known_ones(made: Path) -> None
 @pytest.mark.parametrize(
     ("module", "needless"),
     [
-        ("controller.main", {"controller.app", "controller.backup", "numpy"}),
+        ("controller.main", {"controller.app", "controller.features.backup", "numpy"}),
         # Only some configurations need them.
         ("controller.app", {"httpx", "obstore", "opentelemetry", "prometheus_client"}),
     ],

@@ -12,16 +12,21 @@ from typing import Any, NamedTuple
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
-from console.app import Console, Renderer
 from controller.app import running
 from controller.config.file import load_config
-from deploy.local_federation import LocalFederation
-from federation.invalid_values import MAX_SECONDS, MAX_SPAN_SECONDS, MIN_SECONDS, remove_invalid
+from federation.events.invalid_values import (
+    MAX_SECONDS,
+    MAX_SPAN_SECONDS,
+    MIN_SECONDS,
+    remove_invalid,
+)
+from souverix.client import AsyncClient, ClientError, Context
+from souverix.console.app import Console, Renderer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2, policy_pb2
-from souverix_client import AsyncClient, ClientError, Context
-from tests.e2e.clients import DEADLINE_S
 from tests.unit.controller.test_printed_lines import ROOT, ZONE, Operated
+from tools.lab.clients import DEADLINE_S
+from tools.lab.federation import LocalFederation
 
 
 class Odd(NamedTuple):

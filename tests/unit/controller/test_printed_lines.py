@@ -18,13 +18,13 @@ from controller.app import running
 from controller.config.file import load_config
 from controller.fleet.facts import timestamp
 from controller.replica.replica import Replica
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from federation.identifiers import Key
+from federation.events.identifiers import Key
+from souverix.cli.errors import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2
-from souverixctl.errors import ExitCode
-from tests.e2e.clients import DEADLINE_S
-from tests.unit.souverixctl.scripted import Ran, ctl
+from tests.unit.cli.scripted import Ran, ctl
+from tools.lab.clients import DEADLINE_S
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ZONE = "edge-a1"
 ADMIN, OPERATOR = "user:root", "user:bob"

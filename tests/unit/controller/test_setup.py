@@ -10,9 +10,9 @@ from click.testing import CliRunner, Result
 
 from controller.config.file import load_config
 from controller.main import main
-from trust.errors import KeyUnreadable
-from trust.files import TrustFiles
-from trust.keys import read_signing_key, read_tls_key
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.files import TrustFiles
+from souverix.trust.keys import read_signing_key, read_tls_key
 
 PASSPHRASE = "a long passphrase"
 BEGIN = ("global", "--host", "192.0.2.1", "--trust-domain", "fleet.example", "--admin", "alice")

@@ -9,7 +9,7 @@ import pytest
 
 from controller.config.file import load_config
 from controller.config.sections import ControllerConfig
-from deploy.local_layout import DomainPlan, LocalLayout
+from tools.lab.layout import DomainPlan, LocalLayout
 
 pytestmark = pytest.mark.usefixtures("outside")
 

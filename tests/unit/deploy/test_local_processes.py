@@ -7,13 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from deploy.local_processes import (
-    MALLOC_CONF,
-    PORT_SHARES,
-    PORT_SPAN,
-    free_port,
-    start_process,
-)
+from tools.lab.processes import MALLOC_CONF, PORT_SHARES, PORT_SPAN, free_port, start_process
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -38,7 +32,7 @@ def test_no_port_is_given_twice_in_a_row_of_many() -> None:
 def test_processes_at_work_at_once_are_given_ports_of_different_shares() -> None:
     own = {free_port(()) for _ in range(50)}
     program = (
-        "from deploy.local_processes import free_port; print(*(free_port(()) for _ in range(50)))"
+        "from tools.lab.processes import free_port; print(*(free_port(()) for _ in range(50)))"
     )
     told = subprocess.run(
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True

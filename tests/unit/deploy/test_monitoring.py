@@ -15,8 +15,8 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from controller.telemetry.catalogue import METRICS
-from telemetry.settings import TelemetrySettings
-from telemetry.started import start
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.telemetry.started import start
 from tests.conftest import find_program
 from tests.processes import free_port
 

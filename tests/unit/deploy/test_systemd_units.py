@@ -13,7 +13,7 @@ import pytest
 
 from controller.config.file import load_config
 from controller.config.sections import ControllerConfig
-from nodeagent.settings import checked
+from souverix.node.settings import checked
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("outside")]
 
@@ -29,7 +29,7 @@ RESTRICTED = sorted({*UNITS.glob("*.service")} - {UNITS / "souverix-updates.serv
 REPLACE = """
 import sys
 from pathlib import Path
-from trust.files import write_file
+from souverix.trust.files import write_file
 for directory in map(Path, sys.argv[1:]):
     directory.mkdir(parents=True, exist_ok=True)
     write_file(directory / "identity.pem", b"new", private=True)
@@ -124,7 +124,7 @@ def test_an_agents_unit_lets_it_write_its_state_and_its_certificate(
     unit: Path, tmp_path: Path
 ) -> None:
     settings = unit.stem.replace("souverix-", "") + ".toml"
-    packaged = ROOT / "packaging" / "debian" / "conf" / settings
+    packaged = ROOT / "deploy" / "debian" / "conf" / settings
     files = checked(**tomllib.loads(packaged.read_text())).tls
     assert files is not None
     (start,) = re.findall(r"^ExecStart=(.*)$", unit.read_text(), re.MULTILINE)

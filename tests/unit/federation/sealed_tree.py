@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from federation.chain import chain_start, extend, seal
-from federation.codec import stream_to_message
-from federation.identifiers import Key, Lane, StreamId
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.state import State
+from federation.events.chain import chain_start, extend, seal
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.state.state import State
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import controller_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

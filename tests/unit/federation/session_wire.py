@@ -6,25 +6,16 @@ from collections import deque
 from collections.abc import Generator, Iterable
 from typing import Any
 
-from federation import fork_search
-from federation.codec import stream_from_message
-from federation.identifiers import Key
-from federation.name_claims import receive_on_link
-from federation.outbox import LogReading
-from federation.receipt import Receipt
-from federation.repair import adopt
-from federation.session import Session
-from federation.session_effects import (
-    Acknowledged,
-    Close,
-    Compare,
-    Effect,
-    Ingest,
-    Live,
-    Passed,
-    Send,
-)
-from federation.session_settings import PeerRole, Settings
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Key
+from federation.sync import fork_search
+from federation.sync.effects import Acknowledged, Close, Compare, Effect, Ingest, Live, Passed, Send
+from federation.sync.name_claims import receive_on_link
+from federation.sync.outbox import LogReading
+from federation.sync.session import Session
+from federation.sync.settings import PeerRole, Settings
+from federation.writes.receipt import Receipt
+from federation.writes.repair import adopt
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, read_on

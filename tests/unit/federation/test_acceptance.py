@@ -3,12 +3,13 @@ from __future__ import annotations
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.acceptance import PENDING_REASONS, adopt_genesis, judge_event, judge_run
-from federation.authority import AuthorityTable
-from federation.codec import Write, stream_from_message
-from federation.identifiers import Lane, Origin, StreamId
-from federation.keys import KeyRing
+from federation.events.codec import Write, stream_from_message
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, judge_event, judge_run
+from federation.rules.authority import AuthorityTable
+from federation.rules.keys import KeyRing
 from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, policy_pb2
 from tests.federation_fixture import (
     ROOT,
@@ -17,7 +18,6 @@ from tests.federation_fixture import (
     genesis_of,
     root_controller,
 )
-from trust.keys import Ed25519Verifier
 
 #: Of runs whose seal does not matter.
 SEAL = event_pb2.Seal()

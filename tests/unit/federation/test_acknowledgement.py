@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from federation.acknowledgement import Acknowledgements
-from federation.codec import stream_to_message
 from federation.errors import PeerError
-from federation.identifiers import Lane, StreamId
-from federation.inbox import Inbox
-from federation.link_scope import LinkScope
-from federation.outbox import Outbox
-from federation.session_settings import PeerRole
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Lane, StreamId
+from federation.sync.acknowledgement import Acknowledgements
+from federation.sync.inbox import Inbox
+from federation.sync.link_scope import LinkScope
+from federation.sync.outbox import Outbox
+from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import write_node

@@ -4,10 +4,10 @@ import itertools
 
 import pytest
 
-from federation.authority import AuthorityTable, Permission, Placement, next_record
-from federation.codec import Write
 from federation.errors import AuthorityError, OutOfReach, WrongState
-from federation.identifiers import Origin
+from federation.events.codec import Write
+from federation.events.identifiers import Origin
+from federation.rules.authority import AuthorityTable, Permission, Placement, next_record
 from souverix.v1 import authority_pb2
 
 #: domain -> (parent, controller)

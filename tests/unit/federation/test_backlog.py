@@ -1,7 +1,7 @@
 from __future__ import annotations
 
-from federation.backlog import RateMeter, StreamIndex, sync_debt
-from federation.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.rules.stream_index import RateMeter, StreamIndex, sync_debt
 
 
 def index() -> StreamIndex:

@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from federation.backoff import Backoff
+from federation.sync.backoff import Backoff
 
 
 def test_steps_double_up_to_the_longest() -> None:

@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.pki.signing import Ed25519Signer
-from federation.chain import chain_start, extend, seal
-from federation.codec import stream_from_message, stream_to_message
 from federation.errors import KeyNotInForce, NotFound, OutOfReach, WrongState
-from federation.identifiers import Key, Lane, StreamId
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.state import State
-from federation.stream_revocation import domain_below
+from federation.events.chain import chain_start, extend, seal
+from federation.events.codec import stream_from_message, stream_to_message
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.state.state import State
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from federation.writes.stream_revocation import domain_below
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import policy_pb2
 from tests.examples import examples

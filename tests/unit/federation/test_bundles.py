@@ -4,13 +4,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from federation.bundles import Follower, Selection, Standing, held_positions, positions
-from federation.codec import stream_from_message
 from federation.errors import InvalidWrite
-from federation.identifiers import Lane, StreamId
-from federation.link_scope import LinkScope
-from federation.receipt import Receipt
-from federation.session_settings import PeerRole
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Lane, StreamId
+from federation.sync.bundles import Follower, Selection, Standing, held_positions, positions
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
@@ -252,7 +252,7 @@ def test_what_is_read_again_is_taken_without_being_computed_again(
     def refuse(*_: object) -> bool:
         raise AssertionError("a chain or a seal was computed again")
 
-    monkeypatch.setattr("federation.run_verification.extend", refuse)
+    monkeypatch.setattr("federation.writes.run_verification.extend", refuse)
     monkeypatch.setattr(root.state.keys.verifier, "verify", refuse)
     new = [run for run in runs if run.seal.sequence > held_of(root, run)]
     assert len(new) >= 5

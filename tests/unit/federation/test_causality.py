@@ -3,8 +3,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from federation.causality import EMPTY, covers, join
-from federation.identifiers import Dot, Origin
+from federation.events.causality import EMPTY, covers, join
+from federation.events.identifiers import Dot, Origin
 
 A, B = Origin("a", 1), Origin("b", 1)
 

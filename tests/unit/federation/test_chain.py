@@ -5,9 +5,9 @@ import hashlib
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.chain import chain_start, extend, key_id_of, seal, seal_message
-from federation.identifiers import Lane, Origin, StreamId
-from trust.keys import Ed25519Verifier
+from federation.events.chain import chain_start, extend, key_id_of, seal, seal_message
+from federation.events.identifiers import Lane, Origin, StreamId
+from souverix.trust.keys import Ed25519Verifier
 
 STREAM = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.STATE)
 OTHERS = [

@@ -8,11 +8,11 @@ from functools import partial
 import pytest
 
 from controller.fleet.facts import digest_of, held_of
-from federation.applied import Applied
 from federation.errors import CorruptStore
-from federation.receipt import Receipt
-from federation.restoring import restore
-from federation.state import State
+from federation.state.applied import Applied
+from federation.state.state import State
+from federation.storage.restoring import restore
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from tests.federation_fixture import (
     ROOT,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from federation.child_limits import DAY_MS, ChildBudget, Limited, Measure, limit_of
-from federation.identifiers import Lane
+from federation.events.identifiers import Lane
+from federation.sync.child_limits import DAY_MS, ChildBudget, Limited, Measure, limit_of
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from tests.federation_fixture import ROOT, START_MS, MemoryController

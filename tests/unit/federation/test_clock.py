@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from federation.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of
+from federation.events.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of
 
 NOW = 1_700_000_000_000
 

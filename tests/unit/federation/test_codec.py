@@ -4,9 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from federation.causality import Context
-from federation.chain import REMOVED
-from federation.codec import (
+from federation.errors import InvalidWrite
+from federation.events.causality import Context
+from federation.events.chain import REMOVED
+from federation.events.codec import (
     ASPECTS,
     BACKLOG_KINDS,
     UNKNOWN_ASPECTS,
@@ -17,9 +18,8 @@ from federation.codec import (
     stream_from_message,
     stream_to_message,
 )
-from federation.errors import InvalidWrite
-from federation.identifiers import Dot, Lane, Origin, StreamId
-from federation.stored_writes import pack_writes, unpack_writes
+from federation.events.identifiers import Dot, Lane, Origin, StreamId
+from federation.storage.stored_writes import pack_writes, unpack_writes
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2, stream_pb2
 

@@ -1,9 +1,9 @@
 from __future__ import annotations
 
-from federation.codec import stream_from_message
-from federation.comparison import POSITIONS_A_FRAME, Comparison
-from federation.identifiers import Lane, StreamId
-from federation.proposal import Proposal
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Lane, StreamId
+from federation.sync.comparison import POSITIONS_A_FRAME, Comparison
+from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 

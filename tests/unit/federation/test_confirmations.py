@@ -6,9 +6,9 @@ import itertools
 
 import pytest
 
-from federation.confirmations import confirmations_due
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.state.confirmations import confirmations_due
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 

@@ -1,14 +1,14 @@
 from __future__ import annotations
 
-from federation.codec import Write
-from federation.conflicts import (
+from federation.events.codec import Write
+from federation.events.identifiers import Dot, Key, Origin
+from federation.events.merge import Precedence, Weight, conflict_id_of
+from federation.state.conflicts import (
     MAX_RECORDED_VALUES_BYTES,
     ConflictLedger,
     DueConflict,
     conflict_record,
 )
-from federation.identifiers import Dot, Key, Origin
-from federation.merge import Precedence, Weight, conflict_id_of
 
 KEY = Key("edge-a1", "policies/p1", "policy")
 ORIGINS = {name: Origin(name, 1) for name in "abcr"}

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from federation.credit import MAX_CREDIT_BYTES, Credit
 from federation.errors import PeerError
-from federation.handshake import CREDIT_BYTES
+from federation.sync.credit import MAX_CREDIT_BYTES, Credit
+from federation.sync.handshake import CREDIT_BYTES
 
 
 def test_nothing_may_be_sent_before_the_peer_granted_anything() -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from federation.bundles import Selection
-from federation.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, keeper_of
-from federation.identifiers import Key, Lane
-from federation.link_scope import LinkScope
-from federation.session_settings import PeerRole
+from federation.events.identifiers import Key, Lane
+from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, keeper_of
+from federation.sync.bundles import Selection
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
 from souverix.v1 import data_policy_pb2, domain_pb2, observation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import connected, exchange, write_node

@@ -10,12 +10,12 @@ import pytest
 
 import souverix.v1
 from controller.fleet.facts import exists as is_there
-from federation import proposal as proposal_module
-from federation.codec import ASPECTS, encode_event
-from federation.confirmations import confirm
-from federation.deletions import VALUES, show_lost_changes
-from federation.identifiers import Key
-from federation.transfers import authority_key, transfer
+from federation.events.codec import ASPECTS, encode_event
+from federation.events.identifiers import Key
+from federation.state.confirmations import confirm
+from federation.state.deletions import VALUES, show_lost_changes
+from federation.writes import proposal as proposal_module
+from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import domain_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 

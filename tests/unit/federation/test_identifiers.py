@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from federation.identifiers import is_valid_id
+from federation.events.identifiers import is_valid_id
 
 
 @pytest.mark.parametrize("text", ["a", "edge-zone-a1", "0", "a" * 63])

@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from federation.codec import stream_to_message
 from federation.errors import InvalidWrite, PeerError
-from federation.identifiers import Lane, Origin, StreamId
-from federation.inbox import Inbox
-from federation.link_scope import LinkScope
-from federation.session_settings import PeerRole
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.sync.inbox import Inbox
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import ROOT, root_controller
 

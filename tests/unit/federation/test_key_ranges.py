@@ -7,13 +7,13 @@ from functools import partial
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.chain import chain_start, extend, seal
-from federation.codec import stream_from_message
 from federation.errors import KeyNotInForce, WrongState
-from federation.identifiers import Key, Lane, StreamId
-from federation.keys import KEY_SUPERSEDED
-from federation.proposal import Proposal
-from federation.receipt import Receipt
+from federation.events.chain import chain_start, extend, seal
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.rules.keys import KEY_SUPERSEDED
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import node_pb2, policy_pb2, stream_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

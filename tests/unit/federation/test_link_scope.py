@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from federation.identifiers import Lane, Origin, StreamId
-from federation.link_scope import LinkScope
-from federation.session_settings import PeerRole
-from federation.state import State
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.state.state import State
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2
-from trust.keys import Ed25519Verifier
 
 PARENTS = {
     "global": "",

@@ -8,10 +8,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from hypothesis import given
 from hypothesis import strategies as st
 
-from federation.causality import Context, covers
-from federation.codec import Term, Write
-from federation.identifiers import Dot, Key, Origin
-from federation.merge import (
+from federation.events.causality import Context, covers
+from federation.events.codec import Term, Write
+from federation.events.identifiers import Dot, Key, Origin
+from federation.events.merge import (
     Precedence,
     Siblings,
     concurrent_writes,

@@ -6,17 +6,17 @@ import pytest
 
 from controller.fleet.attention.names import judge_clash
 from controller.fleet.facts import Home, home_of
-from federation.bundles import Follower, Standing, positions
-from federation.child_limits import ChildBudget, Limited
-from federation.codec import stream_to_message
-from federation.identifiers import Key, Lane, Origin, StreamId
-from federation.link_scope import LinkScope
-from federation.name_claims import receive_on_link
-from federation.names import is_declined, is_stranded, lost_in
-from federation.node_chains import clashes_due, record_clashes
-from federation.placement import move_node
-from federation.receipt import Receipt
-from federation.session_settings import PeerRole
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Key, Lane, Origin, StreamId
+from federation.state.names import is_declined, is_stranded, lost_in
+from federation.sync.bundles import Follower, Standing, positions
+from federation.sync.child_limits import ChildBudget, Limited
+from federation.sync.link_scope import LinkScope
+from federation.sync.name_claims import receive_on_link
+from federation.sync.settings import PeerRole
+from federation.writes.node_chains import clashes_due, record_clashes
+from federation.writes.placement import move_node
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from tests.federation_fixture import ROOT, MemoryController, controller_below
@@ -178,12 +178,12 @@ def test_a_key_for_the_id_of_a_controller_above_is_declined(
 def test_no_number_of_stored_streams_ends_a_session(
     root: MemoryController, b: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("federation.session.MAX_STREAMS", 2)
+    monkeypatch.setattr("federation.sync.session.MAX_STREAMS", 2)
     for number in range(5):
         b.declare(f"d{number}", "b")
     sync(b, root)
     assert len(root.state.authority.children_of("b")) == 5
-    monkeypatch.setattr("federation.inbox.MAX_STREAMS", 2)
+    monkeypatch.setattr("federation.sync.inbox.MAX_STREAMS", 2)
     for number in range(5):
         b.write_policy(f"d{number}", "later")
     sync(b, root)
@@ -210,7 +210,7 @@ def test_streams_that_one_child_leaves_waiting_keep_out_no_other(
     b: MemoryController,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("federation.receipt.MAX_HELD_STREAMS", 1)
+    monkeypatch.setattr("federation.writes.receipt.MAX_HELD_STREAMS", 1)
     write_node(a, "nowhere")
     root.receive_from(a)
     b.write_policy("b", "first")

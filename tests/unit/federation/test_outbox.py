@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
-from federation.codec import stream_from_message
-from federation.identifiers import Key, Lane, StreamId
-from federation.outbox import (
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.sync.outbox import (
     FAR_COMMITS,
     LEAD_BYTES,
     MAX_JOINED_BYTES,
@@ -15,7 +15,7 @@ from federation.outbox import (
     LogReading,
     Outbox,
 )
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller

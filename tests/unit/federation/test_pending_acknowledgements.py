@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from federation import pending_acknowledgements
-from federation.identifiers import Lane, Origin, StreamId
-from federation.pending_acknowledgements import PendingAcknowledgements
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.sync import pending_acknowledgements
+from federation.sync.pending_acknowledgements import PendingAcknowledgements
 
 STREAM = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.TELEMETRY)
 OTHER = StreamId("edge-a2", Origin("edge-a2-control", 1), Lane.TELEMETRY)

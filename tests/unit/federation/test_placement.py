@@ -3,16 +3,16 @@ from __future__ import annotations
 import pytest
 
 from federation.errors import NotFound
-from federation.identifiers import Key
-from federation.merge import concurrent_writes
-from federation.placement import (
+from federation.events.identifiers import Key
+from federation.events.merge import concurrent_writes
+from federation.writes.placement import (
     carry_late_writes,
     common_ancestor,
     late_writes,
     move_node,
     moved_away,
 )
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

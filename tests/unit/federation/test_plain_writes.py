@@ -9,16 +9,16 @@ from typing import Any, NamedTuple
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from federation.applied import Applied
-from federation.codec import EventDecoder, Write
-from federation.identifiers import Dot, Key, StreamId
-from federation.proposal import Proposal
-from federation.state import State
+from federation.events.codec import EventDecoder, Write
+from federation.events.identifiers import Dot, Key, StreamId
+from federation.state.applied import Applied
+from federation.state.state import State
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import audit_pb2, authority_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 from tests.federation_store import contents
-from trust.keys import Ed25519Verifier
 
 ZONE = "zone"
 

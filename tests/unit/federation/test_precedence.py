@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from federation.identifiers import Key
-from federation.placement import carry_late_writes, move_node
-from federation.proposal import Proposal
-from federation.state import State
-from federation.transfers import authority_key, transfer
+from federation.events.identifiers import Key
+from federation.state.state import State
+from federation.writes.placement import carry_late_writes, move_node
+from federation.writes.proposal import Proposal
+from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller

@@ -2,18 +2,14 @@ from __future__ import annotations
 
 import pytest
 
-from federation.causality import EMPTY
-from federation.chain import MAX_OWN_RUN_BYTES
-from federation.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of
 from federation.errors import InvalidWrite
-from federation.identifiers import Dot, Key, Lane, StreamId
-from federation.proposal import (
-    FULL_BYTES,
-    MAX_EVENT_BYTES,
-    Proposal,
-)
-from federation.receipt import Receipt
-from federation.timestamp_caps import admissions_due
+from federation.events.causality import EMPTY
+from federation.events.chain import MAX_OWN_RUN_BYTES
+from federation.events.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of
+from federation.events.identifiers import Dot, Key, Lane, StreamId
+from federation.state.timestamp_caps import admissions_due
+from federation.writes.proposal import FULL_BYTES, MAX_EVENT_BYTES, Proposal
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from federation.chain import chain_start, extend, seal
 from federation.errors import InvalidWrite
-from federation.identifiers import Key, Lane, StreamId
-from federation.proposal import Proposal
-from federation.receipt import MAX_RUN_BYTES, Receipt
+from federation.events.chain import chain_start, extend, seal
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import MAX_RUN_BYTES, Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller

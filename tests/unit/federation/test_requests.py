@@ -1,8 +1,8 @@
 from __future__ import annotations
 
-from federation.codec import Write
-from federation.identifiers import Lane, Origin, StreamId
-from federation.requests import RememberedRequests, RequestOutcome, request_digest
+from federation.events.codec import Write
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.state.requests import RememberedRequests, RequestOutcome, request_digest
 from souverix.v1 import node_pb2
 
 STREAM = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.STATE)

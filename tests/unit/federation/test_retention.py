@@ -6,13 +6,13 @@ from functools import partial
 
 import pytest
 
-from federation.chain import REMOVED
-from federation.codec import Write, stream_from_message
-from federation.fork_search import PeerPosition, holds
-from federation.identifiers import Key, Lane, StreamId
-from federation.receipt import EVENTS_REMOVED, Receipt
-from federation.retention import Superseded, may_shorten, shorten
-from federation.state import State
+from federation.events.chain import REMOVED
+from federation.events.codec import Write, stream_from_message
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.state.state import State
+from federation.storage.retention import Superseded, may_shorten, shorten
+from federation.sync.fork_search import PeerPosition, holds
+from federation.writes.receipt import EVENTS_REMOVED, Receipt
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, read_on
@@ -164,7 +164,7 @@ def test_a_peer_of_an_earlier_release_is_told_why_it_gets_nothing(
     for number in range(5):
         report(region, f"v{number}")
     keep_days(region, 1)
-    monkeypatch.setattr("federation.handshake.VERSIONS", (1,))
+    monkeypatch.setattr("federation.sync.handshake.VERSIONS", (1,))
     below, _ = connected(region, root)
     assert below.closed is not None
     assert below.closed.reason == sync_pb2.GOODBYE_REASON_VERSION

@@ -10,8 +10,8 @@ import pytest
 from google.protobuf.message import DecodeError
 
 from controller.pki.signing import Ed25519Signer
-from federation.identifiers import Lane, Origin, StreamId
-from federation.root_succession import (
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.rules.root_succession import (
     ACCEPTANCE_TAG,
     ENDORSEMENT_TAG,
     MAX_SUCCESSIONS,
@@ -25,8 +25,9 @@ from federation.root_succession import (
     roots_of,
     succeed,
 )
-from federation.state import State
+from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import signing_key_pb2
 from tests.federation_fixture import (
     ROOT,
@@ -36,7 +37,6 @@ from tests.federation_fixture import (
     root_controller,
 )
 from tests.federation_store import MemoryStore
-from trust.keys import Ed25519Verifier
 
 VERIFIER = Ed25519Verifier()
 R0, R1, R2, R3 = (Ed25519Signer.generate() for _ in range(4))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from federation.codec import stream_from_message
-from federation.identifiers import Key
-from federation.receipt import Receipt
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Key
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2
 from tests.federation_store import contents

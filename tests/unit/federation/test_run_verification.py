@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from federation.chain import chain_start, extend, seal
-from federation.codec import stream_from_message
-from federation.identifiers import Key
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.run_verification import RunVerification, examine
+from federation.events.chain import chain_start, extend, seal
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from federation.writes.run_verification import RunVerification, examine
 from souverix.internal.v1 import event_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 

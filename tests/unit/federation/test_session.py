@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from federation.handshake import hello_of
-from federation.identifiers import Lane, StreamId
-from federation.receipt import Receipt
-from federation.session_phases import ALLOWED, TRANSITIONS, Phase, Step
+from federation.events.identifiers import Lane, StreamId
+from federation.sync.handshake import hello_of
+from federation.sync.phases import ALLOWED, TRANSITIONS, Phase, Step
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below
@@ -205,7 +205,7 @@ def test_a_child_cannot_ask_for_the_events_of_a_sibling(
         hello.MergeFromString(b"\x52\x08region-b")
         return hello
 
-    monkeypatch.setattr("federation.session.hello_of", asking)
+    monkeypatch.setattr("federation.sync.session.hello_of", asking)
     region = controller_below(root, "region-a-control", "region-a")
     other = controller_below(root, "region-b-control", "region-b")
     other.write_policy("region-b", "wanted")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from federation.credit import MAX_CREDIT_BYTES
-from federation.handshake import CREDIT_BYTES
-from federation.identifiers import Lane, StreamId
+from federation.events.identifiers import Lane, StreamId
+from federation.sync.credit import MAX_CREDIT_BYTES
+from federation.sync.handshake import CREDIT_BYTES
 from souverix.internal.v1 import sync_pb2
 from souverix.v1 import observation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below

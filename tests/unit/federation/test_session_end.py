@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from federation.identifiers import Lane, StreamId
+from federation.events.identifiers import Lane, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import Side, connected, exchange, opened

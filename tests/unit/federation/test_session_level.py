@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from federation.clock import stamp_of
-from federation.session_phases import Phase
-from federation.session_settings import HEARTBEAT_MS
+from federation.events.clock import stamp_of
+from federation.sync.phases import Phase
+from federation.sync.settings import HEARTBEAT_MS
 from souverix.internal.v1 import sync_pb2
 from tests.federation_fixture import MemoryController, controller_below
 from tests.unit.federation.session_wire import connected, exchange, opened, versions

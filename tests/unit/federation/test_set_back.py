@@ -7,13 +7,19 @@ from __future__ import annotations
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.codec import BODY_TAGS, stream_to_message
 from federation.errors import PeerError
-from federation.fork_search import ForkFindings, PeerPosition, answer, compare, truncated_by_parent
-from federation.identifiers import Key, Lane, StreamId
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.repair import reappend_overlooked, truncate
+from federation.events.codec import BODY_TAGS, stream_to_message
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.sync.fork_search import (
+    ForkFindings,
+    PeerPosition,
+    answer,
+    compare,
+    truncated_by_parent,
+)
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from federation.writes.repair import reappend_overlooked, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on

@@ -4,13 +4,13 @@ from functools import partial
 
 import pytest
 
-from federation.clock import stamp_of
 from federation.errors import CorruptLog
-from federation.evidence import MAX_EVIDENCE_A_STREAM
-from federation.identifiers import Dot, Identity, Key, Lane, Origin, StreamId
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from federation.state import State
+from federation.events.clock import stamp_of
+from federation.events.identifiers import Dot, Identity, Key, Lane, Origin, StreamId
+from federation.rules.evidence import MAX_EVIDENCE_A_STREAM
+from federation.state.state import State
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import (

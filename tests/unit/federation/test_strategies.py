@@ -6,10 +6,10 @@ import itertools
 
 import pytest
 
-from federation.conflicts import conflict_values, win_reason_of
-from federation.identifiers import Key
-from federation.placement import carry_late_writes, move_node
-from federation.transfers import authority_key, transfer
+from federation.events.identifiers import Key
+from federation.state.conflicts import conflict_values, win_reason_of
+from federation.writes.placement import carry_late_writes, move_node
+from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import conflict_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from federation.codec import Write
 from federation.errors import CorruptStore
-from federation.identifiers import Key, Origin
-from federation.scan import Scan
-from federation.table import Aspects, Table
+from federation.events.codec import Write
+from federation.events.identifiers import Key, Origin
+from federation.state.scan import Scan
+from federation.state.table import Aspects, Table
 from tests.federation_fixture import MemoryController, root_controller
 
 ZONE = "edge-a1"

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import itertools
 
-from federation.codec import Write
-from federation.identifiers import Lane, Origin
-from federation.timestamp_caps import TimestampCaps
+from federation.events.codec import Write
+from federation.events.identifiers import Lane, Origin
+from federation.state.timestamp_caps import TimestampCaps
 from souverix.internal.v1 import facts_pb2
 
 ORIGIN = Origin("edge-a1-control", 1)

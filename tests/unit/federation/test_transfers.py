@@ -6,9 +6,9 @@ import pytest
 from google.protobuf.message import Message
 
 from federation.errors import InvalidWrite, NotFound, WrongState
-from federation.identifiers import Key
-from federation.proposal import Proposal
-from federation.transfers import (
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from federation.writes.transfers import (
     authority_key,
     claims_due,
     release_key,

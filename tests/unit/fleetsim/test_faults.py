@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from fleetsim.faults import SCENARIOS, FaultProfile, Misbehaviour, faults_of
+from souverix.fleetsim.faults import SCENARIOS, FaultProfile, Misbehaviour, faults_of
 
 NODES = [f"n{number}" for number in range(1000)]
 

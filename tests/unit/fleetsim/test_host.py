@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from fleetsim.host import SyntheticHost
-from nodeagent.inventory import change_digest
+from souverix.fleetsim.host import SyntheticHost
+from souverix.node.host.inventory import change_digest
 
 
 def test_made_up_hosts_are_the_same_for_the_same_seed_and_differ_between_nodes() -> None:

@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from fleetsim.main import main
-from tests.unit.nodeagent.programs import program, stopped
-from tests.unit.nodeagent.scripted_controller import ScriptedController, serving, until
+from souverix.fleetsim.main import main
+from tests.unit.node.programs import program, stopped
+from tests.unit.node.scripted_controller import ScriptedController, serving, until
 
 
 @pytest.mark.usefixtures("outside")
 async def test_a_simulated_fleet_has_a_stream_for_each_node(tmp_path: Path) -> None:
     async with serving(ScriptedController()) as controller:
         async with program(
-            *("fleetsim.main", "--count", "12", "--prefix", "edge-a1-", "--seed", "3"),
+            *("souverix.fleetsim.main", "--count", "12", "--prefix", "edge-a1-", "--seed", "3"),
             *("--controller", controller.address, "--state-dir", str(tmp_path)),
         ) as process:
             await until(lambda: len(controller.open_streams) == 12)

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from payloads.download import Piece, Pieces
-from payloads.errors import PayloadUnavailable
-from payloads.limited_link import FILE_NAME, limited, read_usage
-from payloads.link_limits import KIB, MIB, NO_LIMITS, LinkLimits
+from souverix.payloads.download import Piece, Pieces
+from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.limited_link import FILE_NAME, limited, read_usage
+from souverix.payloads.link_limits import KIB, MIB, NO_LIMITS, LinkLimits
 
 DIGEST = f"sha256:{1:064x}"
 

@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from payloads.link_limits import KIB, MIB, LinkBudget, LinkLimits
-from settings.declaration import from_table
+from souverix.payloads.link_limits import KIB, MIB, LinkBudget, LinkLimits
+from souverix.settings.declaration import from_table
 
 
 def at(text: str) -> datetime:

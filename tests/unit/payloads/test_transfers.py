@@ -11,12 +11,12 @@ from typing import BinaryIO
 
 import pytest
 
-from payloads.download import Piece, Pieces
-from payloads.errors import NoRoom, PayloadAbsent, PayloadDamaged, PayloadUnavailable
-from payloads.files import PIECE_BYTES, RESERVED_BYTES, PayloadStore, name_of
-from payloads.transfers import Payloads
+from souverix.payloads.download import Piece, Pieces
+from souverix.payloads.errors import NoRoom, PayloadAbsent, PayloadDamaged, PayloadUnavailable
+from souverix.payloads.files import PIECE_BYTES, RESERVED_BYTES, PayloadStore, name_of
+from souverix.payloads.transfers import Payloads
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
-from trust.documents import sha256_digest
 
 CONTENT = os.urandom(3 * PIECE_BYTES + 1000)
 DIGEST = sha256_digest(CONTENT)
@@ -158,7 +158,9 @@ async def test_a_payload_does_not_take_the_last_space_of_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usage = namedtuple("usage", "free")
-    monkeypatch.setattr("payloads.files.shutil.disk_usage", lambda _: usage(RESERVED_BYTES + 1000))
+    monkeypatch.setattr(
+        "souverix.payloads.files.shutil.disk_usage", lambda _: usage(RESERVED_BYTES + 1000)
+    )
     parent = Parent()
     payloads = payloads_in(tmp_path, parent)
     with pytest.raises(NoRoom, match="reserved for other data"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from settings.addresses import host_of, is_loopback
+from souverix.settings.addresses import host_of, is_loopback
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.8.8.8:65535", "[::1]:1", "localhost:1"])

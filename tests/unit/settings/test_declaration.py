@@ -8,7 +8,14 @@ from typing import Annotated
 
 import pytest
 
-from settings.declaration import AS_WRITTEN, above_zero, at_least, from_table, max_entries, one_of
+from souverix.settings.declaration import (
+    AS_WRITTEN,
+    above_zero,
+    at_least,
+    from_table,
+    max_entries,
+    one_of,
+)
 
 
 @dataclass(frozen=True)

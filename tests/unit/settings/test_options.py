@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from click.testing import CliRunner
 
-from settings.options import combined, option
+from souverix.settings.options import combined, option
 
 
 @click.command()

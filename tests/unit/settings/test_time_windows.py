@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from settings.time_windows import read_windows
+from souverix.settings.time_windows import read_windows
 
 
 def at(text: str) -> datetime:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from telemetry.context import begin, of_metadata, parse
+from souverix.telemetry.context import begin, of_metadata, parse
 
 HEADER = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 

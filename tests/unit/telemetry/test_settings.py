@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from settings.declaration import from_table
-from telemetry.settings import TelemetrySettings
+from souverix.settings.declaration import from_table
+from souverix.telemetry.settings import TelemetrySettings
 
 
 def test_by_default_nothing_is_told() -> None:

@@ -9,10 +9,10 @@ import urllib.request
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from telemetry.context import begin, current
-from telemetry.port import NO_SPAN, OFF, Metric, TelemetryUnavailable
-from telemetry.settings import TelemetrySettings
-from telemetry.started import start
+from souverix.telemetry.context import begin, current
+from souverix.telemetry.port import NO_SPAN, OFF, Metric, TelemetryUnavailable
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.telemetry.started import start
 from tests.e2e.otlp_receiver import OtlpReceiver
 from tests.processes import free_port
 
@@ -97,10 +97,10 @@ WITHOUT = """
 import sys
 sys.modules["opentelemetry"] = None
 sys.modules["prometheus_client"] = None
-import controller.main, nodeagent.main, souverixctl.main
-from telemetry.port import OFF, TelemetryUnavailable
-from telemetry.settings import TelemetrySettings
-from telemetry.started import start
+import controller.main, souverix.node.main, souverix.cli.main
+from souverix.telemetry.port import OFF, TelemetryUnavailable
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.telemetry.started import start
 assert start(TelemetrySettings(), "x", {}) is OFF
 try:
     start(TelemetrySettings(endpoint="http://127.0.0.1:4317"), "x", {})

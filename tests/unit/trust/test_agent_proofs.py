@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 
 from souverix.agent.v1 import nodelink_pb2
-from trust.agent_proofs import (
+from souverix.trust.agent_proofs import (
     Speaker,
     chain_next,
     chain_start,

@@ -10,8 +10,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from tests.certificates import TRUST_DOMAIN, CertificateTree, authority_below
-from trust.authority import (
+from souverix.trust.authority import (
     BACKDATED,
     MAX_REQUEST_BYTES,
     Authority,
@@ -21,10 +20,11 @@ from trust.authority import (
     renewal_time,
     requested_key,
 )
-from trust.certificates import dns_names_of, identity_of, to_pem, verify_chain
-from trust.errors import CertificateRefused, NameInvalid, Reason
-from trust.identity import Kind
-from trust.keys import SigningKey, new_tls_key
+from souverix.trust.certificates import dns_names_of, identity_of, to_pem, verify_chain
+from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
+from souverix.trust.identity import Kind
+from souverix.trust.keys import SigningKey, new_tls_key
+from tests.certificates import TRUST_DOMAIN, CertificateTree, authority_below
 
 
 def issued(authority: Authority, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:

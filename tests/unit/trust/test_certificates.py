@@ -8,9 +8,8 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from tests.certificates import CertificateTree, authority_below
-from trust.authority import Authority, new_root
-from trust.certificates import (
+from souverix.trust.authority import Authority, new_root
+from souverix.trust.certificates import (
     MAX_CHAIN,
     MAX_PEM_BYTES,
     check_issued,
@@ -24,9 +23,10 @@ from trust.certificates import (
     verify_authorities,
     verify_chain,
 )
-from trust.errors import CertificateRefused, Reason, TrustError
-from trust.identity import Kind
-from trust.keys import new_tls_key
+from souverix.trust.errors import CertificateRefused, Reason, TrustError
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from tests.certificates import CertificateTree, authority_below
 
 
 @pytest.fixture

@@ -13,11 +13,11 @@ import grpc.aio
 import pytest
 from cryptography import x509
 
+from souverix.trust.authority import Authority
+from souverix.trust.channels import ClientTls, ListenerTls, open_channel, served_certificate
+from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
+from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
-from trust.authority import Authority
-from trust.channels import ClientTls, ListenerTls, open_channel, served_certificate
-from trust.files import Credentials, ReloadedCredentials, TrustFiles
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -8,8 +8,8 @@ from google.protobuf.struct_pb2 import Struct
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trust.canonical_json import MAX_DEPTH
-from trust.documents import Json, document_of, sha256_digest, struct_of
+from souverix.trust.canonical_json import MAX_DEPTH
+from souverix.trust.documents import Json, document_of, sha256_digest, struct_of
 
 
 def test_digests_are_spelled_as_the_contract_says() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from trust.durable_files import write_durably
+from souverix.trust.durable_files import write_durably
 
 
 def test_a_file_is_replaced_only_if_it_may_be(tmp_path: Path) -> None:

@@ -3,10 +3,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.certificates import TRUST_DOMAIN, CertificateTree
-from trust.authority import new_root
-from trust.errors import FilesUnusable
-from trust.files import (
+from souverix.trust.authority import new_root
+from souverix.trust.errors import FilesUnusable
+from souverix.trust.files import (
     IDENTITY_FILE,
     ROOTS_FILE,
     ReloadedCredentials,
@@ -17,8 +16,9 @@ from trust.files import (
     write_identity,
     write_roots,
 )
-from trust.identity import Kind
-from trust.keys import new_tls_key, to_pem
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, to_pem
+from tests.certificates import TRUST_DOMAIN, CertificateTree
 
 
 @pytest.fixture

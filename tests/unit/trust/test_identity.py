@@ -1,7 +1,7 @@
 import pytest
 
-from trust.errors import NameInvalid
-from trust.identity import Identity, Kind, authority_of, checked_dns_name, dns_name_of
+from souverix.trust.errors import NameInvalid
+from souverix.trust.identity import Identity, Kind, authority_of, checked_dns_name, dns_name_of
 
 
 def test_an_identity_reads_back_as_written() -> None:

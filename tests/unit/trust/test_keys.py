@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from trust.errors import KeyUnreadable
-from trust.keys import (
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.keys import (
     MAX_KEY_BYTES,
     Ed25519Verifier,
     EncryptionKey,

@@ -9,13 +9,13 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
+from souverix.trust.authority import BACKDATED, describe, is_from_future, renewal_time
+from souverix.trust.certificates import check_time, fingerprint, parse_der, to_der, verify_chain
+from souverix.trust.errors import CertificateRefused
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.lineage import MAX_RENEWED_FROM, OID, extension_of_renewed, lineage_of
 from tests.certificates import CertificateTree
-from trust.authority import BACKDATED, describe, is_from_future, renewal_time
-from trust.certificates import check_time, fingerprint, parse_der, to_der, verify_chain
-from trust.errors import CertificateRefused
-from trust.identity import Kind
-from trust.keys import new_tls_key
-from trust.lineage import MAX_RENEWED_FROM, OID, extension_of_renewed, lineage_of
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from souverix.trust.authority import new_request
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.renewal import is_proven, sign
 from tests.certificates import CertificateTree
-from trust.authority import new_request
-from trust.identity import Kind
-from trust.keys import new_tls_key
-from trust.renewal import is_proven, sign
 
 
 def test_a_proof_counts_for_its_own_key_nonce_and_request(

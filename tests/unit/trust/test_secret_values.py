@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from trust.documents import Json
-from trust.errors import SecretUnreadable
-from trust.secret_values import (
+from souverix.trust.documents import Json
+from souverix.trust.errors import SecretUnreadable
+from souverix.trust.secret_values import (
     Fields,
     decrypted,
     encrypted,

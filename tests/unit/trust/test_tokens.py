@@ -17,10 +17,9 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Key, Provider
-from trust.errors import FilesUnusable, TokenReason, TokenRefused
-from trust.principals import is_member, is_principal
-from trust.tokens import (
+from souverix.trust.errors import FilesUnusable, TokenReason, TokenRefused
+from souverix.trust.principals import is_member, is_principal
+from souverix.trust.tokens import (
     MAX_GROUPS,
     MAX_KEYS,
     MAX_KEYS_BYTES,
@@ -32,6 +31,7 @@ from trust.tokens import (
     parse_keys,
     read_keys,
 )
+from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Key, Provider
 
 NOW = datetime(2026, 12, 1, 12, 0, 0, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)

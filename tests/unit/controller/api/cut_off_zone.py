@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from controller.auth.roles import Role
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
 from tests.federation_fixture import ROOT

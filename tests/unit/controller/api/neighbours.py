@@ -12,7 +12,7 @@ from typing import Any
 
 from controller.config.sections import AccessSection
 from controller.scheduling.tasks import end
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import access_pb2, domain_pb2, node_pb2, options_pb2
 from tests.unit.controller.sync.tree import DEADLINE_S, Place, Tree, tree_in
 

@@ -17,24 +17,6 @@ import pytest
 from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
-from controller.api.access import AccessChecks, RoleBindingMethods
-from controller.api.attention import AttentionService
-from controller.api.attestation import AttestationService
-from controller.api.availability import AvailabilityReports
-from controller.api.calls import CallInterceptor, RefusalAudit
-from controller.api.commands import CommandService
-from controller.api.domain_lag import DomainLags
-from controller.api.domains import DomainMethods
-from controller.api.graph import GraphService
-from controller.api.node_service import node_service
-from controller.api.payloads import PayloadMethods
-from controller.api.policy import PolicyMethods
-from controller.api.revocation import RevocationService
-from controller.api.rollout_reports import RolloutReports
-from controller.api.rollouts import RolloutMethods
-from controller.api.services import Part, Services
-from controller.api.supply import SupplyQueries
-from controller.api.supply_artifacts import ArtifactMethods, SbomUploads, SupplyPolicyMethods
 from controller.auth.caller import Caller
 from controller.config.sections import (
     AccessSection,
@@ -43,27 +25,45 @@ from controller.config.sections import (
     TrustSection,
 )
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.features.access.api import AccessChecks, RoleBindingMethods
+from controller.features.access.revocation_api import RevocationService
+from controller.features.attention.api import AttentionService
+from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.reconciler import MarkEnding
+from controller.features.attestation.api import AttestationService
+from controller.features.commands.api import CommandService
+from controller.features.domains.api import DomainMethods
+from controller.features.domains.availability_api import AvailabilityReports
+from controller.features.domains.lag_api import DomainLags
+from controller.features.domains.lag_recorder import LagRecorder
+from controller.features.domains.node_counts import NodeCountRecorder
+from controller.features.graph.api import GraphService
+from controller.features.lifecycle.maintenance import MaintenanceExpiry
+from controller.features.nodes.api import node_service
+from controller.features.nodes.writes_after_moves import WritesAfterMoves
+from controller.features.policies.api import PolicyMethods
+from controller.features.rollouts.api import RolloutMethods
+from controller.features.rollouts.reports import RolloutReports
+from controller.features.supply.api import SupplyQueries
+from controller.features.supply.artifacts import ArtifactMethods, SbomUploads, SupplyPolicyMethods
+from controller.features.supply.payloads import PayloadMethods
+from controller.features.supply.sbom_index import LiveSboms
+from controller.features.supply.verifier import ArtifactVerifier
 from controller.nodelink.service import NodeLinkService
 from controller.pki.signing import Ed25519Signer
-from controller.reconcilers.artifact_verifier import ArtifactVerifier
-from controller.reconcilers.attention import MarkEnding
-from controller.reconcilers.attention_feed import AttentionFeed
-from controller.reconcilers.lag_recorder import LagRecorder
-from controller.reconcilers.maintenance import MaintenanceExpiry
-from controller.reconcilers.node_counts import NodeCountRecorder
-from controller.reconcilers.sbom_index import LiveSboms
-from controller.reconcilers.writes_after_moves import WritesAfterMoves
 from controller.replica.blobs import ValueStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from controller.rpc.calls import CallInterceptor, RefusalAudit
+from controller.rpc.services import Part, Services
 from controller.scheduling.tasks import end
 from controller.sync.links import PeerView
 from controller.sync.payload_rights import PayloadRights
-from federation.proposal import Proposal
-from federation.receipt import Receipt
-from payloads.files import PayloadStore
-from payloads.transfers import Payloads
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.transfers import Payloads
 from souverix.v1 import (
     access_pb2,
     artifact_pb2,
@@ -81,7 +81,7 @@ from souverix.v1 import (
     rollout_pb2,
 )
 from tests.federation_fixture import ROOT, MemoryController, genesis_of, root_controller
-from tests.stubs import Stub
+from tools.lab.stubs import Stub
 
 DEADLINE_S = 60.0
 

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from federation.errors import WrongState
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import (
     artifact_pb2,
     command_pb2,

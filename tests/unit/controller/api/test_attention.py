@@ -12,16 +12,16 @@ import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
 
-from controller.api.paging import encode_token, query_digest
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
+from controller.rpc.paging import encode_token, query_digest
 from controller.sync.links import PeerView
-from federation.backlog import SyncDebt
-from federation.domains import DomainDeclaration, declare_domain
-from federation.identifiers import Key
-from federation.proposal import Proposal
-from federation.session_phases import Phase
-from federation.session_settings import PeerRole
+from federation.events.identifiers import Key
+from federation.rules.stream_index import SyncDebt
+from federation.sync.phases import Phase
+from federation.sync.settings import PeerRole
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     attention_pb2,

@@ -13,11 +13,11 @@ from controller.errors.exceptions import ServiceError
 from controller.eventlog.encoding import decode_head, encode_commit, encode_head
 from controller.eventlog.port import hash_after
 from controller.replica.writes import write_audit
-from federation.chain import chain_start, extend
-from federation.codec import stream_from_message
 from federation.errors import InvalidWrite
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.chain import chain_start, extend
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, policy_pb2, stream_pb2
 from tests.unit.controller.live_controllers import (
@@ -175,7 +175,7 @@ async def test_filters_match_exactly_and_a_long_search_goes_on_with_a_token(
             outcome=1 + number % 2,
             reason="UNCONFIRMED" if number == 2 else "",
         )
-    monkeypatch.setattr("controller.api.audit.MAX_SCANNED", 2)
+    monkeypatch.setattr("controller.features.audit.api.MAX_SCANNED", 2)
     assert await listed(top, principal="user:bob") == ["nodes/n1"]
     assert await listed(top, resource="nodes/n3") == ["nodes/n3"]
     assert await listed(top, reason="UNCONFIRMED") == ["nodes/n2"]
@@ -362,7 +362,7 @@ async def test_commits_taken_out_are_missed(top: LiveController) -> None:
 async def test_verifications_are_bounded_in_number(
     top: LiveController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.api.audit.MAX_VERIFICATIONS", 1)
+    monkeypatch.setattr("controller.features.audit.api.MAX_VERIFICATIONS", 1)
     request = audit_pb2.VerifyAuditRequest()
     async with aclosing(top.audit.verify_audit(request, as_caller())) as running:  # type: ignore[type-var]
         await anext(running)

@@ -9,8 +9,8 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.api.node_past import PastReader
 from controller.fleet.facts import timestamp
+from controller.rpc.past import PastReader
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal, report, root_served

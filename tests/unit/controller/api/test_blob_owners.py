@@ -13,7 +13,8 @@ import pytest
 
 from controller.replica.blobs import ChunkMissing
 from controller.replica.owners import Owned
-from federation.identifiers import Key
+from federation.events.identifiers import Key
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
 from tests.unit.controller.api.neighbours import (
     ADMIN,
@@ -31,7 +32,6 @@ from tests.unit.controller.api.served import refusal
 from tests.unit.controller.api.supplied import bom
 from tests.unit.controller.sync.test_blobs import acknowledged, observe
 from tests.unit.controller.sync.tree import DEADLINE_S, Place, PlayedChild, tree_in, until
-from trust.documents import sha256_digest
 
 DOCUMENT = bom()
 DIGEST = sha256_digest(DOCUMENT)

@@ -12,27 +12,27 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.api.bundles import BundleMethods
-from controller.api.calls import CallInterceptor, RefusalAudit
-from controller.api.services import Services
 from controller.config.sections import ChildSection
+from controller.features.peers.bundles import BundleMethods
 from controller.replica.blobs import ValueStore
+from controller.rpc.calls import CallInterceptor, RefusalAudit
+from controller.rpc.services import Services
 from controller.sync.bundle.exporting import ExportOrder, exporting
 from controller.sync.bundle.importing import PROPOSALS_UNDER_WAY, PROPOSED_BYTES
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
 from controller.sync.links import Links
-from federation.identifiers import Lane
-from payloads.files import PayloadStore
-from payloads.transfers import Payloads
+from federation.events.identifiers import Lane
 from souverix.internal.v1 import bundle_pb2
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.transfers import Payloads
+from souverix.trust.channels import open_channel
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
 from tests.federation_fixture import ROOT
-from tests.stubs import Stub
 from tests.unit.controller.enrolling import DEADLINE_S, DOMAIN, enrolling, laid_out
 from tests.unit.controller.gated_log import GatedLog
 from tests.unit.controller.live_controllers import LiveController, federation_in, until
-from trust.channels import open_channel
+from tools.lab.stubs import Stub
 
 IMPORT = "souverix.v1.ControllerService/ImportBundle"
 

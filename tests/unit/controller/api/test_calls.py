@@ -16,10 +16,10 @@ from google.rpc import error_details_pb2
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_status import rpc_status
 
-from controller.api import calls
-from controller.api.calls import ANONYMOUS, REFUSALS_BURST, CallInterceptor, RefusalAudit, caller_of
 from controller.auth.caller import Caller
 from controller.errors.exceptions import JournalOverloaded, ServiceError
+from controller.rpc import calls
+from controller.rpc.calls import ANONYMOUS, REFUSALS_BURST, CallInterceptor, RefusalAudit, caller_of
 from federation.errors import NotFound, OutOfReach
 from souverix.v1 import audit_pb2, node_pb2, policy_pb2
 from tests.unit.controller.api.served import Served, refusal
@@ -242,7 +242,7 @@ async def test_refusals_are_audited_at_a_bounded_rate_and_what_is_held_back_is_c
 ) -> None:
     now_s = 1000.0
     clock = SimpleNamespace(monotonic=lambda: now_s)
-    monkeypatch.setattr("controller.api.calls.time", clock)
+    monkeypatch.setattr("controller.rpc.calls.time", clock)
     audit = RefusalAudit(calling.served.replica)
     caller = Caller("user:mallory", "ipv4:127.0.0.1:1")
     for _ in range(REFUSALS_BURST + 7):

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from controller.fleet.facts import exists
-from federation.identifiers import Key
-from federation.names import lost_in
+from federation.events.identifiers import Key
+from federation.state.names import lost_in
 from souverix.v1 import (
     access_pb2,
     attestation_pb2,

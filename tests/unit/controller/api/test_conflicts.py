@@ -12,10 +12,10 @@ from google.protobuf import json_format
 
 from controller.errors.exceptions import ServiceError
 from controller.fleet.facts import timestamp
-from federation.clock import stamp_of
 from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFound, WrongState
-from federation.identifiers import Key
-from federation.merge import etag_of
+from federation.events.clock import stamp_of
+from federation.events.identifiers import Key
+from federation.events.merge import etag_of
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.live_controllers import (
@@ -218,7 +218,7 @@ async def test_a_page_of_blobs_ends_before_it_is_too_large_for_a_message(
 ) -> None:
     for number in range(3):
         await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", "policy"))
-    monkeypatch.setattr("controller.api.paging.MAX_PAGE_BYTES", 1)
+    monkeypatch.setattr("controller.rpc.paging.MAX_PAGE_BYTES", 1)
     found, token, pages = set(), "", 0
     while pages == 0 or token:
         request = conflict_pb2.ListConflictsRequest(page_token=token)

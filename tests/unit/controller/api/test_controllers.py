@@ -9,11 +9,11 @@ from google.protobuf import duration_pb2
 
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.links import PeerView
-from federation.backlog import SyncDebt
 from federation.errors import InvalidWrite, WrongState
-from federation.identifiers import Key
-from federation.session_phases import Phase
-from federation.session_settings import PeerRole
+from federation.events.identifiers import Key
+from federation.rules.stream_index import SyncDebt
+from federation.sync.phases import Phase
+from federation.sync.settings import PeerRole
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import controller_pb2, domain_pb2, stream_pb2
 from tests.unit.controller.live_controllers import (

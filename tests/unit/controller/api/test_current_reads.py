@@ -12,11 +12,11 @@ import grpc
 import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from controller.api import current_reads
+from controller.rpc import current_reads
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
-from tests.stubs import Stub
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.sync.tree import DEADLINE_S, PRINCIPAL, Place, Tree, tree_in, until
+from tools.lab.stubs import Stub
 
 CURRENT = (("souverix-read", "current"),)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controller.readmodel.lag_history import Lag, LagHistory
+from controller.features.domains.lag_history import Lag, LagHistory
 from souverix.v1 import authority_pb2, domain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal, zone_served

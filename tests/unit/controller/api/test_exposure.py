@@ -9,8 +9,8 @@ from typing import Any
 import grpc
 import pytest
 
-from nodeagent.packages import DebianPackage, Packages, PythonPackage
-from nodeagent.sbom import sbom_value
+from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
+from souverix.node.host.sbom import sbom_value
 from souverix.v1 import artifact_pb2, observation_pb2
 from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.supplied import DEADLINE_S

@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from controller.api.fact_rules import RULES, ruled_aspects
-from controller.api.node_writes import NodeWrites
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
+from controller.features.nodes.writes import NodeWrites
 from controller.fleet.lifecycle.stages import Stage
-from federation.codec import ASPECTS
+from controller.rpc.facts.rules import RULES, ruled_aspects
 from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
-from federation.identifiers import Key
+from federation.events.codec import ASPECTS
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     artifact_pb2,

@@ -9,13 +9,13 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.api.rollouts import RolloutMethods
 from controller.errors.exceptions import AccessDenied
+from controller.features.rollouts.api import RolloutMethods
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import body_of, timestamp
 from controller.fleet.rollout.demands import declaration_of
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.cut_off_zone import ADMIN as ZONE_ADMIN

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from controller.fleet.facts import timestamp
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, graph_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT, controller_below

@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.api import graph_watches
+from controller.features.graph import watches as graph_watches
 from souverix.v1 import graph_pb2
 from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.test_graph import between, create, fleet_of

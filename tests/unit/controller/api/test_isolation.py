@@ -13,13 +13,13 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.json_format import ParseDict, ParseError
 
-from controller.api.node_history import LISTED_ASPECTS
-from controller.api.paging import encode_token, query_digest
 from controller.auth.methods import METHODS
 from controller.auth.roles import Role
+from controller.features.nodes.history import LISTED_ASPECTS
 from controller.fleet.facts import timestamp
+from controller.rpc.paging import encode_token, query_digest
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import (
     artifact_pb2,
     attention_pb2,

@@ -13,24 +13,24 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.fleet.enrollment.attempts import Attempts
+from controller.features.enrollment.attempts import Attempts
 from controller.fleet.facts import body_of
-from federation.identifiers import Key
-from nodeagent.errors import JoiningRefused
-from nodeagent.joining import Issued, Pinned, Waiting, believe, enroll, recover
+from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
+from souverix.node.errors import JoiningRefused
+from souverix.node.link.joining import Issued, Pinned, Waiting, believe, enroll, recover
+from souverix.trust.authority import new_request
+from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der, to_pem
+from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.files import Credentials, TrustFiles, read_authority
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.renewal import sign
 from souverix.v1 import controller_pb2, enrollment_pb2, revocation_pb2
-from tests.stubs import Stub
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.enrolling import DOMAIN, RELAY, Enrolling, enrolling, kept, laid_out
 from tests.unit.controller.live_controllers import until
-from trust.authority import new_request
-from trust.certificates import check_time, fingerprint, identity_of, to_der, to_pem
-from trust.channels import ClientTls, open_channel
-from trust.files import Credentials, TrustFiles, read_authority
-from trust.identity import Kind
-from trust.keys import new_tls_key
-from trust.renewal import sign
+from tools.lab.stubs import Stub
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -5,15 +5,15 @@ from functools import partial
 from pathlib import Path
 
 from controller.pki.signing import Ed25519Signer
-from federation.domains import DomainDeclaration, declare_domain
-from federation.identifiers import Key
-from federation.placement import move_node
-from federation.state import State
+from federation.events.identifiers import Key
+from federation.state.state import State
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.placement import move_node
 from souverix.internal.v1 import facts_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.api.served import Served, hand_over, root_served
-from trust.keys import Ed25519Verifier
 
 DEADLINE_S = 60.0
 NODE = "nodes/n1"

@@ -6,11 +6,11 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controller.api.calls import RefusalAudit
-from controller.api.policy import PolicyMethods
-from controller.api.services import LocalCalls, Services
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
+from controller.features.policies.api import PolicyMethods
+from controller.rpc.calls import RefusalAudit
+from controller.rpc.services import LocalCalls, Services
 from federation.errors import EtagMismatch
 from souverix.v1 import policy_pb2
 from tests.unit.controller.api.served import Served, root_served

@@ -6,7 +6,7 @@ import grpc
 import pytest
 from google.rpc import code_pb2
 
-from controller.api.node_batches import MAX_ITEMS
+from controller.features.nodes.batches import MAX_ITEMS
 from controller.replica.writes import (
     Executed,
     Forwarded,
@@ -14,7 +14,7 @@ from controller.replica.writes import (
     WriteContext,
     item_request_id,
 )
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, node_pb2
 from tests.unit.controller.api.served import Served, refusal, zone_served

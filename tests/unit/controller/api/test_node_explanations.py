@@ -7,7 +7,8 @@ from typing import Any
 import grpc
 import pytest
 
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
+from souverix.cli.commands.fleet.drift import field_rows
 from souverix.v1 import (
     connectivity_pb2,
     history_pb2,
@@ -15,7 +16,6 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
-from souverixctl.drift import field_rows
 from tests.unit.controller.api.served import Served, refusal, report
 
 NODE = "nodes/n1"

@@ -11,11 +11,11 @@ import grpc
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.api import node_past
-from controller.api.nodes import whole_node
+from controller.features.nodes.reads import whole_node
 from controller.fleet.twin.freshness import Freshness
-from federation import codec
+from controller.rpc import past as node_past
 from federation.errors import NotFound
+from federation.events import codec
 from souverix.v1 import (
     domain_pb2,
     history_pb2,

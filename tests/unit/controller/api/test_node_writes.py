@@ -8,7 +8,7 @@ import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.fleet.twin.configuration_drift import configuration_hash
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
 

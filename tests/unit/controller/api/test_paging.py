@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.api.paging import MAX_PAGE_BYTES, MAX_PAGE_SIZE, MAX_TOKEN_BYTES, listed, page_of
+from controller.rpc.paging import MAX_PAGE_BYTES, MAX_PAGE_SIZE, MAX_TOKEN_BYTES, listed, page_of
 from federation.errors import InvalidWrite
 from souverix.v1 import node_pb2, policy_pb2
 

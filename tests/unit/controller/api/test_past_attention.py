@@ -9,7 +9,7 @@ import grpc
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.api import node_past
+from controller.rpc import past as node_past
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2
 from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.test_attention import (

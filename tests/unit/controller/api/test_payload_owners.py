@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from controller.api.payloads import PayloadMethods
 from controller.auth.caller import Caller
-from payloads.errors import PayloadAbsent, PayloadUnavailable
+from controller.features.supply.payloads import PayloadMethods
+from souverix.payloads.errors import PayloadAbsent, PayloadUnavailable
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, payload_pb2
 from tests.unit.controller.api.neighbours import (
     ADMIN,
@@ -24,7 +25,6 @@ from tests.unit.controller.api.neighbours import (
 )
 from tests.unit.controller.api.test_bundles import result_of
 from tests.unit.controller.sync.tree import Place, tree_in, until
-from trust.documents import sha256_digest
 
 CONTENT = b"the content of an artifact"
 DIGEST = sha256_digest(CONTENT)

@@ -9,17 +9,17 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controller.api.payloads import PayloadMethods
 from controller.auth.caller import Caller
 from controller.config.sections import AccessSection
 from controller.errors.exceptions import AccessDenied
+from controller.features.supply.payloads import PayloadMethods
 from controller.sync.payload_rights import PayloadRights
-from payloads.errors import PayloadAbsent
-from payloads.files import PIECE_BYTES, PayloadStore
-from payloads.transfers import Payloads
+from souverix.payloads.errors import PayloadAbsent
+from souverix.payloads.files import PIECE_BYTES, PayloadStore
+from souverix.payloads.transfers import Payloads
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
 from tests.unit.controller.api.served import DEADLINE_S, Served, refusal, root_served
-from trust.documents import sha256_digest
 
 CONTENT = os.urandom(2 * PIECE_BYTES + 17)
 DIGEST = sha256_digest(CONTENT)

@@ -8,22 +8,22 @@ from typing import Any
 
 import pytest
 
-from controller.api import policy_checks
-from controller.api.commands import CommandService
-from controller.api.node_batches import NodeBatches
-from controller.api.node_writes import NodeWrites
-from controller.api.policy import PolicyMethods
-from controller.api.resources import ResourceMethods
-from controller.api.rollouts import RolloutMethods
-from controller.api.supply_artifacts import ArtifactMethods, SupplyPolicyMethods
 from controller.auth.caller import Caller
 from controller.auth.roles import Role
 from controller.errors.exceptions import AccessDenied
+from controller.features.commands.api import CommandService
+from controller.features.nodes.batches import NodeBatches
+from controller.features.nodes.writes import NodeWrites
+from controller.features.policies.api import PolicyMethods
+from controller.features.rollouts.api import RolloutMethods
+from controller.features.supply.artifacts import ArtifactMethods, SupplyPolicyMethods
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.effective import policies_of_node
-from federation.identifiers import Key
+from controller.rpc.facts import policy_checks
+from controller.rpc.resources import ResourceMethods
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT

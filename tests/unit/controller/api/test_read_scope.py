@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from controller.api.current_reads import JUDGING
 from controller.auth.methods import METHODS
 from controller.auth.scope import Place
+from controller.rpc.current_reads import JUDGING
 
 
 def test_every_read_that_judges_is_a_method_whose_domains_are_known() -> None:

@@ -13,30 +13,36 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.api.calls import refusal_in
-from controller.api.renewal import RenewalService
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
+from controller.features.enrollment.renewal import RenewalService
 from controller.pki import own_renewal
-from nodeagent import renewing
-from nodeagent.certificates import certificate_of
-from nodeagent.renewing import Renewer
+from controller.rpc.calls import refusal_in
 from souverix.agent.v1 import renewal_pb2
 from souverix.internal.v1 import facts_pb2
+from souverix.node.link import renewing
+from souverix.node.link.certificates import certificate_of
+from souverix.node.link.renewing import Renewer
+from souverix.trust.authority import new_request
+from souverix.trust.certificates import fingerprint, to_der
+from souverix.trust.channels import ClientTls, open_channel, served_certificate
+from souverix.trust.files import (
+    Credentials,
+    TrustFiles,
+    read_authority,
+    write_identity,
+    write_roots,
+)
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, to_pem
+from souverix.trust.renewal import sign
 from souverix.v1 import domain_pb2, revocation_pb2
 from tests.certificates import authority_below
-from tests.e2e.clients import wait_until
-from tests.stubs import Stub
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
 from tests.unit.controller.live_controllers import until
-from trust.authority import new_request
-from trust.certificates import fingerprint, to_der
-from trust.channels import ClientTls, open_channel, served_certificate
-from trust.files import Credentials, TrustFiles, read_authority, write_identity, write_roots
-from trust.identity import Kind
-from trust.keys import new_tls_key, to_pem
-from trust.renewal import sign
+from tools.lab.clients import wait_until
+from tools.lab.stubs import Stub
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.message import Message
 from google.rpc import code_pb2
 
-from controller.api.request_fields import check_enums
+from controller.rpc.request_fields import check_enums
 from federation.errors import InvalidWrite
 from souverix.v1 import access_pb2, artifact_pb2, node_pb2
 from tests.unit.controller.api.served import Served, refusal

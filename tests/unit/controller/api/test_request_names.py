@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.api.request_fields import take_names
+from controller.rpc.request_fields import take_names
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.api.served import Served
 

@@ -7,7 +7,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.api.request_fields import check_times
+from controller.rpc.request_fields import check_times
 from federation.errors import InvalidWrite
 from souverix.v1 import command_pb2, node_pb2, policy_pb2
 

@@ -15,6 +15,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.config.sections import AccessSection
 from controller.fleet.revocation import entries
+from souverix.trust.authority import MAX_LEAF_LIFE
+from souverix.trust.certificates import fingerprint, to_der, to_pem
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.identity import Kind
 from souverix.v1 import (
     access_pb2,
     attention_pb2,
@@ -29,10 +33,6 @@ from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import DEADLINE_S, Served, refusal, root_served, zone_served
 from tests.unit.controller.live_controllers import until
-from trust.authority import MAX_LEAF_LIFE
-from trust.certificates import fingerprint, to_der, to_pem
-from trust.files import ReloadedCredentials
-from trust.identity import Kind
 
 ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}
 ADMIN: Any = {"metadata": (("souverix-principal", "user:admin"),)}

@@ -9,15 +9,15 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.api.rollouts import RolloutMethods
 from controller.errors.exceptions import AccessDenied
-from controller.fleet.attention.sources import judge_rollout
+from controller.features.attention.sources import judge_rollout
+from controller.features.rollouts.api import RolloutMethods
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.orders import approved, declared, next_revision
 from federation.errors import WrongState
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tests.unit.controller.api.cut_off_zone import ADMIN as ZONE_ADMIN

@@ -9,8 +9,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controller.features.rollouts.run import Run
 from controller.fleet.facts import body_of
-from controller.fleet.rollout.run import Run
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal

@@ -10,7 +10,7 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from federation.errors import FederationError, InvalidWrite, OutOfReach, WrongState
-from federation.root_succession import succeed
+from federation.rules.root_succession import succeed
 from souverix.v1 import signing_key_pb2
 from tests.unit.controller.live_controllers import (
     Federation,

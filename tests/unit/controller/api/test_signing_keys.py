@@ -9,8 +9,6 @@ import pytest
 
 from controller.auth.caller import Caller
 from controller.pki.signing import Ed25519Signer
-from federation.chain import chain_start, extend, seal
-from federation.codec import stream_to_message
 from federation.errors import (
     AuthorityError,
     InvalidWrite,
@@ -18,8 +16,10 @@ from federation.errors import (
     OutOfReach,
     WrongState,
 )
-from federation.identifiers import Key, Lane, Origin, StreamId
-from federation.receipt import Receipt
+from federation.events.chain import chain_start, extend, seal
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Key, Lane, Origin, StreamId
+from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, node_pb2, signing_key_pb2
 from tests.unit.controller.live_controllers import (

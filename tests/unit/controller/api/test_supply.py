@@ -13,9 +13,9 @@ import grpc
 import pytest
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.api import supply_artifacts
-from controller.fleet.supply.artifact_verdict import Judgement, judge
-from controller.fleet.supply.envelopes import sign_summary
+from controller.features.supply import artifacts as supply_artifacts
+from controller.features.supply.envelopes import sign_summary
+from controller.features.supply.verdict import Judgement, judge
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from souverix.v1 import artifact_pb2, authority_pb2
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
@@ -163,7 +163,7 @@ async def test_artifact_that_cannot_be_judged_costs_no_other_its_verdict(
             raise ArithmeticError("a fault of ours")
         return judge(judged, *rest)
 
-    monkeypatch.setattr("controller.reconcilers.artifact_verifier.judge", faulty)
+    monkeypatch.setattr("controller.features.supply.verifier.judge", faulty)
     assert not (await create(root, odd, "odd")).HasField("verdict")
     looked.clear()
     async with asyncio.timeout(DEADLINE_S):

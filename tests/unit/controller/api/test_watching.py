@@ -6,11 +6,11 @@ from collections.abc import Iterable
 import grpc
 import pytest
 
-from controller.api.watching import Step, Watch, settled_offset
 from controller.errors.exceptions import ServiceError, SlowWatcher
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
-from federation.identifiers import Key
-from federation.state import Applied
+from controller.rpc.watching import Step, Watch, settled_offset
+from federation.events.identifiers import Key
+from federation.state.state import Applied
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 

@@ -9,14 +9,14 @@ import grpc
 import pytest
 
 from souverix.agent.v1 import join_pb2
+from souverix.trust.agent_proofs import wiped_message
+from souverix.trust.certificates import to_der
+from souverix.trust.files import Credentials, TrustFiles
+from souverix.trust.identity import Kind
+from souverix.trust.keys import TlsKey, sign_as_bearer
 from souverix.v1 import lifecycle_pb2, node_pb2, revocation_pb2
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
-from trust.agent_proofs import wiped_message
-from trust.certificates import to_der
-from trust.files import Credentials, TrustFiles
-from trust.identity import Kind
-from trust.keys import TlsKey, sign_as_bearer
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from controller.config.sections import AccessSection
+from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.facts import body_of
-from controller.reconcilers.rollouts import RolloutReconciler
 from controller.scheduling.tasks import end
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.v1 import (
     access_pb2,
     connectivity_pb2,

@@ -10,7 +10,6 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.api.calls import caller_of
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import (
     CertificateAuthentication,
@@ -19,13 +18,14 @@ from controller.auth.client_identity import (
     is_secured,
     serving,
 )
+from controller.rpc.calls import caller_of
 from souverix.internal.v1 import facts_pb2
+from souverix.trust.authority import Authority
+from souverix.trust.certificates import to_der
+from souverix.trust.files import Credentials, ReloadedCredentials
+from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree, authority_below
 from tests.federation_fixture import MemoryController, controller_below, root_controller
-from trust.authority import Authority
-from trust.certificates import to_der
-from trust.files import Credentials, ReloadedCredentials
-from trust.identity import Kind
 
 
 class SecuredCall:

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from controller.api.calls import caller_of
 from controller.auth import oidc as module
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import check_client, current_client, serving
 from controller.auth.oidc import OidcAuthentication
+from controller.rpc.calls import caller_of
+from souverix.trust.identity import Kind
+from souverix.trust.tokens import ReloadedTokenKeys, TokenRules
 from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Provider
-from trust.identity import Kind
-from trust.tokens import ReloadedTokenKeys, TokenRules
 
 RULES = TokenRules(
     PROVIDER, ISSUER, AUDIENCE, "sub", "groups", timedelta(seconds=5), timedelta(hours=1)

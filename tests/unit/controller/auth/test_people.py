@@ -14,12 +14,12 @@ import pytest
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import CertificateAuthentication, ClientIdentity
 from controller.auth.people import PeopleAuthentication
+from souverix.trust.certificate_tokens import MAX_LIFE, sign_token
+from souverix.trust.certificates import to_der
+from souverix.trust.files import Credentials, ReloadedCredentials
+from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
 from tests.federation_fixture import controller_below, root_controller
-from trust.certificate_tokens import MAX_LIFE, sign_token
-from trust.certificates import to_der
-from trust.files import Credentials, ReloadedCredentials
-from trust.identity import Kind
 
 
 class Call:

@@ -14,13 +14,13 @@ from controller.auth.active_calls import ClientRefused
 from controller.auth.revocation_check import RevocationCheck
 from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations, RevokedCallers
 from controller.fleet.revocation.targets import ASPECT, subject_of
+from souverix.trust.certificates import fingerprint
+from souverix.trust.files import Credentials
+from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import MemoryController, controller_below
 from tests.unit.controller.auth.test_client_identity import Region, SecuredCall, leaf
-from trust.certificates import fingerprint
-from trust.files import Credentials
-from trust.identity import Kind
 
 ZONE = "edge-zone-a1"
 

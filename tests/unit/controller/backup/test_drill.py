@@ -6,9 +6,9 @@ import io
 from dataclasses import replace
 from pathlib import Path
 
-from backups.reader import BackupReader
-from controller.backup.drill import rehearse
-from controller.backup.making import BackupMaker, BackupSources
+from controller.features.backup.drill import rehearse
+from controller.features.backup.making import BackupMaker, BackupSources
+from souverix.formats.backup.reader import BackupReader
 from tests.unit.controller.backup.test_making import OWN, sources
 from tests.unit.controller.written_config import ROOT
 

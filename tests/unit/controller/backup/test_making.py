@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from backups.reader import BackupReader
-from controller.backup.making import BackupMaker, BackupSources
 from controller.config.sections import (
     BackupSection,
     ControllerConfig,
@@ -20,13 +18,15 @@ from controller.config.sections import (
 )
 from controller.eventlog.port import NONCE_BYTES, Log
 from controller.eventlog.sqlite_log import SqliteLog
+from controller.features.backup.making import BackupMaker, BackupSources
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import ValueStore
 from controller.replica.replica import Replica
 from controller.sync.links import Links
-from payloads.files import KEPT, PayloadStore
-from trust.documents import sha256_digest
-from trust.keys import EncryptionKey
+from souverix.formats.backup.reader import BackupReader
+from souverix.payloads.files import KEPT, PayloadStore
+from souverix.trust.documents import sha256_digest
+from souverix.trust.keys import EncryptionKey
 
 OWN, OTHER = EncryptionKey.generate(), EncryptionKey.generate()
 

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from controller.backup import schedule
-from controller.backup.making import BackupMaker, BackupSources
-from controller.backup.schedule import BackupSchedule
 from controller.config.sections import BackupSection
+from controller.features.backup import schedule
+from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.schedule import BackupSchedule
 from controller.replica.blobs import ValueStore
 from controller.scheduling.tasks import end
-from payloads.files import PayloadStore
+from souverix.payloads.files import PayloadStore
 from tests.unit.controller.replica.test_compaction import Compacting, master
 from tests.unit.controller.replica.test_replica import until
 

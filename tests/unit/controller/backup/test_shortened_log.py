@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from backups.reader import BackupReader
-from controller.backup.making import BackupMaker, BackupSources
-from controller.backup.restoring import check, restore
 from controller.config.sections import LogSection
+from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.restoring import check, restore
 from controller.replica.blobs import ValueStore
 from controller.replica.configured_log import open_log
 from controller.scheduling.steady_clock import wall_clock_ms
-from payloads.files import PayloadStore
+from souverix.formats.backup.reader import BackupReader
+from souverix.payloads.files import PayloadStore
 from tests.unit.controller.replica.test_compaction import Compacting
 from tests.unit.controller.replica.test_retention import (
     DAY_MS,

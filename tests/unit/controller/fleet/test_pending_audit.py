@@ -1,9 +1,9 @@
 from __future__ import annotations
 
 from controller.fleet.pending_audit import MAX_FACTS, RUN_QUARANTINED, PendingAudit
-from federation.codec import Write
-from federation.identifiers import Lane, Origin, StreamId
-from federation.state import Applied, AuditItem
+from federation.events.codec import Write
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.state.state import Applied, AuditItem
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import root_controller

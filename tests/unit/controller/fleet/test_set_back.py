@@ -7,7 +7,7 @@ from functools import partial
 from controller.fleet import set_back
 from controller.fleet.attention.controllers import judge_set_back
 from controller.fleet.attention.rules import Limits
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
 HOUR_MS = 3_600_000

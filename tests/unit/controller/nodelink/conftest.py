@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from souverix.trust.files import Credentials
+from souverix.trust.identity import Kind
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay
 from tests.unit.controller.nodelink.served_links import Directory, Served
-from trust.files import Credentials
-from trust.identity import Kind
 
 
 @pytest.fixture

@@ -10,9 +10,7 @@ import grpc
 
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc, relay_pb2, relay_pb2_grpc
-from souverix.v1 import node_pb2
-from tests.unit.controller.nodelink.served_links import DEADLINE_S, Served, key_of
-from trust.agent_proofs import (
+from souverix.trust.agent_proofs import (
     chain_next,
     chain_start,
     custody_message,
@@ -20,9 +18,11 @@ from trust.agent_proofs import (
     proof_message,
     voucher_message,
 )
-from trust.certificates import to_der
-from trust.files import Credentials
-from trust.keys import sign_as_bearer
+from souverix.trust.certificates import to_der
+from souverix.trust.files import Credentials
+from souverix.trust.keys import sign_as_bearer
+from souverix.v1 import node_pb2
+from tests.unit.controller.nodelink.served_links import DEADLINE_S, Served, key_of
 
 
 class ScriptedAgent:

@@ -14,11 +14,6 @@ from typing import Any
 
 import grpc
 
-from controller.api.attestation import AttestationService
-from controller.api.calls import CallInterceptor, RefusalAudit
-from controller.api.commands import CommandService
-from controller.api.node_service import node_service
-from controller.api.services import Services
 from controller.auth.client_identity import CertificateAuthentication
 from controller.auth.revocation_check import RevocationCheck
 from controller.config.sections import (
@@ -28,16 +23,25 @@ from controller.config.sections import (
     ControllerSection,
     TrustSection,
 )
-from controller.nodelink.relay_service import RelayLinkService
+from controller.features.attestation.api import AttestationService
+from controller.features.commands.api import CommandService
+from controller.features.nodes.api import node_service
+from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import ValueStore
 from controller.replica.replica import Replica
-from federation.domains import DomainDeclaration, declare_domain
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from controller.rpc.calls import CallInterceptor, RefusalAudit
+from controller.rpc.services import Services
+from federation.events.identifiers import Key
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc
 from souverix.internal.v1 import facts_pb2
+from souverix.trust.certificates import to_der
+from souverix.trust.channels import ClientTls, ListenerTls, open_channel
+from souverix.trust.files import Credentials, ReloadedCredentials
+from souverix.trust.identity import Kind, dns_name_of
 from souverix.v1 import (
     attestation_pb2,
     authority_pb2,
@@ -47,13 +51,9 @@ from souverix.v1 import (
 )
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT, genesis_of
-from tests.stubs import Stub
 from tests.unit.controller.api.served import ScriptedForwarder
 from tests.unit.controller.gated_log import LeasedLog
-from trust.certificates import to_der
-from trust.channels import ClientTls, ListenerTls, open_channel
-from trust.files import Credentials, ReloadedCredentials
-from trust.identity import Kind, dns_name_of
+from tools.lab.stubs import Stub
 
 DEADLINE_S = 60.0
 CONTROLLER = "global-control"

@@ -15,6 +15,7 @@ from controller.fleet.attestation.challenges import Challenges
 from controller.nodelink import attestation
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.agent_proofs import Speaker, extended, statement_message
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
@@ -24,8 +25,7 @@ from tests.unit.controller.nodelink.served_links import (
     Served,
     until,
 )
-from tests.unit.nodeagent.made_up import NODE, running_agent
-from trust.agent_proofs import Speaker, extended, statement_message
+from tests.unit.node.made_up import NODE, running_agent
 
 VERIFIED = supply_chain_pb2.INTEGRITY_STATE_VERIFIED
 FAILED = supply_chain_pb2.INTEGRITY_STATE_FAILED

@@ -10,7 +10,7 @@ from controller.fleet.command import deliverer
 from controller.fleet.command.decommission_steps import command_for
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT

@@ -14,7 +14,7 @@ from controller.fleet.command.delivery import Target
 from controller.fleet.command.issuing import MAX_ACTION_BYTES
 from controller.fleet.command.messages import NOT_HEARD_OF, delivery_key
 from controller.fleet.facts import timestamp
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT

@@ -10,8 +10,11 @@ import pytest
 
 from controller.nodelink import duplicate_agents
 from controller.nodelink.duplicate_agents import DuplicateAgents
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.trust.certificates import fingerprint
+from souverix.trust.files import Credentials
+from souverix.trust.identity import Kind
 from souverix.v1 import connectivity_pb2, reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
@@ -23,9 +26,6 @@ from tests.unit.controller.nodelink.served_links import (
     key_of,
     until,
 )
-from trust.certificates import fingerprint
-from trust.files import Credentials
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 

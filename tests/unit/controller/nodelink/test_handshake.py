@@ -10,11 +10,11 @@ import pytest
 from controller.nodelink.handshake import ConnectionRejected, Enrollment
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.token_bucket import TokenBucket
-from federation.state import State
+from federation.state.state import State
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController, genesis_of
-from trust.keys import Ed25519Verifier
 
 HELLO = nodelink_pb2.AgentHello(node="n1", spec=node_pb2.NodeSpec())
 

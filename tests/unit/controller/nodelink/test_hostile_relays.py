@@ -11,14 +11,18 @@ from typing import Any, Literal
 import grpc.aio
 import pytest
 
-from federation.placement import move_node
-from nodeagent import link
-from nodeagent.certificates import certificate_of
-from nodeagent.connection import new_dialler
-from nodeagent.identity import Identity
-from nodeagent.relay_session import unsealed
-from nodeagent.statedir import Database, StateDir
+from federation.writes.placement import move_node
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.node.link import link
+from souverix.node.link.certificates import certificate_of
+from souverix.node.link.connection import new_dialler
+from souverix.node.relay.session import unsealed
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.statedir import Database, StateDir
+from souverix.trust.certificates import to_der
+from souverix.trust.channels import ListenerTls
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.identity import Kind
 from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
@@ -31,12 +35,8 @@ from tests.unit.controller.nodelink.test_commands_served import (
     reached,
 )
 from tests.unit.controller.nodelink.test_real_agent import fact, give_way
-from tests.unit.nodeagent.made_up import NODE, command, running_agent
-from tests.unit.nodeagent.scripted_controller import fence
-from trust.certificates import to_der
-from trust.channels import ListenerTls
-from trust.files import ReloadedCredentials
-from trust.identity import Kind
+from tests.unit.node.made_up import NODE, command, running_agent
+from tests.unit.node.scripted_controller import fence
 
 Request = nodelink_pb2.ConnectRequest
 Response = nodelink_pb2.ConnectResponse

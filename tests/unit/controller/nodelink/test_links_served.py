@@ -11,8 +11,8 @@ import pytest
 from controller.eventlog.sqlite_log import SqliteMastershipLease
 from controller.nodelink.connectivity import COMMITS_BURST, COMMITS_PER_S
 from controller.nodelink.link import MAX_OUTBOX_FRAMES
-from federation.proposal import Proposal
-from federation.state import Applied
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2

@@ -8,6 +8,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.twin.configuration_drift import configuration_hash
 from souverix.internal.v1 import facts_pb2
+from souverix.trust.agent_proofs import extended
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, report
@@ -27,7 +28,6 @@ from tests.unit.controller.nodelink.test_attesting_served import (
 )
 from tests.unit.controller.nodelink.test_commands_served import issue
 from tests.unit.controller.nodelink.test_drift_correction import correct, declare_version, write
-from trust.agent_proofs import extended
 
 
 async def declare_artifact(

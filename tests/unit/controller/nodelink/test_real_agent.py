@@ -24,7 +24,7 @@ from tests.unit.controller.nodelink.test_commands_served import (
     reached,
     read,
 )
-from tests.unit.nodeagent.made_up import NODE, running_agent
+from tests.unit.node.made_up import NODE, running_agent
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 

@@ -10,8 +10,9 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.nodelink.relay_stream import MAX_ANSWERS
+from controller.nodelink.relay.stream import MAX_ANSWERS
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.trust.agent_proofs import end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_of, report
@@ -22,7 +23,6 @@ from tests.unit.controller.nodelink.served_links import (
     recorded_of,
     until,
 )
-from trust.agent_proofs import end_message
 
 #: What a node is sent that a relay does not read: many times the window of a stream.
 FRAMES, FRAME_BYTES = 100, 100_000

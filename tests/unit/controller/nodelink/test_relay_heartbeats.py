@@ -9,7 +9,7 @@ import pytest
 
 from controller.fleet.connectivity.table import MAX_BACKLOG, ConnectivityTable
 from controller.nodelink.link import Link
-from controller.nodelink.relay_heartbeats import RelayHeartbeats
+from controller.nodelink.relay.heartbeats import RelayHeartbeats
 from controller.nodelink.reports import ProtocolBroken
 from controller.nodelink.session_states import Session
 from souverix.agent.v1 import nodelink_pb2, relay_pb2

@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 
-from controller.nodelink.relay_stream import (
+from controller.nodelink.relay.stream import (
     MAX_ANSWERS,
     MAX_BATCH_FRAMES,
     MAX_NODES_A_RELAY,
     RelayStream,
 )
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
@@ -22,7 +23,6 @@ from tests.unit.controller.nodelink.served_links import (
     recorded_of,
     until,
 )
-from trust.agent_proofs import MAX_CUSTODY_REPORTS
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 

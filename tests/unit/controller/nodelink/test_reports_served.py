@@ -18,6 +18,7 @@ from controller.nodelink.reports import (
 )
 from controller.replica.blobs import StoreFull
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
@@ -26,7 +27,6 @@ from tests.unit.controller.nodelink.served_links import (
     Served,
     until,
 )
-from trust.documents import sha256_digest
 
 PROTOCOL_ERROR = nodelink_pb2.LINK_END_PROTOCOL_ERROR
 CHUNKS = (b"debian packages", b"python packages")

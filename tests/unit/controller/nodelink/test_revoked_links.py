@@ -12,6 +12,8 @@ import pytest
 
 from controller.fleet.revocation.targets import ASPECT, subject_of
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.files import Credentials
+from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
@@ -21,8 +23,6 @@ from tests.unit.controller.nodelink.served_links import (
     Served,
     until,
 )
-from trust.files import Credentials
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.certificates import fingerprint
+from souverix.trust.files import Credentials
 from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.nodelink.served_links import Directory, Served
-from trust.certificates import fingerprint
-from trust.files import Credentials
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -8,6 +8,9 @@ from pathlib import Path
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.agent_proofs import said_message
+from souverix.trust.files import Credentials
+from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
@@ -17,9 +20,6 @@ from tests.unit.controller.nodelink.served_links import (
     Served,
     key_of,
 )
-from trust.agent_proofs import said_message
-from trust.files import Credentials
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -17,9 +17,9 @@ from controller.nodelink.staging import (
 )
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.agent_proofs import chain_next, chain_start, end_message
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2, observation_pb2
-from trust.agent_proofs import chain_next, chain_start, end_message
-from trust.keys import Ed25519Verifier
 
 KEY = Ed25519Signer.generate()
 TOKEN = b"token"

@@ -16,10 +16,13 @@ from cryptography import x509
 from controller.fleet.facts import body_of
 from controller.fleet.lifecycle.stages import Transition
 from controller.fleet.lifecycle.transitions import Asked, transit
-from federation.chain import key_id_of
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.chain import key_id_of
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.agent_proofs import chain_next, chain_start
+from souverix.trust.certificates import fingerprint
+from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
@@ -32,9 +35,6 @@ from tests.unit.controller.nodelink.served_links import (
     until,
 )
 from tests.unit.controller.nodelink.test_commands_served import deliveries, issue, reached
-from trust.agent_proofs import chain_next, chain_start
-from trust.certificates import fingerprint
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 

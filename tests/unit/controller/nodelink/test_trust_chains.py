@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
+from souverix.trust.certificates import fingerprint
+from souverix.trust.files import Credentials
+from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.nodelink.served_links import Directory, Served
-from trust.certificates import fingerprint
-from trust.files import Credentials
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 

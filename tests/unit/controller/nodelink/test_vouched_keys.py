@@ -11,8 +11,11 @@ import pytest
 
 from controller.auth.active_calls import ClientRefused
 from controller.pki.signing import Ed25519Signer
-from federation.chain import key_id_of
+from federation.events.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.trust.certificates import fingerprint
+from souverix.trust.files import Credentials
+from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
@@ -29,9 +32,6 @@ from tests.unit.controller.nodelink.served_links import (
     recorded_of,
     until,
 )
-from trust.certificates import fingerprint
-from trust.files import Credentials
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from controller.outbound.audit_export import frame_of
-from controller.outbound.syslog import MAX_MESSAGE_BYTES
+from controller.features.alerts.audit_export import frame_of
+from controller.features.alerts.syslog import MAX_MESSAGE_BYTES
 from souverix.v1 import audit_pb2
 
 

@@ -13,16 +13,17 @@ import pytest
 
 from controller.config.receivers import AuditReceiverSection, WebhookSection
 from controller.config.sections import ConfigError
-from controller.outbound import audit_export, webhooks
-from controller.outbound.audit_export import AuditExport
-from controller.outbound.receivers import Export
-from controller.outbound.webhooks import Webhook, read_secrets
-from controller.reconcilers.attention_feed import AttentionFeed
+from controller.features.alerts import audit_export, webhooks
+from controller.features.alerts.audit_export import AuditExport
+from controller.features.alerts.receivers import Export
+from controller.features.alerts.webhooks import Webhook, read_secrets
+from controller.features.attention.feed import AttentionFeed
 from controller.replica.writes import write_audit
 from controller.scheduling.tasks import end
-from federation.backoff import Backoff
-from federation.proposal import Proposal
+from federation.sync.backoff import Backoff
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import receivers_pb2
+from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, connectivity_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
@@ -30,7 +31,6 @@ from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
 from tests.unit.controller.api.served import Served, root_served
 from tests.unit.controller.api.test_attention import create, link
 from tests.unit.controller.live_controllers import until
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from controller.outbound import receivers
-from controller.outbound.receivers import keep_sending
+from controller.features.alerts import receivers
+from controller.features.alerts.receivers import keep_sending
 from controller.scheduling.tasks import end
 
 

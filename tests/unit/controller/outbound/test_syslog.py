@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from controller.outbound.syslog import deliver, frame
+from controller.features.alerts.syslog import deliver, frame
+from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
 from tests.receivers import SyslogReceiver
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -58,7 +58,7 @@ def test_a_batch_is_not_delivered_if_the_receiver_dies(run: Run, size: int, cont
 async def test_a_receiver_that_does_not_close_has_not_confirmed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("controller.outbound.syslog.TIMEOUT_S", 0.3)
+    monkeypatch.setattr("controller.features.alerts.syslog.TIMEOUT_S", 0.3)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         host, port = silent.getsockname()
         with pytest.raises(TimeoutError):

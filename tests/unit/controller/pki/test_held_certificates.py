@@ -17,17 +17,17 @@ from controller.config.sections import (
     TlsSection,
     TrustSection,
 )
+from controller.features.attention.feed import AttentionFeed
 from controller.fleet.attention.conditions import Kind
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.issuing import Issuer
 from controller.pki.own_renewal import OwnRenewal
-from controller.reconcilers.attention_feed import AttentionFeed
+from souverix.trust.certificates import to_pem
+from souverix.trust.files import ReloadedCredentials, TrustFiles
+from souverix.trust.identity import Kind as Bearing
 from tests.certificates import CertificateTree
 from tests.federation_fixture import root_controller
 from tests.unit.controller.api.served import root_served
-from trust.certificates import to_pem
-from trust.files import ReloadedCredentials, TrustFiles
-from trust.identity import Kind as Bearing
 
 DOMAIN = "edge-zone-a1"
 

@@ -12,19 +12,19 @@ from controller.config.sections import AuthoritySection
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
 from souverix.internal.v1 import facts_pb2
-from tests.certificates import CertificateTree, authority_below
-from tests.federation_fixture import controller_below, root_controller
-from trust.authority import Authority, renewal_time
-from trust.certificates import dns_names_of, ip_addresses_of, to_der
-from trust.files import (
+from souverix.trust.authority import Authority, renewal_time
+from souverix.trust.certificates import dns_names_of, ip_addresses_of, to_der
+from souverix.trust.files import (
     AUTHORITY_FILE,
     AUTHORITY_KEY_FILE,
     ReloadedCredentials,
     write_authority,
     write_identity,
 )
-from trust.identity import Kind
-from trust.keys import new_tls_key, to_pem
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, to_pem
+from tests.certificates import CertificateTree, authority_below
+from tests.federation_fixture import controller_below, root_controller
 
 REGION = "region-a"
 PASSPHRASE = b"a long passphrase"

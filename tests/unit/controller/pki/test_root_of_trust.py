@@ -11,7 +11,7 @@ import pytest
 from controller.config.sections import ConfigError, TrustSection
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import Ed25519Signer
-from federation.root_succession import succeed
+from federation.rules.root_succession import succeed
 from souverix.v1 import signing_key_pb2
 from tests.unit.controller.live_controllers import (
     LiveController,

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.chain import key_id_of
-from trust.errors import KeyUnreadable
-from trust.keys import new_tls_key, to_pem
+from federation.events.chain import key_id_of
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.keys import new_tls_key, to_pem
 
 
 def test_key_id_is_a_digest_of_the_public_key() -> None:

@@ -10,8 +10,8 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from controller.pki.signing_keys import SigningKeys
 from federation.errors import WrongState
+from souverix.trust.errors import KeyUnreadable
 from tests.federation_fixture import MemoryController, controller_below, root_controller
-from trust.errors import KeyUnreadable
 
 
 @pytest.fixture

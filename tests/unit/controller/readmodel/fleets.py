@@ -13,7 +13,7 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.effective import effective_state
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node
-from federation.state import State
+from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller

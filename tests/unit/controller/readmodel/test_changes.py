@@ -6,7 +6,7 @@ import pytest
 
 from controller.errors.exceptions import SlowWatcher
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
-from federation.state import Applied
+from federation.state.state import Applied
 
 
 async def test_watcher_gets_every_commit_from_its_subscription_on_in_order() -> None:

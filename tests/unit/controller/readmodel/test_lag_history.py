@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.readmodel.lag_history import DAY_MINUTES, KEPT_MINUTES, Lag, LagHistory
+from controller.features.domains.lag_history import DAY_MINUTES, KEPT_MINUTES, Lag, LagHistory
 
 #: A minute of the year 2026.
 NOW = 29_800_000

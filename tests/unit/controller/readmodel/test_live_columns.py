@@ -16,7 +16,7 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.totals import DISTRIBUTIONS, ENUMS, SUMMED
-from federation.state import Applied
+from federation.state.state import Applied
 from tests.examples import examples
 from tests.unit.controller.readmodel.fleets import DOMAINS, RandomFleet
 

@@ -25,15 +25,15 @@ from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary, pack, unpack
 from controller.readmodel.store import store
 from controller.readmodel.store.store import Store
-from federation.identifiers import Lane, Origin
-from federation.state import State
+from federation.events.identifiers import Lane, Origin
+from federation.state.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
 from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.readmodel.test_live_columns import check_totals, contents
-from trust.keys import Ed25519Verifier
 
 
 class Life:

@@ -11,11 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.facts import body_of, timestamp
 from controller.fleet.rollout.attempts import State, attempt_key
-from controller.reconcilers.rollouts import RolloutReconciler
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import DEADLINE_S, Served, root_served

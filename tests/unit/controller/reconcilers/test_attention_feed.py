@@ -12,16 +12,16 @@ from typing import Any
 
 import pytest
 
-from controller.api.attention import AttentionService
 from controller.auth.caller import Caller
+from controller.features.attention.api import AttentionService
+from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.queue import Item
 from controller.fleet.attention.conditions import UNDATED, Cause, Kind, item_id
-from controller.fleet.attention.queue import Item
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
-from controller.reconcilers.attention_feed import AttentionFeed
-from federation.domains import DomainDeclaration, declare_domain
 from federation.errors import InvalidWrite, NotFound
-from federation.identifiers import Key
+from federation.events.identifiers import Key
+from federation.writes.domains import DomainDeclaration, declare_domain
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     attention_pb2,

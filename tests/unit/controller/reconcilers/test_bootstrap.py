@@ -13,12 +13,12 @@ import pytest
 from controller.app import running
 from controller.config.file import load_config
 from controller.pki.signing import Ed25519Signer
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from federation.identifiers import Key, Lane
+from federation.events.identifiers import Key, Lane
+from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.v1 import audit_pb2, authority_pb2, domain_pb2
 from tests.unit.controller.sync.tree import tree_in, until
-from trust.certificates import fingerprint, parse_pem
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 
 def records(place: Any, action: str) -> list[Any]:

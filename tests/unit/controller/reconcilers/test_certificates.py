@@ -10,15 +10,15 @@ import grpc
 import pytest
 
 from controller.auth.client_identity import CertificateAuthentication
+from controller.features.access import certificates
+from controller.features.access.certificates import CertificateReloader
 from controller.readmodel.changes import Changes
-from controller.reconcilers import certificates
-from controller.reconcilers.certificates import CertificateReloader
+from souverix.trust.certificates import fingerprint
+from souverix.trust.channels import ListenerTls, served_certificate
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
 from tests.federation_fixture import root_controller
-from trust.certificates import fingerprint
-from trust.channels import ListenerTls, served_certificate
-from trust.files import ReloadedCredentials
-from trust.identity import Kind
 
 pytestmark = pytest.mark.usefixtures("outside")
 

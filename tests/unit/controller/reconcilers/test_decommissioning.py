@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
+from controller.features.lifecycle import decommissioning
+from controller.features.lifecycle.decommissioning import DecommissionReconciler
 from controller.fleet.lifecycle.stages import Stage, Transition
-from controller.reconcilers import decommissioning
-from controller.reconcilers.decommissioning import DecommissionReconciler
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
+from souverix.trust.files import ReloadedCredentials
 from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
 from tests.unit.controller.reconcilers.test_lifecycle import create, move, stage, submit, until
-from trust.files import ReloadedCredentials
 
 LIFECYCLE = Key(ROOT, "nodes/n1", "lifecycle")
 MOVED = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from controller.errors.exceptions import JournalError
+from controller.features.attention.sources import FactSources
 from controller.fleet.attention.conditions import Condition, Kind
 from controller.fleet.attention.controllers import DROPS_SHOWN_FOR_MS
 from controller.fleet.attention.rules import Limits
-from controller.fleet.attention.sources import FactSources
-from federation.dropped_events import MAX_NAMED
-from federation.identifiers import Key, Lane, Origin, StreamId
-from federation.repair import truncate
-from federation.state import State
+from federation.events.identifiers import Key, Lane, Origin, StreamId
+from federation.state.dropped_events import MAX_NAMED
+from federation.state.state import State
+from federation.writes.repair import truncate
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import controller_below, root_controller
 from tests.federation_store import MemoryStore
@@ -62,7 +62,7 @@ async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> 
 
 def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.MonkeyPatch) -> None:
     remembered = MAX_NAMED + 5
-    monkeypatch.setattr("federation.dropped_events.MAX_REMEMBERED", remembered)
+    monkeypatch.setattr("federation.state.dropped_events.MAX_REMEMBERED", remembered)
     root = root_controller()
     zone = controller_below(root, "zone", ZONE)
     for number in range(remembered + 5):

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from federation.clock import stamp_of
-from federation.identifiers import Key, Lane, Origin, StreamId
+from federation.events.clock import stamp_of
+from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, domain_pb2, policy_pb2
 from tests.unit.controller.live_controllers import (

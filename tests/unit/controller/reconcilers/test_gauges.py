@@ -11,10 +11,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from controller.features.attention.queue import AttentionQueue
+from controller.features.metrics.gauges import Gauges
 from controller.fleet.attention.conditions import Condition, Kind, Severity
 from controller.fleet.attention.controllers import HeldCertificate
-from controller.fleet.attention.queue import AttentionQueue
-from controller.reconcilers.gauges import Gauges
 from controller.replica.blobs import ValueStore
 from controller.sync.links import Links
 from controller.telemetry import catalogue
@@ -59,7 +59,7 @@ async def gauging(
 
 @pytest.fixture(autouse=True)
 def _gauged_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controller.reconcilers.gauges.MAX_LOOK_S", 0.1)
+    monkeypatch.setattr("controller.features.metrics.gauges.MAX_LOOK_S", 0.1)
 
 
 async def test_the_nodes_of_a_running_rollout_are_gauged_until_it_ends(tmp_path: Path) -> None:

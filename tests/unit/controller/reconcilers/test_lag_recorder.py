@@ -9,13 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from controller.readmodel import point_history
-from controller.reconcilers import lag_recorder
-from controller.reconcilers.lag_recorder import LagRecorder
+from controller.features.domains import lag_recorder, point_history
+from controller.features.domains.lag_recorder import LagRecorder
 from controller.sync.links import PeerView
-from federation.backlog import SyncDebt
-from federation.session_phases import Phase
-from federation.session_settings import PeerRole
+from federation.rules.stream_index import SyncDebt
+from federation.sync.phases import Phase
+from federation.sync.settings import PeerRole
 from souverix.v1 import authority_pb2
 from tests.unit.controller.api.served import Served, hand_over, zone_served
 from tests.unit.controller.live_controllers import until

@@ -15,11 +15,11 @@ import pytest
 
 from controller.config.sections import DomainLifecycleSection, LifecycleSection
 from controller.errors.exceptions import JournalClosed
+from controller.features.lifecycle.reconciler import LifecycleReconciler
 from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
-from controller.reconcilers.lifecycle import LifecycleReconciler
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT
@@ -168,7 +168,7 @@ async def test_the_last_report_of_a_linked_node_counts_again_after_a_while(
 ) -> None:
     """Health that was bad already when an operator ended a maintenance is not reported a second time."""
     monkeypatch.setattr("controller.fleet.lifecycle.evidence.REPORTED_WITHIN_MS", 500)
-    monkeypatch.setattr("controller.reconcilers.lifecycle.REPORTED_WITHIN_MS", 500)
+    monkeypatch.setattr("controller.features.lifecycle.reconciler.REPORTED_WITHIN_MS", 500)
     end_ms = time.time_ns() // 1_000_000 + 3_600_000
     async with moving(controller, AT_ONCE):
         await submit(controller, *(partial(appear, node=node) for node in ("n1", "away")))

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from controller.api.domains import DomainMethods
-from controller.readmodel.point_history import PointHistory
-from controller.reconcilers import node_counts
-from controller.reconcilers.lag_recorder import LagRecorder
-from controller.reconcilers.node_counts import DAY_HOURS, NodeCountRecorder, NodeCounts
+from controller.features.domains import node_counts
+from controller.features.domains.api import DomainMethods
+from controller.features.domains.lag_recorder import LagRecorder
+from controller.features.domains.node_counts import DAY_HOURS, NodeCountRecorder, NodeCounts
+from controller.features.domains.point_history import PointHistory
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served

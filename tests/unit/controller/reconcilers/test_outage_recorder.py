@@ -10,8 +10,8 @@ from unittest.mock import patch
 import pytest
 
 from controller.eventlog.port import Mastership
+from controller.features.domains.outage_recorder import MIN_OUTAGE_MS, OutageRecorder, outage_key
 from controller.fleet.facts import body_of, timestamp
-from controller.reconcilers.outage_recorder import MIN_OUTAGE_MS, OutageRecorder, outage_key
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import end
 from souverix.internal.v1 import facts_pb2
@@ -36,7 +36,7 @@ async def begin_after(root: Served, outage_ms: int) -> None:
     last_ms = now_ms - outage_ms
     await log.keep(Mastership(journal.fencing_token), "sign-of-life", b"%d" % last_ms)
     # The recorder's clock stands still, so that a pause of this process does not add to the outage.
-    with patch("controller.reconcilers.outage_recorder.wall_clock_ms", return_value=now_ms):
+    with patch("controller.features.domains.outage_recorder.wall_clock_ms", return_value=now_ms):
         task = asyncio.create_task(OutageRecorder(root.replica).run(journal))
         while int(await log.kept("sign-of-life")) == last_ms:  # noqa: ASYNC110 the log tells nobody
             await asyncio.sleep(0.01)

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
+from controller.features.lifecycle.quarantine import QuarantineReconciler
 from controller.fleet.facts import body_of
 from controller.fleet.lifecycle.stages import Stage, Transition
-from controller.reconcilers.quarantine import QuarantineReconciler
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served

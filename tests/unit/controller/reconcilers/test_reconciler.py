@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from controller.reconcilers.reconciler import Outcome, Reconciler
+from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from federation.identifiers import Key
-from federation.proposal import Proposal
-from federation.state import Applied
+from federation.events.identifiers import Key
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
@@ -133,7 +133,7 @@ async def test_a_key_with_more_than_a_commit_takes_costs_no_other(controller: Se
 async def test_nothing_ends_before_the_past_is_known(
     controller: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.reconcilers.reconciler.LOOK_S", 0.01)
+    monkeypatch.setattr("controller.replica.reconciler.LOOK_S", 0.01)
     known: list[bool] = []
     controller.replica.steady_clock.knows_past = lambda: bool(known)
     patient = Copier(controller.replica)

@@ -12,8 +12,8 @@ import pytest
 
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.v1 import (
     command_pb2,
     node_pb2,

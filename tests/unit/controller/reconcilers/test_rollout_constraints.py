@@ -12,7 +12,7 @@ import pytest
 
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
-from federation.proposal import Proposal
+from federation.writes.proposal import Proposal
 from souverix.v1 import (
     domain_pb2,
     node_pb2,

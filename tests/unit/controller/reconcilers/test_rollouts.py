@@ -12,14 +12,14 @@ from unittest.mock import patch
 import grpc
 import pytest
 
+from controller.features.attention.sources import judge_rollout
+from controller.features.rollouts.reconciler import RolloutReconciler
+from controller.features.rollouts.run import Run
 from controller.fleet.attention.conditions import Kind
-from controller.fleet.attention.sources import judge_rollout
 from controller.fleet.facts import body_of
 from controller.fleet.rollout.attempts import State, attempt_key
-from controller.fleet.rollout.run import Run
-from controller.reconcilers.rollouts import RolloutReconciler
-from federation.identifiers import Key
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     advice_pb2,

@@ -13,16 +13,16 @@ from controller.app import running
 from controller.auth.client_identity import stated_authorities
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
+from controller.features.access.trust_anchors import TrustAnchors
 from controller.pki.authority_files import MAX_AUTHORITIES
-from controller.reconcilers.trust_anchors import TrustAnchors
 from controller.replica.replica import Replica
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
+from souverix.trust.authority import Authority
+from souverix.trust.certificates import parse_pem, to_pem
+from souverix.trust.files import read_authority, write_file
 from tests.certificates import authority_below
 from tests.unit.controller.live_controllers import until
-from trust.authority import Authority
-from trust.certificates import parse_pem, to_pem
-from trust.files import read_authority, write_file
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -68,7 +68,7 @@ def serials(*authorities: Authority) -> list[str]:
 
 @pytest.fixture
 async def top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Top]:
-    monkeypatch.setattr("controller.reconcilers.trust_anchors.LOOK_S", 0.05)
+    monkeypatch.setattr("controller.features.access.trust_anchors.LOOK_S", 0.05)
     monkeypatch.setattr("controller.scheduling.work_queue.MAX_RETRY_S", 0.05)
     federation = LocalFederation(tmp_path, PLANS, secured=True)
     federation.lay_out()

@@ -6,7 +6,7 @@ import pytest
 
 from controller.readmodel.changes import Changes
 from controller.replica.arrivals import Arrivals
-from federation.state import State
+from federation.state.state import State
 from souverix.v1 import node_pb2, policy_pb2, receipt_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 

@@ -13,7 +13,7 @@ from controller.replica.blobs import (
     StoreFull,
     ValueStore,
 )
-from trust.documents import sha256_digest
+from souverix.trust.documents import sha256_digest
 
 CHUNK = b"packages" * 100
 

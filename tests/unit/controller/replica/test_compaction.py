@@ -18,7 +18,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica import compaction
 from controller.replica.compaction import Compaction
 from controller.replica.replica import Replica
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import policy_pb2
 from tests.unit.controller.replica.test_replica import DEADLINE_S, NoLinks, until
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import asyncio
 
 from controller.replica.durability import Durability
-from federation.identifiers import Lane, Origin, StreamId
+from federation.events.identifiers import Lane, Origin, StreamId
 
 STATE = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.STATE)
 CONTROL = STATE._replace(lane=Lane.CONTROL)

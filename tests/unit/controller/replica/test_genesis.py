@@ -2,10 +2,10 @@ from __future__ import annotations
 
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
-from federation.root_succession import genesis_message
-from federation.state import State
+from federation.rules.root_succession import genesis_message
+from federation.state.state import State
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2
-from trust.keys import Ed25519Verifier
 
 
 def test_a_genesis_names_the_roots_controller_and_is_signed_by_the_root_key_alone() -> None:

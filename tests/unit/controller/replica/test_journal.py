@@ -32,13 +32,13 @@ from controller.replica.journal import (
     RebuildRequired,
 )
 from federation.errors import AlreadyExists, CorruptLog, EtagMismatch
-from federation.identifiers import Identity, Key
-from federation.proposal import Proposal
-from federation.state import Applied, State
+from federation.events.identifiers import Identity, Key
+from federation.state.state import Applied, State
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
 from tests.unit.controller.gated_log import GatedLog, Stands
-from trust.keys import Ed25519Verifier
 
 ME = Identity("edge-a1-control", "edge-a1", 1)
 ROOT_KEY = bytes(32)

@@ -15,18 +15,18 @@ from controller.config.file import load_config
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
 from controller.replica.replica import Replica
-from deploy.local_federation import LocalFederation
-from deploy.local_layout import DomainPlan
-from federation.bounds import KnownInvalidations
-from federation.domains import DomainDeclaration, declare_domain
-from federation.identifiers import Key
-from federation.proposal import Proposal
-from federation.state import State
-from federation.stream_revocation import seal_of
+from federation.events.identifiers import Key
+from federation.rules.bounds import KnownInvalidations
+from federation.state.state import State
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import seal_of
 from souverix.v1 import authority_pb2, domain_pb2
 from tests.federation_fixture import MemoryController
 from tests.processes import ProcessStarter, accepts_connections, free_port
 from tests.unit.controller.live_controllers import until
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
 
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 ZONE = "edge-a1"

@@ -21,7 +21,7 @@ from controller.eventlog.witness import Witness, WitnessFile
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2
 from tests.unit.controller.gated_log import GatedLog, Stands

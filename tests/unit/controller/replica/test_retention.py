@@ -27,7 +27,7 @@ from controller.replica import retention, shortening
 from controller.replica.retention import Retention
 from controller.replica.shortening import Job, carry_out
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, node_pb2
 from tests.processes import free_port
 from tests.unit.controller.replica.test_compaction import (

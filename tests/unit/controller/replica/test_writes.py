@@ -27,7 +27,6 @@ from controller.replica.writes import (
     WriteContext,
     Writer,
 )
-from federation.authority import Permission
 from federation.errors import (
     AuthorityError,
     EtagMismatch,
@@ -35,7 +34,8 @@ from federation.errors import (
     OutOfReach,
     RequestIdReused,
 )
-from federation.identifiers import Key, Lane, StreamId
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.rules.authority import Permission
 from souverix.v1 import audit_pb2, authority_pb2, node_pb2, policy_pb2, receipt_pb2
 from tests.federation_fixture import MemoryController, root_controller
 from tests.unit.controller.gated_log import GatedLog, Stands

@@ -11,10 +11,10 @@ import pytest
 from controller.replica.blobs import ChunkMissing, ValueStore
 from controller.replica.owners import Owned
 from controller.sync import blobs
-from federation.identifiers import Key, Lane, Origin, StreamId
+from federation.events.identifiers import Key, Lane, Origin, StreamId
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import child_limit_pb2, domain_pb2, observation_pb2
 from tests.unit.controller.sync.tree import Place, Tree, until
-from trust.documents import sha256_digest
 
 
 def store_of(place: Place) -> ValueStore:

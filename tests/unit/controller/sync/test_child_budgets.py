@@ -6,8 +6,8 @@ import pytest
 
 from controller.sync.child_budgets import FILE_NAME, ChildBudgets
 from controller.sync.driver import monotonic_ms
-from federation.child_limits import Limited
-from federation.identifiers import Key
+from federation.events.identifiers import Key
+from federation.sync.child_limits import Limited
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from tests.unit.controller.sync.tree import Place, Tree

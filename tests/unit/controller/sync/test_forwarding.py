@@ -12,11 +12,11 @@ from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
 from controller.sync import forwarded_writes as forwards_module
-from deploy.tcp_proxy import TcpProxy
 from souverix.internal.v1 import sync_pb2
+from souverix.trust.tokens import MAX_GROUPS
 from souverix.v1 import audit_pb2, policy_pb2
 from tests.unit.controller.sync.tree import DEADLINE_S, PRINCIPAL, PlayedChild, Tree, tree_in, until
-from trust.tokens import MAX_GROUPS
+from tools.lab.tcp_proxy import TcpProxy
 
 CREATE = "/souverix.v1.PolicyService/CreatePolicy"
 

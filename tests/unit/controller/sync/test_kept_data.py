@@ -7,20 +7,20 @@ from pathlib import Path
 
 import pytest
 
-from controller.api.backups import BackupMethods
-from controller.api.kept_data import check_reader
 from controller.auth.caller import Caller
-from controller.backup.making import BackupMaker, BackupSources
 from controller.errors.exceptions import DataKept
+from controller.features.backup.api import BackupMethods
+from controller.features.backup.making import BackupMaker, BackupSources
+from controller.rpc.kept_data import check_reader
 from controller.sync import blobs
-from federation.codec import stream_to_message
-from federation.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, keeper_of
-from payloads.files import PayloadStore
+from federation.events.codec import stream_to_message
+from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, keeper_of
 from souverix.internal.v1 import sync_pb2
+from souverix.payloads.files import PayloadStore
+from souverix.trust.documents import sha256_digest
 from souverix.v1 import audit_pb2, backup_pb2, data_policy_pb2, domain_pb2, node_pb2
 from tests.unit.controller.sync.test_blobs import acknowledged, describe, observe, store_of
 from tests.unit.controller.sync.tree import DEADLINE_S, PRINCIPAL, Place, Tree, until
-from trust.documents import sha256_digest
 
 
 async def keep(pair: Tree, kind: data_policy_pb2.DataKind) -> None:

@@ -20,9 +20,9 @@ from controller.sync.bundle.exporting import ExportOrder, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
-from federation.names import lost_in
-from payloads.files import PayloadStore
-from payloads.transfers import Payloads
+from federation.state.names import lost_in
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
 from tests.processes import free_port
 from tests.unit.controller.sync.tree import DEADLINE_S, PRINCIPAL, Place, Tree, tree_in, until

@@ -11,7 +11,7 @@ import pytest
 
 from controller.config.sections import SyncSection
 from controller.sync.service import MAX_REPLAYS, REPLAY_EVENTS, RETRY_AFTER_MS, ReplayAdmission
-from federation.applied import Applied
+from federation.state.applied import Applied
 from souverix.internal.v1 import sync_pb2
 from tests.unit.controller.sync.tree import DEADLINE_S, PlayedChild, Tree, until
 

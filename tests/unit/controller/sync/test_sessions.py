@@ -10,13 +10,13 @@ import pytest
 
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.errors import LogUnavailable
-from deploy.tcp_proxy import TcpProxy
-from federation.chain import extend
-from federation.codec import stream_to_message
-from federation.identifiers import Lane, Origin, StreamId
+from federation.events.chain import extend
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import stream_pb2
 from tests.unit.controller.sync.tree import PlayedChild, Tree, until
+from tools.lab.tcp_proxy import TcpProxy
 
 
 async def test_a_child_learns_its_place_at_first_contact(pair: Tree) -> None:

@@ -36,8 +36,8 @@ from controller.sync.links import Links
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.v1 import policy_pb2
 from tests.processes import free_port
-from tests.stubs import Stub
 from tests.unit.controller.gated_log import LeasedLog
+from tools.lab.stubs import Stub
 
 T = TypeVar("T")
 

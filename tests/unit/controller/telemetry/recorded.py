@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from telemetry.context import begin
-from telemetry.port import Attributes, Instrument, Kind, Metric, Reading, Span, Telemetry
+from souverix.telemetry.context import begin
+from souverix.telemetry.port import Attributes, Instrument, Kind, Metric, Reading, Span, Telemetry
 
 
 class RecordedSpan(Span):

@@ -9,8 +9,8 @@ import pytest
 
 from controller.telemetry import catalogue
 from controller.telemetry.calls import CallTelemetry
-from telemetry.context import begin
-from telemetry.port import OFF
+from souverix.telemetry.context import begin
+from souverix.telemetry.port import OFF
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 METHOD = "souverix.v1.NodeService/GetNode"

@@ -8,9 +8,9 @@ from controller.fleet.command.delivery import Target
 from controller.telemetry.commands import CommandTraces
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
+from souverix.telemetry.context import begin
+from souverix.telemetry.port import OFF
 from souverix.v1 import command_pb2
-from telemetry.context import begin
-from telemetry.port import OFF
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from controller.telemetry.commits import MAX_LINKS, CommitTelemetry
-from telemetry.context import begin
-from telemetry.port import OFF
+from souverix.telemetry.context import begin
+from souverix.telemetry.port import OFF
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 

@@ -9,8 +9,8 @@ import pytest
 from grpc._cython import cygrpc  # type: ignore[attr-defined]
 
 from controller.telemetry import logs
-from telemetry.context import begin
-from telemetry.port import OFF
+from souverix.telemetry.context import begin
+from souverix.telemetry.port import OFF
 
 
 @pytest.fixture

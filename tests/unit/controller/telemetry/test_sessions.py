@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from controller.telemetry.sessions import MAX_INGEST_SPANS_PER_S, SessionTrace
-from federation.session_phases import Phase
-from telemetry.port import NO_SPAN, OFF
+from federation.sync.phases import Phase
+from souverix.telemetry.port import NO_SPAN, OFF
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from controller.nodelink.staging import Staging, Violation
-from deploy.demo.agent_disk import Waiting, backlog_of, tamper
-from nodeagent.backlog import Backlog
-from nodeagent.identity import Identity
-from nodeagent.replay import CHUNK_BYTES, Replay
-from nodeagent.statedir import StateDir
 from souverix.agent.v1 import nodelink_pb2
-from tests.unit.nodeagent.made_up import NODE, state_report
+from souverix.node.link.replay import CHUNK_BYTES, Replay
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.statedir import StateDir
+from tests.unit.node.made_up import NODE, state_report
+from tools.demo.agent_disk import Waiting, backlog_of, tamper
 
 REPORTS = 6
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from deploy import local_processes
-from deploy.demo import __main__ as demo
-from deploy.demo import story
-from deploy.demo.node_return import expect_sent_after
-from deploy.demo.stage import Stage, StepFailed
-from deploy.demo.story import STEPS, Outcome, Step, succeeded
+from tools.demo import __main__ as demo
+from tools.demo import story
+from tools.demo.node_return import expect_sent_after
+from tools.demo.stage import Stage, StepFailed
+from tools.demo.story import STEPS, Outcome, Step, succeeded
+from tools.lab import processes as local_processes
 
 
 def outcomes(count: int, *, ok: bool = True) -> list[Outcome]:

@@ -16,8 +16,8 @@ import pytest
 from controller.eventlog.etcd import lease as under_test
 from controller.eventlog.etcd.connection import Connection
 from controller.eventlog.etcd.lease import Lease
-from etcdrpc import etcdrpc_pb2 as pb
-from etcdrpc import etcdrpc_pb2_grpc as rpc
+from souverix.etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2_grpc as rpc
 
 TTL_S = 100.0
 

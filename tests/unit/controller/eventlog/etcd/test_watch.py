@@ -6,7 +6,7 @@ import pytest
 
 from controller.eventlog.etcd.errors import AccessRefused, Compacted, EtcdRefused
 from controller.eventlog.etcd.watch import _Following
-from etcdrpc import etcdrpc_pb2 as pb
+from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 
 def following(start_revision: int) -> _Following:

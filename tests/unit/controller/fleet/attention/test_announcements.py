@@ -6,10 +6,10 @@ import itertools
 
 import pytest
 
-from controller.fleet.attention import announcements
-from controller.fleet.attention.announcements import Announcements, News
+from controller.features.alerts import announcements
+from controller.features.alerts.announcements import Announcements, News
+from controller.features.attention.queue import AttentionQueue, Item
 from controller.fleet.attention.conditions import Condition, Kind, Severity
-from controller.fleet.attention.queue import AttentionQueue, Item
 from souverix.internal.v1 import receivers_pb2
 from souverix.v1 import attention_pb2
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from controller.features.attention.sources import judge_conflict, judge_late_write, judge_transfer
 from controller.fleet.attention.conditions import Judgement, Kind, Severity
 from controller.fleet.attention.rules import Limits
-from controller.fleet.attention.sources import judge_conflict, judge_late_write, judge_transfer
-from federation.authority import next_record
-from federation.conflicts import conflict_record
-from federation.deletions import show_lost_changes
-from federation.identifiers import Key
+from federation.events.identifiers import Key
+from federation.rules.authority import next_record
+from federation.state.conflicts import conflict_record
+from federation.state.deletions import show_lost_changes
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import (

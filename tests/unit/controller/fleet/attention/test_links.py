@@ -21,8 +21,8 @@ from controller.fleet.attention.controllers import (
 from controller.fleet.attention.rules import Limits
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
-from federation.chain import key_id_of
-from federation.identifiers import Key
+from federation.events.chain import key_id_of
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
 from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from controller.fleet.attention.conditions import Cause, Kind, Severity, item_id
-from controller.fleet.attention.marks import (
+from controller.features.attention.marks import (
     MAX_SNOOZE_S,
     MarkState,
     check_mark,
@@ -15,7 +14,8 @@ from controller.fleet.attention.marks import (
     new_mark,
     state_of,
 )
-from controller.fleet.attention.queue import Item
+from controller.features.attention.queue import Item
+from controller.fleet.attention.conditions import Cause, Kind, Severity, item_id
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attention_pb2
 

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.attention.conditions import Condition, Judgement, Kind, Severity
-from controller.fleet.attention.nodes import (
+from controller.features.attention.nodes import (
     NOT_IN_SERVICE,
     AttestationSignal,
     DriftSignal,
@@ -17,6 +16,7 @@ from controller.fleet.attention.nodes import (
     WaiverSignal,
     judge_node,
 )
+from controller.fleet.attention.conditions import Condition, Judgement, Kind, Severity
 from controller.fleet.attention.rules import Limits
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import Stage

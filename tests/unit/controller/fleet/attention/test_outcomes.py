@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from controller.features.attention.sources import CommandAt, CommandOutcomes
 from controller.fleet.attention.conditions import Judgement, Severity
 from controller.fleet.attention.rules import Limits
-from controller.fleet.attention.sources import CommandAt, CommandOutcomes
 from controller.fleet.facts import timestamp
 from souverix.v1 import command_pb2
 

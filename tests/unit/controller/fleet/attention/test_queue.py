@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.attention import queue as queue_module
+from controller.features.attention import queue as queue_module
+from controller.features.attention.queue import AttentionQueue, Item
 from controller.fleet.attention.conditions import Cause, Condition, Kind, Severity, item_id
-from controller.fleet.attention.queue import AttentionQueue, Item
 
 DOMAIN = "edge-a1"
 KINDS = (Kind.NODE_DRIFT, Kind.NODE_DISCONNECTED, Kind.NODE_UNHEALTHY)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+from controller.features.attention.nodes import NodeSignals, UpdateSignal
+from controller.features.attention.twin_signals import TwinSignals
 from controller.fleet.attention.conditions import Severity
-from controller.fleet.attention.nodes import NodeSignals, UpdateSignal
-from controller.fleet.attention.twin_signals import TwinSignals
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import Stage

@@ -17,9 +17,9 @@ from controller.fleet.attestation.baseline import (
 from controller.fleet.attestation.policy import accepted, judge
 from controller.fleet.attestation.statement import Measurements, digest_text
 from controller.fleet.attestation.states import Evidence
+from souverix.trust.agent_proofs import extended
 from souverix.v1 import node_pb2
 from tests.unit.controller.fleet.attestation.attestations import KEY, NOW_MS, expected, value
-from trust.agent_proofs import extended
 
 PINNED = expected("agent.program", "configuration", "files")
 GATEWAY, BESIDE = "/opt/gateway", "/etc/beside"

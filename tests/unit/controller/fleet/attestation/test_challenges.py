@@ -8,7 +8,7 @@ import pytest
 
 from controller.fleet.attestation.challenges import Challenge, Challenges
 from controller.fleet.attestation.statement import StatementRefused
-from trust.agent_proofs import Speaker
+from souverix.trust.agent_proofs import Speaker
 
 LINK = b"token"
 

@@ -16,8 +16,8 @@ from controller.fleet.attestation.statement import (
 )
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2
-from trust.agent_proofs import Speaker, extended, statement_message
-from trust.keys import Ed25519Verifier
+from souverix.trust.agent_proofs import Speaker, extended, statement_message
+from souverix.trust.keys import Ed25519Verifier
 
 SIGNER = Ed25519Signer.generate()
 SPEAKER = Speaker("c", "n1", "s1", "r1")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.connectivity.availability import AvailabilityTally
+from controller.features.domains.availability import AvailabilityTally
 from controller.fleet.connectivity.spectrum import Mode
 
 START, END = 1_000, 2_000

@@ -20,7 +20,7 @@ from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import TRANSITIONS, Stage, Step
 from controller.fleet.facts import body_of, timestamp
 from federation.errors import WrongState
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import enrollment_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

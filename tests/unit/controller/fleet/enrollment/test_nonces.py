@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.enrollment import attempts
-from controller.fleet.enrollment.attempts import LIFE_MS, Nonces
+from controller.features.enrollment import attempts
+from controller.features.enrollment.attempts import LIFE_MS, Nonces
 from controller.fleet.enrollment.errors import EnrollmentRefused
 
 T0_MS = 1_800_000_000_000

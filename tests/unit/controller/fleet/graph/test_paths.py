@@ -7,8 +7,8 @@ from itertools import pairwise, permutations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.graph.traversal import paths_between
-from controller.fleet.graph.vertices import Edge
+from controller.features.graph.traversal import paths_between
+from controller.features.graph.vertices import Edge
 from tests.unit.controller.fleet.graph.graphs import both_ways, edge, outwards
 
 SMALL = st.sets(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.graph.traversal import around
-from controller.fleet.graph.vertices import Edge
+from controller.features.graph.traversal import around
+from controller.features.graph.vertices import Edge
 from tests.unit.controller.fleet.graph.graphs import both_ways, edge, outwards
 
 VERTICES = "abcdefgh"

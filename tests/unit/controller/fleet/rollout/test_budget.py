@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from controller.fleet.rollout.budget import Account, Ledger, divide, settle
+from controller.features.rollouts.budget import Account, Ledger, divide, settle
 
 #: Random runs. A run that exceeds the budget is found in about one of ten, if the rules allow it.
 RUNS = 300

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.fleet.rollout.course import Course, State, advance
+from controller.features.rollouts.course import Course, State, advance
 from souverix.v1.rollout_pb2 import RolloutSpec, RolloutWave, RolloutWaveCounts
 
 

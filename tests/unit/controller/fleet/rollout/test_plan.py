@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.rollout.plan import obstacles, shortest_time_s
+from controller.features.rollouts.plan import obstacles, shortest_time_s
 from souverix.v1 import rollout_pb2
 from souverix.v1.rollout_pb2 import RolloutSpec, RolloutWave, RolloutWaveCounts
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from controller.fleet.rollout.accounts import Rollout
-from controller.fleet.rollout.run import Own, next_run
+from controller.features.rollouts.accounts import Rollout
+from controller.features.rollouts.run import Own, next_run
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
 

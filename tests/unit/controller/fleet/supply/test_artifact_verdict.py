@@ -11,10 +11,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
+from controller.features.supply.envelopes import SummaryKey, sign_summary
+from controller.features.supply.verdict import Judgement, judge
 from controller.fleet.facts import timestamp
-from controller.fleet.supply.artifact_verdict import Judgement, judge
 from controller.fleet.supply.certificates import chain_of
-from controller.fleet.supply.envelopes import SummaryKey, sign_summary
 from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import artifact_pb2, observation_pb2

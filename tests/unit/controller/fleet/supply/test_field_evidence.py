@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from nacl import bindings as sodium
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.fleet.supply.artifact_verdict import Judgement, judge
+from controller.features.supply.verdict import Judgement, judge
 from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
 from souverix.v1 import artifact_pb2, observation_pb2
 from tests.unit.controller.fleet.supply.signers import (

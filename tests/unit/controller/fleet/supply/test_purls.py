@@ -2,13 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.supply.purls import (
-    Package,
-    named_range,
-    read_purl,
-    read_range,
-)
-from controller.fleet.supply.version_ranges import BadRange, InRange
+from controller.features.supply.purls import Package, named_range, read_purl, read_range
+from controller.features.supply.version_ranges import BadRange, InRange
 
 OPENSSL = Package("deb", "debian", "openssl")
 

@@ -10,7 +10,7 @@ from controller.fleet.twin.configuration_drift import (
     configuration_hash,
 )
 from federation.errors import InvalidWrite
-from trust.canonical_json import MAX_DEPTH
+from souverix.trust.canonical_json import MAX_DEPTH
 
 
 def struct(document: dict[str, object]) -> Struct:

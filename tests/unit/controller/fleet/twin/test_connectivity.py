@@ -7,7 +7,7 @@ from google.protobuf.message import Message
 
 from controller.fleet.twin.connectivity import fill_present_link, fill_recorded_link
 from controller.fleet.twin.freshness import Freshness
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import START_MS, MemoryController, root_controller
 

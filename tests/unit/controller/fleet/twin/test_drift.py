@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.drift import MAX_DETAILS, DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
-from federation.clock import wall_ms_of
-from federation.identifiers import Key
+from federation.events.clock import wall_ms_of
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller

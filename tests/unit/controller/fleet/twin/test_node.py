@@ -8,9 +8,9 @@ from controller.fleet.facts import home_of, timestamp
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node, node_etag
-from federation.identifiers import Key
-from federation.placement import move_node
-from federation.proposal import Proposal
+from federation.events.identifiers import Key
+from federation.writes.placement import move_node
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import START_MS, MemoryController, controller_below, root_controller

@@ -7,9 +7,9 @@ import pytest
 from controller.fleet.command.targets import resolve
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.node_flags import LIVES_HERE, NAMES_VALUES, may_be
-from federation.state import State
-from federation.stored_writes import pack_aspects, unpack_aspects
-from federation.table import Aspects
+from federation.state.state import State
+from federation.state.table import Aspects
+from federation.storage.stored_writes import pack_aspects, unpack_aspects
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT, root_controller

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from controller.fleet.supply.purls import Package, read_range
-from controller.fleet.supply.sbom import EVERY_KIND, Component, Sbom
-from controller.readmodel.sboms import store as tables
-from controller.readmodel.sboms.store import SbomStore
+from controller.features.supply import sbom_store as tables
+from controller.features.supply.purls import Package, read_range
+from controller.features.supply.sbom import EVERY_KIND, Component, Sbom
+from controller.features.supply.sbom_store import SbomStore
 
 OPENSSL = Package("deb", "debian", "openssl")
 BASH = Package("deb", "debian", "bash")

@@ -8,11 +8,11 @@ from pathlib import Path
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.store import Store
-from federation.state import State
+from federation.state.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
-from trust.keys import Ed25519Verifier
 
 DEADLINE_S = 60.0
 NONCE = b"n" * 16

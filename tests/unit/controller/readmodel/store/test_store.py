@@ -11,7 +11,7 @@ import pytest
 import controller.readmodel.store.store as under_test
 from controller.readmodel.store.connections import StoreDamaged, StoreInUse
 from controller.readmodel.store.file import Batch, StoreFile
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController
 from tests.federation_store import contents

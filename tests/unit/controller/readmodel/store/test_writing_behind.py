@@ -13,7 +13,7 @@ import pytest
 import controller.readmodel.store.store as under_test
 from controller.fleet.twin.history import MAX_TRANSITIONS
 from controller.fleet.twin.node_flags import EXPIRES, HAS_LINK, LIVES_HERE, MAY_MOVE, NAMES_VALUES
-from federation.identifiers import Key
+from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, observation_pb2
 from tests.federation_fixture import ROOT

@@ -19,14 +19,14 @@ from controller.sync.bundle.exporting import ExportOrder, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
-from federation.identifiers import Key
-from federation.root_succession import succeed
-from payloads.files import PayloadStore
-from payloads.transfers import Payloads
+from federation.events.identifiers import Key
+from federation.rules.root_succession import succeed
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, policy_pb2, signing_key_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.airgap.bundle_files import manifest_of, with_manifest
 from tests.unit.controller.live_controllers import Federation, LiveController, federation_in
+from tests.unit.formats.bundle_files import manifest_of, with_manifest
 
 Chain = Sequence[signing_key_pb2.RootSuccession]
 ZONE, ZONE_CONTROL = "zone", "zone-control"

@@ -9,10 +9,10 @@ import pytest
 
 from controller.sync.bundle.payloads import choose, needed_in
 from federation.errors import NotFound
-from federation.identifiers import Key
-from payloads.files import PayloadStore
-from payloads.transfers import Payloads
+from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.transfers import Payloads
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.live_controllers import LiveController, federation_in

@@ -1,4 +1,0 @@
-"""Backups of a controller: making them (`making`), on a schedule (`schedule`), and putting them back (`restoring`).
-
-`backups` has the file format. `controller/api/backups.py` sends a backup to an operator.
-"""

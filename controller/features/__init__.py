@@ -1,0 +1,1 @@
+"""One package for each feature, with its API, its reconcilers and the logic that only it needs."""

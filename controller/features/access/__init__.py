@@ -1,0 +1,1 @@
+"""Who may call: role bindings, revocations, certificates and trust anchors."""

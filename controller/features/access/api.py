@@ -1,0 +1,124 @@
+"""AccessService: role bindings, and what they allow a caller to do. `controller/auth/authorizer.py` enforces it."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from controller.auth.bindings import ROLE_BINDING, Bearing
+from controller.auth.caller import Caller
+from controller.auth.client_identity import TokenIdentity, current_proof
+from controller.auth.methods import METHODS
+from controller.auth.roles import BINDABLE, Role
+from controller.errors.exceptions import AccessDenied
+from controller.fleet.twin.fields import check_id, check_text
+from controller.replica.replica import Replica
+from controller.rpc.resources import ResourceMethods
+from controller.rpc.services import Part
+from federation.errors import InvalidField
+from souverix.trust.principals import SIGNS, is_member
+from souverix.v1 import access_pb2, options_pb2
+
+#: Maximum number of members in one binding. For more, use a group.
+MAX_MEMBERS = 256
+
+#: Maximum length of a reason, in bytes.
+MAX_REASON_BYTES = 1024
+
+
+class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
+    """The role bindings of one replica."""
+
+    kind = ROLE_BINDING
+
+    def check(self, spec: Any) -> None:
+        """Checks a spec. Raises `InvalidWrite`."""
+        if spec.role not in BINDABLE:
+            raise InvalidField("spec.role", "is required: viewer, operator, …")
+        if not 1 <= len(spec.members) <= MAX_MEMBERS:
+            raise InvalidField("spec.members", f"needs 1 to {MAX_MEMBERS}")
+        for number, member in enumerate(spec.members):
+            if not is_member(member):
+                raise InvalidField(
+                    f"spec.members[{number}]",
+                    "is not one such as user:alice, oidc:alice@corp or group:noc@corp; names "
+                    f"take letters, digits and {SIGNS}",
+                )
+        check_text(spec.reason, "spec.reason", MAX_REASON_BYTES)
+
+    def matches(self, request: Any, resource: access_pb2.RoleBinding) -> bool:
+        """Tells whether a list shows a binding."""
+        return not request.member or request.member in resource.spec.members
+
+
+class AccessChecks(Part):
+    """Tells callers who they are, and what they may do."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._gate = replica.gate
+
+    async def check_access(
+        self, request: access_pb2.CheckAccessRequest, caller: Caller
+    ) -> access_pb2.CheckAccessResponse:
+        """Tells whether a call is allowed."""
+        method = f"/{request.method.lstrip('/')}"
+        rule = METHODS.get(method)
+        if rule is not None and rule.machines and rule.role is Role.ANYBODY:
+            return access_pb2.CheckAccessResponse(
+                reason=f"{method.lstrip('/')} is for machines ({', '.join(sorted(rule.machines))}); no binding gives it"
+            )
+        if rule is None:
+            raise InvalidField(
+                "method",
+                f"{request.method[:160]!r} is none; write it as souverix.v1.NodeService/UpdateNode",
+            )
+        domain = check_id(request.domain or self._own_domain, "domain")
+        bearing = self._gate.bearing_of(caller)
+        if request.principal and request.principal != caller.principal:
+            if not is_member(request.principal):
+                raise InvalidField("principal", "is not one such as user:bob")
+            self._check_may_ask(caller, domain)
+            bearing = Bearing(request.principal)
+        denial = self._gate.denial(method, rule.role, bearing, {domain}, {domain})
+        return access_pb2.CheckAccessResponse(
+            allowed=denial is None or not self._gate.enforced,
+            role=_in_message(rule.role),
+            reason=str(denial) if denial is not None and self._gate.enforced else "",
+        )
+
+    async def who_am_i(
+        self, request: access_pb2.WhoAmIRequest, caller: Caller
+    ) -> access_pb2.WhoAmIResponse:
+        """Tells who the caller is."""
+        proof = current_proof()
+        grants = self._gate.grants().of(self._gate.bearing_of(caller))
+        return access_pb2.WhoAmIResponse(
+            principal=caller.principal,
+            issued_by=caller.issued_by,
+            groups=caller.groups,
+            token_issuer=proof.issuer if isinstance(proof, TokenIdentity) else "",
+            expire_time=proof.not_after if proof is not None else None,
+            grants=[
+                access_pb2.RoleGrant(
+                    role=_in_message(grant.role), domain=grant.domain, binding=grant.binding
+                )
+                for grant in sorted(grants)
+            ],
+            enforced=self._gate.enforced,
+        )
+
+    def _check_may_ask(self, caller: Caller, domain: str) -> None:
+        bearing = self._gate.bearing_of(caller)
+        if self._gate.enforced and not self._gate.grants().covers(
+            bearing, Role.DOMAIN_ADMIN, domain
+        ):
+            raise AccessDenied(
+                f"what others may do in domain {domain} is told to its domain-admins",
+                principal=caller.principal,
+                role=Role.DOMAIN_ADMIN.label,
+                domain=domain,
+            )
+
+
+def _in_message(role: Role) -> options_pb2.Role:
+    return cast(options_pb2.Role, role.value)

@@ -1,0 +1,91 @@
+"""Reloads certificates when their files change, checks that listeners use them, and warns before they expire."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from controller.auth.client_identity import CertificateAuthentication
+from controller.readmodel.changes import Changes
+from souverix.trust.authority import renewal_time
+from souverix.trust.certificates import fingerprint
+from souverix.trust.channels import served_certificate
+from souverix.trust.errors import TrustError
+
+_log = logging.getLogger(__name__)
+
+#: Seconds between two checks of the files. A check takes microseconds, and a renewed certificate is used within this
+#: time.
+LOOK_S = 1.0
+
+#: Seconds between two warnings that a certificate expires soon.
+TELL_S = 3600.0
+
+
+class CertificateReloader:
+    """Follows the certificate files while the process runs, on master and standby."""
+
+    def __init__(
+        self, bearers: CertificateAuthentication, changes: Changes, addresses: Sequence[str]
+    ) -> None:
+        self._held = bearers.held
+        self._bearers = bearers
+        self._changes = changes
+        self._addresses = addresses
+        self._told_problem = ""
+        self._told_expiry_s = 0.0
+
+    async def run(self) -> None:
+        """Checks the files and follows commits until cancelled."""
+        with self._changes.listen(self._bearers.note):
+            while True:
+                self._tell_expiry()
+                await asyncio.sleep(LOOK_S)
+                if self._look():
+                    for address in self._addresses:
+                        await self._probe(address)
+
+    def _look(self) -> bool:
+        try:
+            renewed = self._held.reload()
+        except TrustError as error:
+            if str(error) != self._told_problem:
+                self._told_problem = str(error)
+                _log.error("certificates cannot be read again", extra={"error": str(error)})
+            return False
+        self._told_problem = ""
+        if renewed:
+            self._told_expiry_s = 0.0
+            # The trusted authorities may have changed too.
+            self._bearers.recheck()
+        return renewed
+
+    async def _probe(self, address: str) -> None:
+        """Logs whether an address serves the new certificate. gRPC gives no error if it keeps the old one."""
+        wanted = fingerprint(self._held.current.leaf)
+        try:
+            shown = fingerprint(await asyncio.to_thread(served_certificate, address))
+        except (OSError, TrustError) as error:
+            _log.warning("the certificate shown is not known", extra={"error": str(error)})
+            return
+        if shown == wanted:
+            _log.info("certificate renewed", extra={"fingerprint": shown})
+        else:
+            _log.error(
+                "the listener shows another certificate than its files hold",
+                extra={"fingerprint": shown, "expected": wanted},
+            )
+
+    def _tell_expiry(self) -> None:
+        leaf = self._held.current.leaf
+        now_s = time.monotonic()
+        if datetime.now(UTC) < renewal_time(leaf) or now_s - self._told_expiry_s < TELL_S:
+            return
+        self._told_expiry_s = now_s
+        _log.warning(
+            "the certificate is due for renewal",
+            extra={"valid_until": leaf.not_valid_after_utc.isoformat()},
+        )

@@ -1,0 +1,135 @@
+"""RevocationService: revokes certificates. `controller/fleet/revocation` defines what a revocation covers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import grpc
+
+from controller.auth.caller import Caller
+from controller.errors.exceptions import ServiceError
+from controller.fleet.facts import Facts, timestamp
+from controller.fleet.resource import ResourceKind
+from controller.fleet.revocation.entries import MAX_IN_FORCE, read_entry
+from controller.fleet.revocation.targets import (
+    ASPECT,
+    COLLECTION,
+    is_subject,
+    issued_to,
+    read_request,
+    spec_of,
+    subject_of_identity,
+)
+from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.fields import check_id, check_text
+from controller.replica.node_rules import check_etag
+from controller.replica.writes import WriteContext
+from controller.rpc.resources import ResourceMethods
+from controller.rpc.scopes import Scope
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidField, OutOfReach
+from federation.events.identifiers import is_valid_id
+from souverix.v1 import revocation_pb2
+
+#: Maximum length of a reason, in bytes.
+MAX_REASON_BYTES = 1024
+
+
+class _Revocations(ResourceKind[revocation_pb2.Revocation]):
+    """Revocations. Their ids say what is revoked."""
+
+    def named(self, name: str) -> tuple[str, str]:
+        """Returns domain and subject for the name of a revocation. Raises `InvalidWrite`."""
+        domain, _, subject = name.removeprefix("domains/").partition("/")
+        if name != self.name(domain, subject) or not is_valid_id(domain) or not is_subject(subject):
+            raise self.misnamed(name, "domains/{domain}/revocations/{id}")
+        return domain, subject
+
+
+class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
+    """The service of one replica."""
+
+    kind = _Revocations(revocation_pb2.Revocation, COLLECTION, ASPECT, deletable=False)
+    #: Any controller at or above the domain may revoke. A revocation must not wait for the domain's master-of-record.
+    permissions = ()
+
+    async def revoke_certificate(
+        self, request: revocation_pb2.RevokeCertificateRequest, caller: Caller
+    ) -> revocation_pb2.RevokeCertificateResponse:
+        """Revokes one certificate, or all certificates of an identity."""
+        domain = check_id(request.domain or self._own_domain, "domain")
+        check_text(request.reason, "reason", MAX_REASON_BYTES)
+        if not request.reason.strip():
+            raise InvalidField(
+                "reason", "is required: others read it when they wonder why they are refused"
+            )
+        self._check_reach(domain)
+        asked = read_request(request, domain, self._parent_of)
+        if asked.certificates.HasField("fingerprint") and not asked.principal:
+            known = issued_to(self._state, domain, asked.certificates.fingerprint)
+            asked = asked._replace(principal=known)
+        subject = asked.subject
+
+        def decide(draft: WriteContext) -> None:
+            facts = draft.proposal
+            check_domain(facts, domain)
+            name = self.kind.name(domain, subject)
+            check_etag(request.etag, self.kind.etag(facts, domain, subject), name)
+            self._check_room(domain, subject)
+            earlier = read_entry(facts, domain, subject)
+            earlier_s = (earlier.issued_before_s or 0) if earlier is not None else 0
+            draft.write(
+                domain, subject, ASPECT, spec_of(asked, request.reason, earlier_s, facts.wall_ms)
+            )
+
+        return await self.write(request, caller, domain, subject, decide)
+
+    def read(self, facts: Facts, domain: str, subject: str) -> revocation_pb2.Revocation | None:
+        """Returns a revocation, with all its concurrent values combined, or None if it does not exist here."""
+        found, entry = super().read(facts, domain, subject), read_entry(facts, domain, subject)
+        if found is None or entry is None:
+            return None
+        if entry.issued_before_s is not None:
+            found.spec.certificates.identity.issued_before.seconds = entry.issued_before_s
+        found.spec.ClearField("expire_time")
+        if entry.expire_ms is not None:
+            found.spec.expire_time.CopyFrom(timestamp(entry.expire_ms))
+            found.expired = entry.expire_ms <= wall_clock_ms()
+        return found
+
+    def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
+        """Returns the names of all revocations in the scope. Raises `InvalidWrite` for an invalid principal."""
+        if request.principal:
+            subject_of_identity(request.principal)
+        return super().candidates(request, scope)
+
+    def matches(self, request: Any, resource: revocation_pb2.Revocation) -> bool:
+        """Tells whether a list shows a revocation."""
+        spec = resource.spec
+        principals = ("", spec.principal, spec.certificates.identity.principal)
+        return request.principal in principals and (request.show_expired or not resource.expired)
+
+    def _check_reach(self, domain: str) -> None:
+        authority = self._state.authority
+        if not authority.is_within(domain, self._own_domain):
+            record = authority.records.get(domain)
+            raise OutOfReach(
+                f"domain {domain} is neither {self._own_domain} nor below it: ask "
+                f"{record.controller if record is not None else 'its controller'}, or one above that",
+                domain=domain,
+            )
+
+    def _check_room(self, domain: str, subject: str) -> None:
+        if not self._replica.revocations.has_room(domain, subject):
+            raise ServiceError(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "REVOCATIONS_FULL",
+                f"{MAX_IN_FORCE} revocations of domain {domain} are in force, as many as may be; replace its "
+                "authority, which ends every certificate that it issued",
+                {"domain": domain},
+            )
+
+    def _parent_of(self, domain: str) -> str:
+        record = self._state.authority.records.get(domain)
+        return record.parent or domain if record is not None else ""

@@ -1,0 +1,141 @@
+"""Decides what the receiver of a webhook is told about attention items: that one began, became more severe, or ended.
+
+What a receiver was told is in a record that outlives the process. So after a restart it is told of changes only. A
+difference counts once it has lasted for some time.
+
+A group stands for all nodes of a domain with one kind of problem. Once the receiver was told of a group, it is not told
+of single members, unless one is more severe, until the last member has recovered.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Iterator, Sequence
+
+from controller.features.attention.queue import AttentionQueue, Item
+from controller.fleet.attention.conditions import Cause, Kind, Severity
+from controller.fleet.facts import timestamp
+from souverix.internal.v1 import receivers_pb2
+from souverix.v1 import attention_pb2
+
+#: No beginnings are added to a record above this size, which is reached by some hundred open items. With all messages
+#: about these, it still fits into a store's request.
+MAX_RECORD_BYTES = 256 * 1024
+
+#: Share of the record that is reserved for each severity above an item's own.
+RESERVED_SHARE = 1 / 8
+
+_KINDS = frozenset(map(int, Kind))
+
+
+class News(enum.StrEnum):
+    """What happened to an item: the type of a message."""
+
+    BEGAN = "attention.began"
+    ESCALATED = "attention.escalated"
+    ENDED = "attention.ended"
+
+
+class Announcements:
+    """What one receiver was told, and is to be told."""
+
+    def __init__(self, record: receivers_pb2.WebhookRecord, delay_s: float) -> None:
+        #: The items that the receiver knows, or will know, as it was last told of them.
+        self.open = {each.id: each for each in record.open}
+        #: Messages that the receiver has not accepted, in their order.
+        self.waiting = list(record.waiting)
+        self._delay_s = delay_s
+        #: Since when each difference exists, in monotonic seconds.
+        self._since_s: dict[tuple[News, str], float] = {}
+        #: Messages that the receiver may have got, although it did not confirm them.
+        self._tried = {message.id for message in record.waiting}
+
+    def record(self) -> receivers_pb2.WebhookRecord:
+        """Returns what must outlive the process."""
+        return receivers_pb2.WebhookRecord(open=self.open.values(), waiting=self.waiting)
+
+    def due(
+        self, items: Iterable[Item], queue: AttentionQueue, now_s: float, *, complete: bool
+    ) -> list[tuple[News, str]]:
+        """Returns the news that the receiver is to be told, each with the item's id.
+
+        `items` are those that matter to it. Without `complete`, the queue may lack items, so none has ended.
+        """
+        differences = list(self._differences(items))
+        if complete:
+            ended = (id_ for id_, item in self.open.items() if not _stands(item, queue))
+            differences += ((News.ENDED, id_) for id_ in ended)
+        self._since_s = {each: self._since_s.get(each, now_s) for each in differences}
+        return [each for each, at_s in self._since_s.items() if now_s - at_s >= self._delay_s]
+
+    def _differences(self, items: Iterable[Item]) -> Iterator[tuple[News, str]]:
+        groups = {
+            (int(each.kind), each.domain): each for each in self.open.values() if each.examples
+        }
+        for item in items:
+            before, group = self.open.get(item.id), groups.get((int(item.kind), item.domain))
+            if before is not None:
+                if item.severity > before.severity:
+                    yield News.ESCALATED, item.id
+            elif group is None or item.severity > group.severity:
+                yield News.BEGAN, item.id
+
+    def tell(
+        self, told: Sequence[tuple[News, attention_pb2.AttentionItem, str]], now_ms: int
+    ) -> None:
+        """Adds messages, each with its id. Without room for the beginning of an item, that is due again later."""
+        size = self.record().ByteSize()
+        for news, item, message_id in told:
+            if news is News.BEGAN and size > _room_for(item):
+                continue
+            if news is News.ENDED:
+                del self.open[item.id]
+                if self._forget_unheard(item.id):
+                    continue
+            else:
+                self.open[item.id] = item
+            self.waiting.append(
+                receivers_pb2.WebhookMessage(
+                    id=message_id, type=news, time=timestamp(now_ms), item=item
+                )
+            )
+            size += 2 * item.ByteSize()
+
+    def _forget_unheard(self, item_id: str) -> bool:
+        """Drops the messages about an ended item if the receiver cannot have heard of it. Returns whether it did."""
+        unsent = [each for each in self.waiting if each.item.id == item_id]
+        if not unsent or unsent[0].type != News.BEGAN or unsent[0].id in self._tried:
+            return False
+        self.waiting = [each for each in self.waiting if each.item.id != item_id]
+        return True
+
+    def next(self) -> receivers_pb2.WebhookMessage | None:
+        """Returns the message to send now, or None."""
+        if not self.waiting:
+            return None
+        self._tried.add(self.waiting[0].id)
+        return self.waiting[0]
+
+    def done(self, message: receivers_pb2.WebhookMessage) -> None:
+        """Removes a message, because the receiver has it or will never take it."""
+        self._tried.discard(message.id)
+        self.waiting.remove(message)
+
+    def postpone(self, message: receivers_pb2.WebhookMessage) -> None:
+        """Lets other items go first. The messages about one item stay in their order."""
+        self.waiting.sort(key=lambda each: each.item.id == message.item.id)
+
+
+def _room_for(item: attention_pb2.AttentionItem) -> float:
+    """Returns the size of the record up to which the beginning of an item is added."""
+    return MAX_RECORD_BYTES * (1 - RESERVED_SHARE * (Severity.CRITICAL - item.severity))
+
+
+def _stands(item: attention_pb2.AttentionItem, queue: AttentionQueue) -> bool:
+    """Tells whether the cause of an item exists; for a group, as long as one member has the problem."""
+    if item.kind not in _KINDS:
+        return False
+    kind = Kind(item.kind)
+    if item.examples:
+        return queue.has_any(kind, item.domain)
+    return queue.since_of(Cause(kind, item.domain, item.resource)) is not None

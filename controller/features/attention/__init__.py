@@ -1,0 +1,1 @@
+"""The attention queue: what needs an operator, most urgent first."""

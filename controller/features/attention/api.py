@@ -1,0 +1,247 @@
+"""The queue of items that an operator should look at first. `controller/features/attention/marks.py` defines marks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Iterator
+from itertools import takewhile
+
+from controller.auth.caller import Caller
+from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.items import (
+    ItemFilter,
+    ItemReader,
+    item_etag,
+    item_name,
+    mark_key,
+)
+from controller.features.attention.marks import check_mark, new_mark
+from controller.features.attention.past import UNKNOWN_KINDS, past_reader
+from controller.features.attention.queue import Item
+from controller.fleet.attention.conditions import Cause, Kind, Severity, item_id
+from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.twin.fields import check_id, check_text, id_in_name
+from controller.replica.node_rules import check_etag, freshness_of
+from controller.replica.replica import Replica
+from controller.replica.writes import WriteContext
+from controller.rpc.paging import Page, Room, bad_token, encode_token, page_of, query_digest
+from controller.rpc.past import past_time_ms
+from controller.rpc.services import Part
+from controller.rpc.watching import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, Step, place_in, reply_of
+from controller.rpc.writes import write
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidField, NotFound
+from souverix.v1 import attention_pb2
+
+#: Shortest interval between two updates for one watcher, in seconds. People do not read a screen faster.
+LOOK_INTERVAL_S = 0.25
+
+ItemStep = Step[attention_pb2.AttentionItem]
+
+
+class AttentionService(Part):
+    """The service of one replica."""
+
+    def __init__(self, replica: Replica, feed: AttentionFeed) -> None:
+        super().__init__(replica)
+        self._feed = feed
+        self._reader = _present_reader(replica, feed)
+        self._boot = os.urandom(8)
+
+    async def list_attention_items(
+        self, request: attention_pb2.ListAttentionItemsRequest, caller: Caller
+    ) -> attention_pb2.ListAttentionItemsResponse:
+        """Returns a page of items, highest score first, now or as they were at a past time."""
+        page = page_of(request)
+        wanted = ItemFilter(self._replica, request)
+        # All pages use the scores at the time of the first page, because scores grow while the client
+        # reads.
+        now_ms, after = _place(page)
+        reader, is_past = self._reader, request.HasField("as_of_time")
+        if is_past:
+            now_ms = past_time_ms(request)
+            reader = await past_reader(self._replica, wanted.domains(), now_ms)
+        else:
+            await self._feed.settle()
+        selected, left_out = reader.select(wanted, now_ms)
+        rest = [each for each in selected if after is None or each.order > after]
+        on_page = takewhile(Room().takes, reader.messages(rest[: page.size]))
+        reply = attention_pb2.ListAttentionItemsResponse(
+            items=list(on_page),
+            left_out_count=left_out,
+            complete=is_past or self._feed.complete,
+            unknown_kinds=UNKNOWN_KINDS if is_past else (),
+            as_of_time=timestamp(min(now_ms, freshness_of(self._replica).known_ms)),
+        )
+        if len(rest) > len(reply.items):
+            score, id_ = rest[len(reply.items) - 1].order
+            reply.next_page_token = page.token(f"{now_ms} {score!r} {id_}")
+        return reply
+
+    async def get_attention_item(
+        self, request: attention_pb2.GetAttentionItemRequest, caller: Caller
+    ) -> attention_pb2.GetAttentionItemResponse:
+        """Returns one item."""
+        item = await self._item(request.name, caller)
+        return attention_pb2.GetAttentionItemResponse(item=self._message(item))
+
+    async def watch_attention_items(
+        self, request: attention_pb2.WatchAttentionItemsRequest, caller: Caller
+    ) -> AsyncIterator[attention_pb2.WatchAttentionItemsResponse]:
+        """Streams the current items, then changes."""
+        async for step in ItemWatch(self._replica, self._feed, request, self._boot).steps():
+            yield reply_of(step, attention_pb2.WatchAttentionItemsResponse)
+
+    async def mark_attention_item(
+        self, request: attention_pb2.MarkAttentionItemRequest, caller: Caller
+    ) -> attention_pb2.MarkAttentionItemResponse:
+        """Acknowledges, snoozes or reopens an item."""
+        id_in_name(request.name, "attention")
+        check_text(request.reason, "reason")
+        snooze_ms = request.snooze.seconds * 1000 + request.snooze.nanos // 1_000_000
+        check_mark(request.state, request.reason, snooze_ms)
+        # A call that another controller forwarded holds the item as that controller sees it: it may know of links that
+        # this controller does not see.
+        was_seen = caller.via and request.HasField("seen")
+        item = _seen(request) if was_seen else await self._item(request.name, caller)
+        request.seen.CopyFrom(self._message(item))
+
+        def decide(draft: WriteContext) -> None:
+            check_etag(request.etag, item_etag(draft.proposal, item), request.name)
+            held, now_ms = body_of(draft.proposal, mark_key(item)), draft.proposal.wall_ms
+            mark = new_mark(item, held, request.state, request.reason, snooze_ms, now_ms)
+            draft.write(*mark_key(item), mark)
+
+        def show(facts: Facts, reply: attention_pb2.MarkAttentionItemResponse) -> None:
+            reply.item.CopyFrom(self._message(item, facts))
+
+        resource = f"domains/{item.domain}/{request.name}"
+        return await write(self._replica, request, caller, item.domain, resource, decide, show)
+
+    async def _item(self, name: str, caller: Caller) -> Item:
+        """Returns an item that the caller may read. Raises `InvalidWrite` or `NotFound`."""
+        id_ = id_in_name(name, "attention")
+        await self._feed.settle()
+        item = self._feed.queue.get(id_)
+        if item is None or not self._replica.gate.sees(caller)(item.domain):
+            raise NotFound(
+                f"{name} is not there: its cause has ended, this controller does not know it, or it is of a domain "
+                "that you may not read",
+                subject=name,
+            )
+        return item
+
+    def _message(self, item: Item, facts: Facts | None = None) -> attention_pb2.AttentionItem:
+        shown = self._reader.look_at(item, wall_clock_ms(), facts or self._replica.state)
+        return next(self._reader.messages([shown], facts))
+
+
+def _present_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
+    return ItemReader(feed.queue, feed.weights, replica.state, lambda: freshness_of(replica))
+
+
+def _seen(request: attention_pb2.MarkAttentionItemRequest) -> Item:
+    """Returns the item that another controller saw. Raises `InvalidWrite`."""
+    seen = request.seen
+    if int(seen.kind) in set(Kind) and int(seen.severity) in set(Severity):
+        cause = Cause(Kind(seen.kind), check_id(seen.domain, "seen.domain"), seen.resource)
+        if request.name == item_name(item_id(cause)):
+            return Item(
+                *cause,
+                Severity(seen.severity),
+                seen.since.ToMilliseconds(),
+                seen.cause,
+                seen.next_step,
+                nodes=seen.node_count,
+                id=item_id(cause),
+                examples=tuple(seen.examples),
+            )
+    raise InvalidField("seen", "is not the item that name names; the controllers' versions differ")
+
+
+def _place(page: Page) -> tuple[int, tuple[float, str] | None]:
+    """Returns the time to compute scores for, and the last item of the previous page. Raises `InvalidWrite`."""
+    if not page.after:
+        return wall_clock_ms(), None
+    parts = page.after.split(" ")
+    with contextlib.suppress(ValueError, IndexError):
+        now_ms, score, id_ = int(parts[0]), float(parts[1]), parts[-1]
+        if len(parts) == 3 and 0 <= now_ms <= wall_clock_ms():
+            return now_ms, (score, id_)
+    raise bad_token()
+
+
+class ItemWatch:
+    """One watch: sends the current items, a bookmark, and then changes. `boot` identifies the process.
+
+    A resume token names a revision of this process's queue. A resumed watch reports what has changed or ended since. If
+    the process has changed, or old ended items are forgotten, the client must start the watch again without a token.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        feed: AttentionFeed,
+        request: attention_pb2.WatchAttentionItemsRequest,
+        boot: bytes,
+    ) -> None:
+        self._feed = feed
+        self._reader = _present_reader(replica, feed)
+        self._wanted = ItemFilter(replica, request)
+        self._resume_token = request.resume_token
+        self._query = query_digest(request, scope=boot)
+        #: The revision that was last shown, by item id.
+        self._shown: dict[str, int] = {}
+
+    async def steps(self) -> AsyncIterator[ItemStep]:
+        """Yields all steps until the stream reaches its maximum age. Raises `InvalidWrite` or `ServiceError`."""
+        queue, since = self._feed.queue, -1
+        if self._resume_token:
+            known = range(queue.forgotten_revision, queue.revision + 1)
+            since = place_in(self._resume_token, self._query, int, known)
+        await self._feed.settle()
+        token = self._resume_token
+        revision = queue.revision
+        if since >= 0:
+            for id_, domain in queue.ended_after(since).items():
+                if self._wanted.covers(domain):
+                    yield Step(token, item_name(id_))
+        for step in self._changes(token, since):
+            yield step
+        token = self._token(revision)
+        yield Step(token)
+        now = asyncio.get_running_loop().time
+        end, bookmark = now() + MAX_WATCH_AGE_S, now() + BOOKMARK_INTERVAL_S
+        while now() < end:
+            if queue.revision == revision:
+                await self._feed.changed(max(0.0, min(bookmark, end) - now()))
+            revision = queue.revision
+            for step in self._changes(token):
+                yield step
+            token = self._token(revision)
+            if now() >= bookmark:
+                bookmark = now() + BOOKMARK_INTERVAL_S
+                yield Step(token)
+            await asyncio.sleep(LOOK_INTERVAL_S)
+        yield Step(token)
+
+    def _changes(self, token: str, since: int = -1) -> Iterator[ItemStep]:
+        """Yields items that are no longer shown, then those that changed after a revision, highest score first."""
+        selected, _ = self._reader.select(self._wanted, wall_clock_ms())
+        revision_of = self._feed.queue.revision_of
+        before, self._shown = self._shown, {e.item.id: revision_of(e.item.id) for e in selected}
+        for id_ in sorted(before.keys() - self._shown.keys()):
+            yield Step(token, item_name(id_))
+        changed = [
+            each
+            for each in selected
+            if self._shown[each.item.id] > since
+            and before.get(each.item.id) != self._shown[each.item.id]
+        ]
+        for message in self._reader.messages(changed):
+            yield Step(token, message.name, message)
+
+    def _token(self, revision: int) -> str:
+        return encode_token(self._query, revision)

@@ -1,0 +1,186 @@
+"""Selects items of the attention queue for clients, sorts them, and composes `AttentionItem` messages."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from heapq import nsmallest
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from controller.features.attention.marks import MarkState, counts, state_of
+from controller.features.attention.queue import AttentionQueue, Item
+from controller.fleet.attention.conditions import CONNECTIVITY, Kind
+from controller.fleet.attention.rules import Score, Weights, score_of
+from controller.fleet.facts import (
+    Facts,
+    digest_of,
+    effective_time,
+    held_of,
+    optional_timestamp,
+    timestamp,
+)
+from controller.fleet.facts import state_of as committed
+from controller.fleet.twin.freshness import Freshness
+from controller.replica.replica import Replica
+from controller.rpc.scopes import Scope
+from federation.errors import InvalidField
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from souverix.v1 import attention_pb2
+
+#: Maximum number of items per domain in an answer. Nobody works through a longer list.
+TOP_PER_DOMAIN = 100
+
+#: Maximum number of items in all pages of an answer.
+TOP_OF_ALL = 1000
+
+
+class Shown(NamedTuple):
+    """An item with its current score, state and mark."""
+
+    item: Item
+    score: Score
+    state: MarkState
+    mark: Write | None
+
+    @property
+    def order(self) -> tuple[float, str]:
+        """Sorts the highest score first, then by id, so that the order is the same at every controller."""
+        return -self.score.value, self.item.id
+
+
+class ItemFilter:
+    """Selects the items of a list or a watch. Raises `InvalidWrite` or `NotFound` for an invalid query."""
+
+    def __init__(self, replica: Replica, request: Any) -> None:
+        self._scope = Scope(replica, request)
+        self.domains, self.covers = self._scope.domains, self._scope.holds
+        for name, known in (("kinds", Kind), ("states", MarkState)):
+            if not set(getattr(request, name)) <= {int(each) for each in known}:
+                raise InvalidField(name, "holds a value that is none of them")
+        if not 0 <= request.min_score < math.inf:
+            raise InvalidField("min_score", "is negative or no number; leave it out for any")
+        self._kinds = frozenset(request.kinds)
+        self._states = frozenset(request.states) or frozenset({MarkState.OPEN})
+        self._min_score: float = request.min_score
+
+    def may_hold(self, item: Item) -> bool:
+        """Tells whether an item can match, by its kind and domain."""
+        if self._kinds and item.kind not in self._kinds:
+            return False
+        return self._scope.holds(item.domain)
+
+    def holds(self, shown: Shown) -> bool:
+        """Tells whether an item matches by its current state and score."""
+        return shown.state in self._states and shown.score.value >= self._min_score
+
+
+class ItemReader:
+    """Reads items for answers, with the marks in `facts`. `freshness` returns how fresh an answer is."""
+
+    def __init__(
+        self,
+        queue: AttentionQueue,
+        weights: Weights,
+        facts: Facts,
+        freshness: Callable[[], Freshness],
+    ) -> None:
+        self._queue = queue
+        self._weights = weights
+        self._facts = facts
+        self._freshness = freshness
+
+    def select(self, wanted: ItemFilter, now_ms: int) -> tuple[list[Shown], int]:
+        """Returns the matching items, highest score first and limited in number, and how many were left out."""
+        freshness = self._freshness()
+        by_domain: dict[str, list[Shown]] = defaultdict(list)
+        found = 0
+        for item in self._queue.items():
+            if is_known(item, freshness) and wanted.may_hold(item):
+                shown = self.look_at(item, now_ms, self._facts)
+                if wanted.holds(shown):
+                    by_domain[item.domain].append(shown)
+                    found += 1
+        by_score = attrgetter("order")
+        tops = (
+            shown
+            for of_domain in by_domain.values()
+            for shown in nsmallest(TOP_PER_DOMAIN, of_domain, key=by_score)
+        )
+        selected = nsmallest(TOP_OF_ALL, tops, key=by_score)
+        return selected, found - len(selected)
+
+    def look_at(self, item: Item, now_ms: int, facts: Facts) -> Shown:
+        """Returns an item with its current score, state and mark."""
+        mark = facts.winner(mark_key(item))
+        path = committed(facts).authority.path_of(item.domain) or (item.domain,)
+        score = score_of(
+            self._weights,
+            item.kind,
+            item.severity,
+            (now_ms - item.since_ms) / 1000,
+            item.nodes,
+            item.extent,
+            path,
+        )
+        return Shown(item, score, state_of(mark.body() if mark else None, item, now_ms), mark)
+
+    def messages(
+        self, shown: Iterable[Shown], facts: Facts | None = None
+    ) -> Iterator[attention_pb2.AttentionItem]:
+        """Converts items to messages. The marks are those in `facts`, or those of this reader."""
+        freshness = self._freshness()
+        for each in shown:
+            yield _message_of(facts or self._facts, each, freshness)
+
+
+def is_known(item: Item, freshness: Freshness) -> bool:
+    """Tells whether an item is known to exist now. The connectivity of nodes is unknown while their controller cannot
+    be reached.
+    """
+    return item.kind not in CONNECTIVITY or freshness.unreachable_since_ms(item.domain) is None
+
+
+def _message_of(facts: Facts, shown: Shown, freshness: Freshness) -> attention_pb2.AttentionItem:
+    item, score = shown.item, shown.score
+    message = attention_pb2.AttentionItem(
+        name=item_name(item.id),
+        id=item.id,
+        kind=int(item.kind),  # type: ignore[arg-type]
+        domain=item.domain,
+        resource=item.subject,
+        severity=int(item.severity),  # type: ignore[arg-type]
+        score=score.value,
+        score_parts=attention_pb2.ScoreParts(**score._asdict()),
+        cause=item.words,
+        since=timestamp(item.since_ms),
+        next_step=item.next_step,
+        node_count=item.nodes,
+        examples=item.examples,
+        state=int(shown.state),  # type: ignore[arg-type]
+        etag=item_etag(facts, item),
+        as_of_time=optional_timestamp(freshness.as_of_ms(item.domain)),
+        unreachable_since_time=optional_timestamp(freshness.unreachable_since_ms(item.domain)),
+    )
+    if shown.mark is not None and counts(shown.mark.body(), item):
+        message.mark.CopyFrom(shown.mark.body())
+        message.mark_principal = shown.mark.principal
+        message.mark_time.CopyFrom(effective_time(committed(facts), mark_key(item), shown.mark))
+    return message
+
+
+def mark_key(item: Item) -> Key:
+    """Returns the key that holds the mark of an item."""
+    return Key(item.domain, item_name(item.id), "attention_mark")
+
+
+def item_name(id_: str) -> str:
+    """Returns the resource name of an item."""
+    return f"attention/{id_}"
+
+
+def item_etag(facts: Facts, item: Item) -> str:
+    """Returns an etag that changes with each mark."""
+    return digest_of(facts, held_of(facts, item.domain, item_name(item.id), ["attention_mark"]))

@@ -1,0 +1,52 @@
+"""Computes what needed attention at a past time, by the rules of the present, from the facts of that time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import chain
+
+from controller.features.attention.items import ItemReader
+from controller.features.attention.queue import AttentionQueue
+from controller.features.attention.sources import FactSources
+from controller.fleet.attention.conditions import FROM_FACTS, Condition, Kind
+from controller.replica.replica import Replica
+from controller.rpc.past import everything_at, freshness_at
+from federation.events.clock import wall_ms_of
+from federation.events.codec import Write
+from souverix.v1 import attention_pb2
+
+#: Kinds that follow from what a controller measured. Its log does not say when they existed.
+UNKNOWN_KINDS = [attention_pb2.AttentionKind.Name(kind) for kind in sorted(set(Kind) - FROM_FACTS)]
+
+#: Sources evaluated before other tasks may run. This takes about three milliseconds.
+SOURCES_A_SLICE = 16
+
+
+async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) -> ItemReader:
+    """Returns a reader of the items that some domains had at a past time. Raises `ServiceError` or `LogError`."""
+    rules = replica.config.attention
+    facts, weights = await everything_at(replica, domains, time_ms), rules.weights()
+    freshness = freshness_at(replica, facts, time_ms)
+
+    def history(subject: str, aspect: str) -> list[Write]:
+        transitions = replica.histories.of(subject, aspect)
+        return [write for write in transitions if wall_ms_of(write.stamp) <= time_ms]
+
+    def describe(source: str) -> Sequence[Condition]:
+        return sources.judge(source)[1].conditions
+
+    sources = FactSources(facts, history, rules, replica.config.controller.domain)
+    sources.begin(time_ms)
+    queue = AttentionQueue(describe, rules.group_above)
+    nodes = (
+        subject for domain in domains for subject in replica.state.subjects_of(domain, "nodes")
+    )
+    everything = chain(dict.fromkeys(nodes), sources.everything(), sources.of_authority())
+    for number, source in enumerate(everything, 1):
+        name, judged = sources.judge(source)
+        queue.put(name, [each for each in judged.conditions if weights.kinds[each.kind] > 0])
+        if number % SOURCES_A_SLICE == 0:
+            await asyncio.sleep(0)
+    queue.refresh()
+    return ItemReader(queue, weights, facts, lambda: freshness)

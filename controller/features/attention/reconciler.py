@@ -1,0 +1,64 @@
+"""Removes marks from attention items whose cause has ended, so that they do not apply when the same cause occurs again.
+
+This is done by the domain's master-of-record, and only for causes that follow from facts. What another controller sees
+of its links is not known here. A mark on such an item names the time of the occurrence, so it cannot apply to a later
+one.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.marks import STANDING, ending
+from controller.fleet.attention.conditions import FROM_FACTS, Cause, Kind
+from controller.fleet.facts import body_of
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.replica import Replica
+from federation.events.identifiers import Key
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
+
+#: Seconds between two looks at a mark. If a cause ends and returns within this time, it counts as one occurrence.
+LOOK_S = 2.0
+
+#: The kinds whose end is known here.
+_KINDS = frozenset(map(int, FROM_FACTS))
+
+
+class MarkEnding(Reconciler[Key]):
+    """Ends marks in the domains of which this controller is master-of-record."""
+
+    def __init__(self, replica: Replica, feed: AttentionFeed) -> None:
+        super().__init__(replica)
+        self._feed = feed
+
+    def begin(self) -> None:
+        """Adds all marks."""
+        marks = self.state.subjects_everywhere("attention")
+        self.queue.scan(lambda: (Key(*mark, "attention_mark") for mark in marks))
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        for key in applied.of("attention_mark"):
+            self.queue.add(key, LOOK_S)
+
+    async def reconcile(self, key: Key) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        mark = body_of(self.state, key)
+        # A kind that is switched off here may still create items at another controller.
+        if (
+            mark.state not in STANDING
+            or mark.kind not in _KINDS
+            or not self._feed.kind_matters(Kind(mark.kind))
+        ):
+            return None
+        stands = self._feed.queue.stands(Cause(Kind(mark.kind), key.domain, mark.subject))
+        if stands or not self._feed.complete or not self.decides(key.domain):
+            return LOOK_S
+        return partial(self._end, key=key)
+
+    def _end(self, proposal: Proposal, key: Key) -> None:
+        mark = body_of(proposal, key)
+        if mark.state in STANDING:
+            proposal.write(*key, ending(mark), principal=self.principal)

@@ -1,0 +1,1 @@
+"""The API of remote attestation: policies, results, and challenges on demand."""

@@ -1,0 +1,262 @@
+"""Lists, watches and verifies the audit log."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+
+import grpc
+
+from controller.auth.caller import Caller
+from controller.errors.exceptions import ServiceError
+from controller.eventlog.errors import HashUnknown, LogCorrupt
+from controller.features.audit.reading import AuditReading, entry_of, place_of
+from controller.features.audit.verification import Verification
+from controller.fleet.twin.fields import check_domain_filter
+from controller.readmodel.changes import Subscription
+from controller.replica.replica import Replica
+from controller.rpc.paging import Room, page_of
+from controller.rpc.services import Part
+from controller.rpc.watching import (
+    BOOKMARK_INTERVAL_S,
+    MAX_WATCH_AGE_S,
+    ResumeTokens,
+    settled_offset,
+)
+from federation.events.identifiers import Lane, StreamId
+from souverix.v1 import audit_pb2, stream_pb2
+
+#: Maximum number of entries examined for one page. If a filter matches few entries, the page ends early,
+#: with a token to continue.
+MAX_SCANNED = 20_000
+
+#: Maximum number of commits read from the log for one page. So a page of old entries takes well under a
+#: second.
+MAX_COMMITS_A_PAGE = 256
+
+#: Number of entries examined before other tasks may run: about 1 ms.
+SLICE_ENTRIES = 256
+
+#: Bytes of the log that a verification reads at once.
+VERIFY_READ_BYTES = 1024 * 1024
+
+#: Time in seconds that a verification works before other tasks may run. Other calls wait at most this long
+#: for it.
+SLICE_S = 0.005
+
+#: Maximum number of verifications at once. Each uses half a CPU core.
+MAX_VERIFICATIONS = 2
+
+
+class AuditService(Part):
+    """The service of one replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._verifications = 0
+
+    async def list_audit_entries(
+        self, request: audit_pb2.ListAuditEntriesRequest, caller: Caller
+    ) -> audit_pb2.ListAuditEntriesResponse:
+        """Returns a page of entries, newest first."""
+        check_domain_filter(request.domain)
+        page = page_of(request)
+        reading = AuditReading(self._replica, request.domain)
+        response = audit_pb2.ListAuditEntriesResponse()
+        scanned = 0
+        room = Room()
+        last = place_of(page.after) if page.after else None
+        async with aclosing(reading.newest_first(last)) as entries:
+            async for place, entry in entries:
+                shown = entry if entry is not None and _matches(entry.record, request) else None
+                is_full = (
+                    len(response.entries) == page.size
+                    or scanned == MAX_SCANNED
+                    or reading.commits_read > MAX_COMMITS_A_PAGE
+                    or (shown is not None and not room.takes(shown))
+                )
+                if is_full and last is not None:
+                    response.next_page_token = page.token(last.text())
+                    break
+                if shown is not None:
+                    response.entries.append(shown)
+                last = place
+                scanned += 1
+                if scanned % SLICE_ENTRIES == 0:
+                    await asyncio.sleep(0)
+        return response
+
+    async def watch_audit_entries(
+        self, request: audit_pb2.WatchAuditEntriesRequest, caller: Caller
+    ) -> AsyncIterator[audit_pb2.WatchAuditEntriesResponse]:
+        """Streams entries as they take effect, from the token or from now, until the stream reaches its maximum age."""
+        check_domain_filter(request.domain)
+        replica = self._replica
+        tokens = ResumeTokens(replica.state, request, replica.log_nonce, (Lane.AUDIT,))
+        with replica.changes.subscribe() as subscription:
+            token = tokens.at()
+            if request.resume_token:
+                settled = settled_offset(replica.state, (Lane.AUDIT,))
+                reading = AuditReading(replica, request.domain)
+                since = tokens.offset_of(request.resume_token)
+                async with aclosing(reading.since(since)) as entries:
+                    async for offset, entry in entries:
+                        if entry is not None:
+                            yield audit_pb2.WatchAuditEntriesResponse(
+                                changed=entry, resume_token=tokens.of(min(settled, offset))
+                            )
+            yield audit_pb2.WatchAuditEntriesResponse(bookmark=True, resume_token=token)
+            async for response in self._follow(request, tokens, token, subscription):
+                yield response
+
+    async def _follow(
+        self,
+        request: audit_pb2.WatchAuditEntriesRequest,
+        tokens: ResumeTokens,
+        token: str,
+        subscription: Subscription,
+    ) -> AsyncGenerator[audit_pb2.WatchAuditEntriesResponse, None]:
+        """Yields entries that take effect from now on."""
+        now = asyncio.get_running_loop().time
+        end, bookmark = now() + MAX_WATCH_AGE_S, now() + BOOKMARK_INTERVAL_S
+        while now() < end:
+            applied = await subscription.next(max(0.0, min(bookmark, end) - now()))
+            if applied is not None:
+                before, token = token, tokens.at(applied.offset + 1)
+                items = [
+                    item
+                    for item in applied.audits
+                    if not request.domain or item.stream.domain == request.domain
+                ]
+                for left, item in enumerate(items, 1 - len(items)):
+                    entry = entry_of(item.stream, item.write.sequence, item.write.event())
+                    yield audit_pb2.WatchAuditEntriesResponse(
+                        changed=entry, resume_token=before if left else token
+                    )
+            if now() >= bookmark:
+                bookmark = now() + BOOKMARK_INTERVAL_S
+                yield audit_pb2.WatchAuditEntriesResponse(bookmark=True, resume_token=token)
+
+    async def verify_audit(
+        self, request: audit_pb2.VerifyAuditRequest, caller: Caller
+    ) -> AsyncIterator[audit_pb2.VerifyAuditResponse]:
+        """Verifies the log from its beginning. Streams progress, then the verdicts, then a summary."""
+        if self._verifications >= MAX_VERIFICATIONS:
+            raise ServiceError(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "VERIFICATIONS_RUNNING",
+                f"{MAX_VERIFICATIONS} verifications run already; retry when one has ended",
+                retry_after_ms=10_000,
+            )
+        check_domain_filter(request.domain)
+        self._verifications += 1
+        try:
+            async for step in self._verify(request):
+                yield step
+        finally:
+            self._verifications -= 1
+
+    async def _verify(
+        self, request: audit_pb2.VerifyAuditRequest
+    ) -> AsyncIterator[audit_pb2.VerifyAuditResponse]:
+        def is_wanted(stream: StreamId) -> bool:
+            return (request.all_lanes or stream.lane is Lane.AUDIT) and (
+                not request.domain or stream.domain == request.domain
+            )
+
+        replica = self._replica
+        verification = Verification(replica.state, replica.signer, replica.verifier, is_wanted)
+        yield _progress(verification)
+        async for _ in self._read(verification):
+            yield _progress(verification)
+        verdicts = verification.verdicts()
+        for verdict in verdicts:
+            yield audit_pb2.VerifyAuditResponse(stream=verdict)
+        if verification.log_fault:
+            # The hash chain of the log itself covers all streams.
+            config = replica.config.controller
+            log = stream_pb2.StreamId(
+                domain=config.domain, controller=config.id, incarnation=replica.incarnation
+            )
+            yield audit_pb2.VerifyAuditResponse(
+                stream=audit_pb2.StreamVerdict(
+                    stream=log, events=verification.next_offset, fault=verification.log_fault
+                )
+            )
+        yield audit_pb2.VerifyAuditResponse(
+            summary=audit_pb2.VerifySummary(
+                streams=len(verdicts),
+                events=sum(v.events for v in verdicts),
+                faulty_streams=sum(not v.intact for v in verdicts) + bool(verification.log_fault),
+                head_hash=(verification.log_hash or b"").hex(),
+            )
+        )
+
+    async def _read(self, verification: Verification) -> AsyncIterator[None]:
+        """Feeds the log to the verification, page by page.
+
+        If a page does not fit the hash chain or cannot be read, reads commit by commit to find the place.
+        Stops at a commit that cannot be read.
+        """
+        log = self._replica.log
+        max_bytes = VERIFY_READ_BYTES
+        while verification.next_offset < verification.end:
+            try:
+                hash_before = await self._hash_before(verification.next_offset)
+                page = await log.read(verification.next_offset, max_bytes)
+            except (LogCorrupt, IndexError) as error:
+                if max_bytes == 1:
+                    verification.blame(f"commit {verification.next_offset} cannot be read: {error}")
+                    return
+                max_bytes = 1
+                continue
+            verification.joins(hash_before)
+            if not page:
+                verification.blame(
+                    f"the log ends at {verification.next_offset}; {verification.end} commits were taken in"
+                )
+                return
+            await _take(verification, page)
+            max_bytes = min(max_bytes * 8, VERIFY_READ_BYTES)
+            yield
+        try:
+            verification.joins(await self._hash_before(verification.end))
+        except (LogCorrupt, IndexError) as error:
+            verification.blame(f"the end of the log cannot be read: {error}")
+
+    async def _hash_before(self, offset: int) -> bytes | None:
+        """Returns the log's hash before a commit, or None if it is not known because old events were removed."""
+        try:
+            return await self._replica.log.hash_before(offset)
+        except HashUnknown:
+            return None
+
+
+async def _take(verification: Verification, page: list[tuple[int, bytes]]) -> None:
+    slice_end_s = time.monotonic() + SLICE_S
+    for offset, data in page:
+        if offset >= verification.end:
+            return
+        for _ in verification.take(offset, data):
+            if time.monotonic() >= slice_end_s:
+                await asyncio.sleep(0)
+                slice_end_s = time.monotonic() + SLICE_S
+
+
+def _matches(record: audit_pb2.AuditRecord, request: audit_pb2.ListAuditEntriesRequest) -> bool:
+    return (
+        request.principal in ("", record.principal)
+        and request.resource in ("", record.resource)
+        and request.reason in ("", record.reason)
+        and request.outcome in (audit_pb2.AUDIT_OUTCOME_UNSPECIFIED, record.outcome)
+    )
+
+
+def _progress(verification: Verification) -> audit_pb2.VerifyAuditResponse:
+    return audit_pb2.VerifyAuditResponse(
+        progress=audit_pb2.VerifyProgress(
+            commits_read=verification.next_offset, commits_total=verification.end
+        )
+    )

@@ -1,0 +1,165 @@
+"""Reads audit entries in order: recent ones from memory, older ones from the log.
+
+Lists are sorted by the time at which entries were made, newest first, not by when or where they arrived. So
+entries that a disconnected controller delivers later, or that a restored one gets back from its peers,
+appear at their original time. Entries of equal time are sorted by stream, then by sequence number. The
+order depends on the log alone, so pages neither repeat nor lose entries. Watches deliver entries in the
+order of arrival.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left
+from collections.abc import AsyncGenerator, Iterator
+from typing import NamedTuple
+
+from controller.fleet.facts import timestamp
+from controller.replica.replica import Replica
+from controller.rpc.paging import bad_token
+from federation.events.clock import wall_ms_of
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.rules.streams import StreamState
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import audit_pb2
+
+
+class Place(NamedTuple):
+    """The position of one audit event in the order."""
+
+    #: The time at which the event counts as made (`StreamIndex.made_at`).
+    stamp: int
+    stream: StreamId
+    sequence: int
+
+    @property
+    def rank(self) -> tuple[int, StreamId, int]:
+        """Sort key, newest first."""
+        return -self.stamp, self.stream, -self.sequence
+
+    def text(self) -> str:
+        """Encodes the place for a page token."""
+        origin = self.stream.origin
+        return (
+            f"{self.stamp}/{self.sequence}/{origin.incarnation}/{origin.controller}"
+            f"/{self.stream.domain}"
+        )
+
+
+def place_of(text: str) -> Place:
+    """Decodes a place from a page token. Raises `InvalidWrite`."""
+    parts = text.split("/")
+    try:
+        stamp, sequence, incarnation = (int(part) for part in parts[:3])
+        controller, domain = parts[3:]
+    except ValueError as error:
+        raise bad_token() from error
+    return Place(stamp, StreamId(domain, Origin(controller, incarnation), Lane.AUDIT), sequence)
+
+
+def entry_of(stream: StreamId, sequence: int, event: event_pb2.Event) -> audit_pb2.AuditEntry:
+    """Returns the message for an audit event."""
+    return audit_pb2.AuditEntry(
+        domain=stream.domain,
+        controller=stream.origin.controller,
+        incarnation=stream.origin.incarnation,
+        sequence=sequence,
+        time=timestamp(wall_ms_of(event.stamp)),
+        record=event.audit,
+    )
+
+
+#: None stands for an event that this version cannot read.
+Entry = audit_pb2.AuditEntry | None
+
+
+class AuditReading:
+    """Reads the audit streams of one domain, or of all domains if `domain` is empty. Raises `LogError`."""
+
+    def __init__(self, replica: Replica, domain: str) -> None:
+        self.commits_read = 0
+        self._replica = replica
+        self._streams = {
+            stream: held
+            for stream, held in replica.state.streams.items()
+            if stream.lane is Lane.AUDIT and (not domain or stream.domain == domain)
+        }
+        self._newest = reversed(list(replica.state.audits))
+        self._found: dict[tuple[StreamId, int], bytes] = {}
+        self._commit: event_pb2.Commit | None = None
+
+    async def newest_first(self, after: Place | None) -> AsyncGenerator[tuple[Place, Entry], None]:
+        """Yields the entries in effect after a place, newest first. Reads only the runs that may hold the next one."""
+        runs: list[tuple[int, StreamId, int]] = []
+        for stream, held in self._streams.items():
+            run = held.index.run_of(held.applied)
+            if after is not None:
+                run = min(run, held.index.run_made_after(after.stamp))
+            if held.applied:
+                runs.append((-held.index.made_by(run), stream, run))
+        heapq.heapify(runs)
+        entries: list[tuple[tuple[int, StreamId, int], Place, Entry]] = []
+        while runs or entries:
+            if not runs or (entries and entries[0][0][0] < runs[0][0]):
+                _, place, entry = heapq.heappop(entries)
+                yield place, entry
+                continue
+            _, stream, run = heapq.heappop(runs)
+            if run:
+                earlier = self._streams[stream].index.made_by(run - 1)
+                heapq.heappush(runs, (-earlier, stream, run - 1))
+            async for place, entry in self._run(stream, run):
+                if after is None or place.rank > after.rank:
+                    heapq.heappush(entries, (place.rank, place, entry))
+
+    async def since(self, offset: int) -> AsyncGenerator[tuple[int, Entry], None]:
+        """Yields the entries in effect that were received since a commit, in log order, each with its offset."""
+        for at, stream, sequence in heapq.merge(
+            *(_received_since(stream, held, offset) for stream, held in self._streams.items())
+        ):
+            _, entry = await self._entry(stream, sequence)
+            yield at, entry
+
+    async def _run(self, stream: StreamId, run: int) -> AsyncGenerator[tuple[Place, Entry], None]:
+        """Yields the entries in effect of one run of events."""
+        held = self._streams[stream]
+        first = held.index.last_of(run - 1) + 1 if run else 1
+        for sequence in range(first, min(held.index.last_of(run), held.applied) + 1):
+            stamp, entry = await self._entry(stream, sequence)
+            yield Place(held.index.made_at(run, stamp), stream, sequence), entry
+
+    async def _entry(self, stream: StreamId, sequence: int) -> tuple[int, Entry]:
+        """Returns the timestamp and the entry of an event."""
+        raw = self._at_hand(stream, sequence) or await self._from_log(stream, sequence)
+        event = event_pb2.Event.FromString(raw)
+        readable = event.WhichOneof("body") == "audit"
+        return event.stamp, entry_of(stream, sequence, event) if readable else None
+
+    def _at_hand(self, stream: StreamId, sequence: int) -> bytes | None:
+        while (stream, sequence) not in self._found:
+            item = next(self._newest, None)
+            if item is None:
+                return None
+            self._found[item.stream, item.sequence] = item.raw
+        return self._found[stream, sequence]
+
+    async def _from_log(self, stream: StreamId, sequence: int) -> bytes:
+        offset = self._streams[stream].index.offset_holding(sequence)
+        if self._commit is None or self._commit.offset != offset:
+            self._commit = (await self._replica.read_commits(offset, 1))[0]
+            self.commits_read += 1
+        for run in self._commit.runs:
+            at = sequence - run.first_sequence
+            if 0 <= at < len(run.events) and stream_from_message(run.stream) == stream:
+                return run.events[at]
+        return b""
+
+
+def _received_since(
+    stream: StreamId, held: StreamState, offset: int
+) -> Iterator[tuple[int, StreamId, int]]:
+    """Yields the log positions of a stream's events in effect, starting at a commit."""
+    numbers = range(1, held.applied + 1)
+    first = bisect_left(numbers, offset, key=held.index.offset_holding)
+    return ((held.index.offset_holding(number), stream, number) for number in numbers[first:])

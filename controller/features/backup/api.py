@@ -1,0 +1,101 @@
+"""BackupService: sends a backup of this replica. `controller/backup` makes it."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
+
+import grpc
+
+from controller.auth.caller import Caller
+from controller.errors.exceptions import JournalError, ServiceError
+from controller.eventlog.errors import LogError
+from controller.features.backup.making import BackupMaker
+from controller.features.peers.bundles import X25519_BYTES
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from controller.rpc.kept_data import check_reader
+from controller.rpc.services import Part
+from federation.errors import InvalidField
+from federation.state.data_policy import BLOBS, PAYLOADS
+from souverix.formats.backup.encryption import is_recipient
+from souverix.trust.errors import TrustError
+from souverix.v1 import audit_pb2, backup_pb2
+
+#: Most bytes of a file in one message: a quarter of the largest message.
+DATA_BYTES = 1024 * 1024
+
+_log = logging.getLogger(__name__)
+
+
+class BackupMethods(Part):
+    """The backups of one replica. `new_backup` takes the recipient's public key, and whether payloads are included."""
+
+    def __init__(self, replica: Replica, new_backup: Callable[..., BackupMaker]) -> None:
+        super().__init__(replica)
+        self._new_backup = new_backup
+        #: One at a time: each reads the whole log.
+        self._making = asyncio.Lock()
+
+    async def export_backup(
+        self, request: backup_pb2.ExportBackupRequest, caller: Caller
+    ) -> AsyncIterator[backup_pb2.ExportBackupResponse]:
+        """Makes a backup and sends it."""
+        self._replica.journal()
+        check_reader(self._replica, caller, BLOBS)  # Who keeps observations keeps their blobs.
+        if not request.without_payloads:
+            check_reader(self._replica, caller, PAYLOADS)
+        recipient = request.recipient_public_key
+        if recipient and not is_recipient(recipient):
+            raise InvalidField("recipient_public_key", f"is no X25519 key of {X25519_BYTES} bytes")
+        if self._making.locked():
+            raise ServiceError(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "BACKUP_BUSY",
+                "another backup of this controller is being sent; try again when it is complete",
+                retry_after_ms=5_000,
+            )
+        async with self._making:
+            try:
+                backup = self._new_backup(recipient, with_payloads=not request.without_payloads)
+                manifest = await backup.begin()
+                await self._audit(caller, manifest)
+                yield backup_pb2.ExportBackupResponse(backup=manifest)
+                hasher = hashlib.sha256()
+                async with aclosing(backup.pieces()) as pieces:
+                    async for piece in pieces:
+                        hasher.update(piece)
+                        for at in range(0, len(piece), DATA_BYTES):
+                            data = piece[at : at + DATA_BYTES]
+                            yield backup_pb2.ExportBackupResponse(data=data)
+                yield backup_pb2.ExportBackupResponse(sha256=hasher.digest())
+            except (TrustError, OSError) as error:
+                raise ServiceError(
+                    grpc.StatusCode.FAILED_PRECONDITION,
+                    "BACKUP_UNREADABLE",
+                    f"a part of the backup cannot be read: {error}",
+                ) from error
+
+    async def _audit(self, caller: Caller, backup: backup_pb2.Backup) -> None:
+        """Audits a backup. If the log accepts no writes, there is only a log line: just then a backup is needed."""
+        record = audit_pb2.AuditRecord(
+            principal=caller.principal,
+            action="souverix.v1.BackupService/ExportBackup",
+            resource=f"controllers/{backup.controller}",
+            source=caller.source,
+            issued_by=caller.issued_by,
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            message=f"{backup.commits} commits, for key {backup.encryption.recipient_key_id or 'none'}",
+        )
+        try:
+            await self._replica.journal().submit(
+                lambda p: write_audit(p, record, domain=self._own_domain)
+            )
+        except (JournalError, LogError) as error:
+            _log.error(
+                "a backup is not on record",
+                extra={"principal": caller.principal, "error": str(error)},
+            )

@@ -1,0 +1,195 @@
+"""Makes a backup while the controller works.
+
+The log decides what belongs together: its end is read first, and whatever its commits name was stored before them. So
+everything that is read later is there, and at most newer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import time
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+from typing import BinaryIO
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
+
+from controller.config.named_files import NamedFile, named_files
+from controller.eventlog.archive.archived_log import ArchivedLog, gather
+from controller.eventlog.archive.directory import file_name
+from controller.eventlog.archive.segment import Segment, encode_segment, segment_of
+from controller.eventlog.errors import LogCorrupt
+from controller.eventlog.port import EMPTY_HASH, Head
+from controller.replica.blobs import ChunkMissing, ValueStore
+from controller.replica.replica import Replica
+from souverix.formats.backup.layout import BLOBS, FILES, LOG, OWNERS, PAYLOADS
+from souverix.formats.backup.writer import BackupWriter
+from souverix.payloads.files import PIECE_BYTES, PayloadStore, on_disk
+from souverix.trust.bounded_files import read_bounded
+from souverix.v1.backup_pb2 import Backup, BackupOmission
+
+_log = logging.getLogger(__name__)
+
+#: Largest file that a configuration may name, in bytes. Those with keys, certificates or passwords are far smaller.
+MAX_FILE_BYTES = 4 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class BackupSources:
+    """Where the parts of a replica's backup are."""
+
+    replica: Replica
+    values: ValueStore
+    payloads: PayloadStore
+    #: The replica's configuration file; None if it was not started from a file.
+    configuration: Path | None
+
+
+class BackupMaker:
+    """One backup. `begin` says what it will hold, `pieces` yields the file."""
+
+    def __init__(
+        self, sources: BackupSources, recipient: bytes | None = None, *, with_payloads: bool = True
+    ) -> None:
+        self._sources = sources
+        self._log = sources.replica.log
+        own = sources.replica.config.backup.encrypt_to
+        key = recipient or (bytes.fromhex(own) if own else None)
+        self._recipient = X25519PublicKey.from_public_bytes(key) if key else None
+        #: Secrets leave the host only for the owner of the key in the configuration, whoever asks for the backup.
+        self._has_secrets = key is not None and key == bytes.fromhex(own)
+        self._with_payloads = with_payloads
+        self._head = Head(0, b"", b"")
+        self._files: dict[str, bytes] = {}
+        self._blobs: list[str] = []
+        self._payloads: dict[str, int] = {}
+        self._writer: BackupWriter | None = None
+
+    async def begin(self) -> Backup:
+        """Chooses what the backup will hold. Raises `LogError`, `OSError`."""
+        sources, replica = self._sources, self._sources.replica
+        identity = replica.config.controller
+        backup = Backup(
+            controller=identity.id,
+            domain=identity.domain,
+            replica=identity.replica,
+            release=metadata.version("souverix-control-plane"),
+            # A standby learns of a new incarnation from the log.
+            incarnation=max(replica.incarnation, replica.state.own_incarnation()),
+        )
+        backup.create_time.GetCurrentTime()
+        self._head = head = await self._log.head()
+        backup.commits, backup.log_hash, backup.log_nonce = head.next_offset, head.hash, head.nonce
+        backup.omissions.extend(await asyncio.to_thread(self._read_files))
+        self._blobs = await asyncio.to_thread(sources.values.digests)
+        kept = await on_disk(sources.payloads.kept)
+        if self._with_payloads:
+            self._payloads = kept
+        elif kept:
+            backup.omissions.add(subject="payloads", reason="left out on request")
+        backup.files.extend(self._files)
+        backup.blobs, backup.payloads = len(self._blobs), len(self._payloads)
+        storage = replica.log_storage
+        backup.estimated_bytes = (
+            (storage.archive_bytes + storage.store.file_bytes if storage is not None else 0)
+            + await asyncio.to_thread(sources.values.size_bytes)
+            + sum(self._payloads.values())
+        )
+        self._writer = BackupWriter(backup, self._recipient)
+        return backup
+
+    async def pieces(self) -> AsyncGenerator[bytes, None]:
+        """Yields the file. Gives way to other work. Raises `LogError`, `OSError`."""
+        writer, sources = self.writer, self._sources
+        yield writer.begin()
+        for setting, data in self._files.items():
+            yield writer.member(f"{FILES}{setting}", data)
+        at = Head(0, EMPTY_HASH, self._head.nonce)
+        while at.next_offset < self._head.next_offset:
+            began_s = time.monotonic()
+            segment, data = await self._segment(at)
+            encoded = await asyncio.to_thread(writer.member, f"{LOG}{file_name(segment)}", data)
+            # Leave half of the time to others, who compete for the interpreter and the disk.
+            await asyncio.sleep(time.monotonic() - began_s)
+            yield encoded
+            at = Head(segment.end, segment.hash_after, at.nonce)
+        if at != self._head:
+            raise LogCorrupt(f"the log does not come to its hash at {at.next_offset}")
+        yield writer.member(OWNERS, await sources.values.owners.dump())
+        for digest in self._blobs:
+            # A damaged blob is as good as none: the controller requests it again.
+            with suppress(ChunkMissing):
+                data = await sources.values.get(digest)
+                yield writer.member(f"{BLOBS}{digest.removeprefix('sha256:')}", data)
+        for digest, size_bytes in self._payloads.items():
+            async with aclosing(self._payload(digest, size_bytes)) as pieces:
+                async for piece in pieces:
+                    yield piece
+        yield writer.finish()
+
+    @property
+    def writer(self) -> BackupWriter:
+        """The writer, which knows the backup's own key. Raises `RuntimeError` before `begin`."""
+        if self._writer is None:
+            raise RuntimeError("the backup has not begun")
+        return self._writer
+
+    def _read_files(self) -> list[BackupOmission]:
+        """Reads the configuration and the files that it names. Returns what is left out."""
+        left_out = []
+        sources = self._sources
+        found = list(named_files(sources.replica.config))
+        if sources.configuration is not None:
+            found.insert(0, NamedFile("configuration", sources.configuration, False))
+        for setting, path, is_secret in found:
+            if not path.exists():
+                continue
+            if is_secret and not self._has_secrets:
+                reason = f"{path} is secret, and leaves this host only encrypted for the key in backup.encrypt_to"
+                left_out.append(BackupOmission(subject=setting, reason=reason))
+            else:
+                self._files[setting] = read_bounded(path, MAX_FILE_BYTES)
+        return left_out
+
+    async def _segment(self, at: Head) -> tuple[Segment, bytes]:
+        """Returns the next part of the log as a file of its archive. Where it is archived, this is the same file.
+
+        Old events may be removed meanwhile. The file may then begin earlier, and replaces those before it.
+        """
+        log, end = self._log, self._head.next_offset
+        found = await log.file_at(at.next_offset) if isinstance(log, ArchivedLog) else None
+        if found is not None and found[0].end <= end:
+            return found
+        commits, _ = await gather(log, at.next_offset, end)
+        segment = segment_of(at.nonce, at.hash, commits)
+        return segment, await asyncio.to_thread(encode_segment, segment, commits)
+
+    async def _payload(self, digest: str, size_bytes: int) -> AsyncGenerator[bytes, None]:
+        """Yields a payload. One that was deleted meanwhile is left out."""
+        try:
+            file = await on_disk(self._sources.payloads.open, digest)
+        except FileNotFoundError:
+            return
+        with file:
+            if await on_disk(_digest_in, file) != digest:
+                _log.error("a payload is damaged, and not in the backup", extra={"digest": digest})
+                return
+            yield self.writer.begin_member(
+                f"{PAYLOADS}{digest.removeprefix('sha256:')}", size_bytes
+            )
+            while data := await on_disk(file.read, PIECE_BYTES):
+                yield self.writer.put(data)
+
+
+def _digest_in(file: BinaryIO) -> str:
+    """Returns the digest of a file, and goes back to its beginning."""
+    hasher = hashlib.sha256()
+    while data := file.read(PIECE_BYTES):
+        hasher.update(data)
+    file.seek(0)
+    return f"sha256:{hasher.hexdigest()}"

@@ -1,0 +1,231 @@
+"""Puts a backup back where a configuration says: into a log of any kind, and the directories beside it.
+
+The commits go into the archive, whose files they are already, and the store begins where they end. So a backup of an
+etcd log can be restored to SQLite, and the reverse. Nothing is ever overwritten. If the log exists and continues from
+the backup, only what is missing beside it is added: this completes an interrupted restore, and another replica.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from controller.config.named_files import NamedFile, named_files
+from controller.config.sections import ControllerConfig
+from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.eventlog.archive.segment import MAX_FILE_BYTES as MAX_SEGMENT_BYTES
+from controller.eventlog.errors import LogCorrupt, Trimmed
+from controller.eventlog.port import Head
+from controller.features.backup.making import MAX_FILE_BYTES
+from controller.readmodel.store.connections import Connections, StoreInUse
+from controller.replica.blobs import MAX_CHUNK_BYTES, ValueStore
+from controller.replica.configured_log import open_log
+from controller.replica.files_beside_log import IncarnationFile, witness_in
+from controller.replica.owners import set_adopted
+from souverix.formats.backup.layout import (
+    BLOBS,
+    CONFIGURATION,
+    FILES,
+    LOG,
+    MAX_OWNERS_BYTES,
+    OWNERS,
+    PAYLOADS,
+)
+from souverix.formats.backup.reader import BackupReader, Member
+from souverix.payloads.files import ARRIVING, KEPT, PayloadStore, on_disk
+from souverix.trust.durable_files import write_durably
+from souverix.v1.backup_pb2 import Backup
+
+#: Called with the number of bytes that were read since the last call.
+Progress = Callable[[int], None]
+
+
+class RestoreRefused(Exception):
+    """The backup cannot be restored there; nothing was changed. The message says what to do."""
+
+
+@dataclass(slots=True)
+class Restored:
+    """What a restore has done."""
+
+    #: Number of commits that the log has beyond the backup. Above 0, the log was there before.
+    later_commits: int = 0
+    #: Files that the configuration names, and that were there already.
+    kept: list[NamedFile] = field(default_factory=list)
+    #: Files that the configuration names, and that are neither there nor in the backup.
+    missing: list[NamedFile] = field(default_factory=list)
+
+
+def check(reader: BackupReader, progress: Progress) -> bytes | None:
+    """Verifies a whole backup. Returns the configuration file in it, if there is one. Raises `BackupRefused`."""
+    configuration = None
+    for member in reader.members():
+        if member.name == CONFIGURATION:
+            configuration = member.content(MAX_FILE_BYTES)
+        for piece in member.pieces:
+            progress(len(piece))
+    return configuration
+
+
+async def restore(
+    reader: BackupReader,
+    config: ControllerConfig,
+    progress: Progress,
+    files: Iterable[NamedFile] | None = None,
+) -> Restored:
+    """Restores a backup that was verified. Raises `RestoreRefused`, `LogError`, `ConfigError`, `OSError`.
+
+    `files` are the places for keys and certificates; by default those that the configuration names.
+    """
+    backup, identity = reader.manifest, config.controller
+    if (backup.controller, backup.domain) != (identity.id, identity.domain):
+        raise RestoreRefused(
+            f"the backup is of {backup.controller} in {backup.domain}, the configuration of {identity.id} in "
+            f"{identity.domain}: take the other backup, or correct the configuration"
+        )
+    head = Head(backup.commits, backup.log_hash, backup.log_nonce)
+    with _only_user_of(identity.data_dir):
+        async with open_log(config) as log:
+            found = await log.store.create(head)
+            if found != head:
+                await _check_continues(log, found, head, config)
+            places = named_files(config) if files is None else files
+            restored = await _Restore(config, log, places).run(reader, progress)
+            restored.later_commits = found.next_offset - head.next_offset
+            await log.open(head.nonce)
+            if head.next_offset and (not log.segments or log.segments[0].first):
+                raise LogCorrupt(
+                    f"the commits of the backup do not fit together in {log.directory.path}"
+                )
+        if found == head:
+            # Peers may hold events that were written after the backup. No sequence number must stand for two events.
+            file = IncarnationFile(identity.data_dir)
+            file.store(max(file.load(), backup.incarnation + 1))
+        _forget_other_log(identity.data_dir, head)
+    return restored
+
+
+def _forget_other_log(data_dir: Path, restored: Head) -> None:
+    """Removes the witness of another log than the restored one. The controller would refuse to start without that."""
+    file = witness_in(data_dir)
+    witness = file.load()
+    if witness is not None and witness.head.nonce != restored.nonce:
+        # The other log has used sequence numbers of the stored incarnation.
+        incarnation = IncarnationFile(data_dir)
+        incarnation.store(incarnation.load() + 1)
+        file.remove()
+
+
+class _Restore:
+    """Writes the members of a backup to where the configuration says."""
+
+    def __init__(
+        self, config: ControllerConfig, log: ArchivedLog, files: Iterable[NamedFile]
+    ) -> None:
+        data_dir = config.controller.data_dir
+        self._log = log
+        self._values = ValueStore(config.blob_directory)
+        self._payloads = PayloadStore(data_dir / "payloads", 0)
+        self._named = {each.setting: each for each in files}
+        self._restored = Restored()
+
+    async def run(self, reader: BackupReader, progress: Progress) -> Restored:
+        # Content of a backup without owners is adopted at the next start.
+        await asyncio.to_thread(self._set_adopted, False)
+        for member in reader.members():
+            await self._put(member)
+            progress(member.size)
+        self._restored.missing = [
+            each
+            for each in self._named.values()
+            if not each.path.exists() and not each.setting.endswith(".next")
+        ]
+        return self._restored
+
+    async def _put(self, member: Member) -> None:
+        name = member.name
+        if name.startswith(LOG):
+            await asyncio.to_thread(self._log.directory.add, member.content(MAX_SEGMENT_BYTES))
+        elif name == OWNERS:
+            await self._values.owners.load(member.content(MAX_OWNERS_BYTES))
+            await asyncio.to_thread(self._set_adopted, True)
+        elif name.startswith(BLOBS):
+            data = member.content(MAX_CHUNK_BYTES)
+            await self._values.put(f"sha256:{name.removeprefix(BLOBS)}", data)
+        elif name.startswith(PAYLOADS):
+            await on_disk(self._put_payload, f"sha256:{name.removeprefix(PAYLOADS)}", member)
+        elif name.startswith(FILES):
+            named = self._named.get(name.removeprefix(FILES))
+            if named is not None:
+                self._put_file(named, member.content(MAX_FILE_BYTES))
+
+    def _set_adopted(self, adopted: bool) -> None:
+        for store in (self._values, self._payloads):
+            set_adopted(store.directory, adopted)
+
+    def _put_payload(self, digest: str, member: Member) -> None:
+        held = self._payloads.look(digest)
+        if held is not None and held.place != ARRIVING:
+            return
+        self._payloads.delete(digest)
+        with closing(self._payloads.draft(digest)) as draft:
+            for piece in member.pieces:
+                draft.append(piece, member.size)
+            self._payloads.finish(draft, KEPT)
+
+    def _put_file(self, named: NamedFile, data: bytes) -> None:
+        if named.path.exists():
+            self._restored.kept.append(named)
+            return
+        named.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        write_durably(named.path, data, private=named.is_secret, replace=False)
+
+
+@contextmanager
+def _only_user_of(data_dir: Path) -> Iterator[None]:
+    """Excludes a running controller, and a second restore. Raises `RestoreRefused`."""
+    data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    lock = Connections(data_dir / "store.sqlite")
+    try:
+        lock.lock()
+    except StoreInUse as error:
+        raise RestoreRefused(f"{data_dir} is in use: stop its controller first") from error
+    try:
+        yield
+    finally:
+        lock.unlock()
+
+
+async def _check_continues(
+    log: ArchivedLog, found: Head, head: Head, config: ControllerConfig
+) -> None:
+    """Raises `RestoreRefused` unless a log that exists continues from the backup."""
+    continues = found.nonce == head.nonce and found.next_offset >= head.next_offset
+    if continues:
+        # If the store begins later, the archive must lead to it, which is checked at the end.
+        with suppress(Trimmed):
+            continues = await log.store.hash_before(head.next_offset) == head.hash
+    if not continues:
+        raise RestoreRefused(
+            f"there is another log already, with {found.next_offset} commits, and nothing was changed: to restore the "
+            f"backup, {how_to_remove(config)}"
+        )
+
+
+def how_to_remove(config: ControllerConfig) -> str:
+    """Says how an operator removes the log of a configuration."""
+    if config.log.kind == "etcd" and config.log.endpoints:
+        return f"stop all replicas and delete the keys below {config.log.prefix} in etcd"
+    return f"move {config.controller.data_dir} away"
+
+
+def summary(backup: Backup) -> str:
+    """Describes a backup in a line."""
+    made = backup.create_time.ToDatetime().isoformat(" ", "seconds")
+    return (
+        f"{backup.controller} ({backup.domain}), made at {made} UTC by release {backup.release}; commits: "
+        f"{backup.commits}, pieces of blobs: {backup.blobs}, payloads: {backup.payloads}, files: {len(backup.files)}"
+    )

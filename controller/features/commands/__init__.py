@@ -1,0 +1,1 @@
+"""Commands to nodes: issuing them, and following their delivery."""

@@ -1,0 +1,285 @@
+"""Issues, cancels, lists and watches commands. `controller/fleet/command` selects the targets."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import aclosing
+
+from controller.auth.authorizer import Sees, sees_all
+from controller.auth.caller import Caller
+from controller.features.commands.targets import forecast, matching_nodes
+from controller.features.nodes.reads import snapshot_of
+from controller.fleet.command.delivery import Target
+from controller.fleet.command.issuing import command_id_of, facts_of
+from controller.fleet.command.messages import (
+    FINISHED,
+    command_facts,
+    command_from_fact,
+    delivery_key,
+    delivery_to,
+    listed_commands,
+    subject_of_command,
+    targets_of,
+    view_of,
+)
+from controller.fleet.command.targets import resolve
+from controller.fleet.facts import Facts
+from controller.fleet.twin.fields import check_domain_filter, check_text, id_in_name
+from controller.readmodel.snapshot import Snapshot
+from controller.replica.node_rules import check_etag, freshness_of
+from controller.replica.writes import WriteContext, audit_override, check_repeat
+from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
+from controller.rpc.paging import listed
+from controller.rpc.scopes import Scope
+from controller.rpc.services import Part
+from controller.rpc.watching import Watch, reply_of
+from controller.rpc.writes import write
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidField, NotFound, OutOfReach, WrongState
+from federation.events.identifiers import Key
+from federation.state.state import Applied, State
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import command_pb2
+
+#: Highest possible timestamp. Subtracting from it sorts the newest first.
+MAX_STAMP = 2**64 - 1
+
+
+class CommandService(Part):
+    """The service of one replica."""
+
+    async def issue_command(
+        self, request: command_pb2.IssueCommandRequest, caller: Caller
+    ) -> command_pb2.IssueCommandResponse:
+        """Issues a command."""
+        self._replica.journal()
+        command_id = command_id_of(caller.principal, request.request_id or secrets.token_hex(16))
+        subject = subject_of_command(command_id)
+        sees = self._replica.gate.sees(caller)
+        issued = command_facts(self._state, command_id)
+        placed = {domain: tuple(part.body().nodes) for domain, part in issued if sees(domain)}
+        facts = facts_of(
+            request,
+            command_id,
+            placed or await self._resolved(request.targets),
+            self._replica.config.controller.id,
+            wall_clock_ms(),
+            caller.traceparent,
+        )
+
+        def decide(draft: WriteContext) -> None:
+            held = draft.proposal.winner(Key(next(iter(facts)), subject, "command"))
+            if held is not None:
+                # Commands are kept longer than request ids, so a repeat must be checked against the
+                # command.
+                check_repeat(held.request_digest, request.request_id, draft.request_digest)
+                return
+            for domain, fact in facts.items():
+                if request.override_constraints:
+                    gate = self._replica.gate
+                    fact.override_domain = gate.topmost(OVERRIDING_ROLE, caller, domain)
+                draft.write(domain, subject, "command", fact)
+            if request.override_constraints:
+                audit_override(draft, next(iter(facts)), subject, request.override_constraints)
+
+        def show(known: Facts, reply: command_pb2.IssueCommandResponse) -> None:
+            reply.command.CopyFrom(_view(known, command_id, facts, sees))
+
+        domain = next(iter(facts))
+        reply: command_pb2.IssueCommandResponse = await write(
+            self._replica, request, caller, domain, subject, decide, show, permissions=()
+        )
+        if request.validate_only:
+            at = await self._snapshot(list(facts))
+            reply.forecasts.extend(
+                forecast(at, self._state, command_from_fact(domain, fact, at.now_ms))
+                for domain, fact in facts.items()
+            )
+        return reply
+
+    async def _resolved(self, targets: command_pb2.Targets) -> dict[str, tuple[str, ...]]:
+        """Returns the ids of the target nodes by domain. Raises what `resolve` raises."""
+        if targets.filter:
+            if targets.nodes:
+                raise InvalidField("targets.filter", "cannot be given with nodes")
+            scope = command_pb2.Targets(domain=self._own_domain, include_subtree=True)
+            domains = Scope(self._replica, targets if targets.domain else scope).domains()
+            found = matching_nodes(await self._snapshot(domains), domains, targets.filter)
+            if not found:
+                raise NotFound("no node matches the filter; see `ListNodes` with the same filter")
+            targets = command_pb2.Targets(nodes=found)
+        return resolve(self._state, self._own_domain, targets)
+
+    async def _snapshot(self, domains: list[str]) -> Snapshot:
+        await self._replica.nodes.caught_up()
+        return snapshot_of(self._replica, freshness_of(self._replica), domains)
+
+    async def cancel_command(
+        self, request: command_pb2.CancelCommandRequest, caller: Caller
+    ) -> command_pb2.CancelCommandResponse:
+        """Asks to stop a command."""
+        command_id = id_in_name(request.name, "commands")
+        check_text(request.reason, "reason")
+        _view(self._state, command_id)
+
+        def decide(draft: WriteContext) -> None:
+            present = _view(draft.proposal, command_id)
+            check_etag(request.etag, present.etag, request.name)
+            if present.done:
+                raise WrongState(
+                    f"{request.name} is done; there is nothing to stop", subject=request.name
+                )
+            asked = facts_pb2.CancelRequest(command_id=command_id, reason=request.reason)
+            for domain in self._cancellable(draft, command_id):
+                key = Key(domain, request.name, "command_cancel")
+                if draft.proposal.winner(key) is None:
+                    draft.write(*key, asked)
+
+        def show(known: Facts, reply: command_pb2.CancelCommandResponse) -> None:
+            reply.command.CopyFrom(_view(known, command_id))
+
+        domain = next(domain for domain, _ in command_facts(self._state, command_id))
+        return await write(
+            self._replica, request, caller, domain, request.name, decide, show, permissions=()
+        )
+
+    async def get_command(
+        self, request: command_pb2.GetCommandRequest, caller: Caller
+    ) -> command_pb2.GetCommandResponse:
+        """Returns one command."""
+        return command_pb2.GetCommandResponse(
+            command=_view(self._state, id_in_name(request.name, "commands"))
+        )
+
+    async def list_commands(
+        self, request: command_pb2.ListCommandsRequest, caller: Caller
+    ) -> command_pb2.ListCommandsResponse:
+        """Returns a page of commands, newest first."""
+        check_domain_filter(request.domain)
+        places = (
+            f"{MAX_STAMP - stamp:020d}/{command_id}"
+            for stamp, command_id in listed_commands(self._state, request.domain)
+        )
+        sees = self._replica.gate.sees(caller)
+        return listed(request, places, lambda at: self._listed(request, at.partition("/")[2], sees))
+
+    async def list_deliveries(
+        self, request: command_pb2.ListDeliveriesRequest, caller: Caller
+    ) -> command_pb2.ListDeliveriesResponse:
+        """Returns a page of deliveries, by node."""
+        command_id = id_in_name(request.name, "commands")
+        targets = {each.node: each for each in targets_of(self._state, command_id)}
+        if not targets:
+            raise _not_found(command_id)
+
+        def show(node: str) -> command_pb2.Delivery | None:
+            delivery = delivery_to(self._state, targets[node])
+            return delivery if not request.states or delivery.state in request.states else None
+
+        return listed(request, sorted(targets), show)
+
+    async def watch_deliveries(
+        self, request: command_pb2.WatchDeliveriesRequest, caller: Caller
+    ) -> AsyncIterator[command_pb2.WatchDeliveriesResponse]:
+        """Streams deliveries and their changes, until the command is done or the stream reaches its maximum age."""
+        replica, command_id = self._replica, id_in_name(request.name, "commands")
+        target_count = _view(self._state, command_id).target_count
+        view = _DeliveryView(self._state, command_id)
+        watch = Watch(self._state, replica.changes, view, request, replica.log_nonce)
+        shown_all = False
+        async with aclosing(watch.steps(request.resume_token)) as steps:
+            async for step in steps:
+                yield reply_of(step, command_pb2.WatchDeliveriesResponse)
+                shown_all = shown_all or not step.item
+                if shown_all and len(view.finished) >= target_count:
+                    return
+
+    def _listed(
+        self, request: command_pb2.ListCommandsRequest, command_id: str, sees: Sees
+    ) -> command_pb2.Command | None:
+        """Returns the command if it matches the list's filters, otherwise None."""
+        targets = targets_of(self._state, command_id) if request.node else []
+        at_node = next(
+            (each for each in targets if each.node == request.node and sees(each.domain)), None
+        )
+        if request.node and at_node is None:
+            return None
+        command = _view(self._state, command_id, sees=sees)
+        if at_node is not None:
+            command.delivery.CopyFrom(delivery_to(self._state, at_node))
+        # The fields of the counts have the numbers of the states.
+        states = {field.number for field, _ in command.deliveries.ListFields()}
+        return command if not request.states or states.intersection(request.states) else None
+
+    def _cancellable(self, draft: WriteContext, command_id: str) -> list[str]:
+        """Returns the domains in this controller's subtree with unfinished targets. Raises `OutOfReach` if none."""
+        table = self._state.authority
+        facts = draft.proposal
+        targets = targets_of(facts, command_id)
+        waiting = [each for each in targets if delivery_to(facts, each).state not in FINISHED]
+        found = list(dict.fromkeys(each.domain for each in waiting))
+        within = [domain for domain in found if table.is_within(domain, self._own_domain)]
+        if not within:
+            raise OutOfReach(
+                f"commands/{command_id} waits in {', '.join(found)}, not in the subtree of {self._own_domain}; cancel "
+                "it at a controller above",
+                domain=found[0],
+            )
+        return within
+
+
+class _DeliveryView:
+    """The view for a watch of one command's deliveries (`watching.View`). Its items are nodes."""
+
+    def __init__(self, state: State, command_id: str) -> None:
+        self._state = state
+        self._command_id = command_id
+        self._subject = subject_of_command(command_id)
+        self._targets: dict[str, Target] = {}
+        #: The nodes whose deliveries are in a terminal state.
+        self.finished: set[str] = set()
+
+    def items(self) -> Iterable[str]:
+        """Returns the nodes known here."""
+        self._targets = {each.node: each for each in targets_of(self._state, self._command_id)}
+        for node in self._targets:
+            self.show(node)
+        return sorted(self._targets)
+
+    def touched(self, applied: Applied) -> Iterator[str]:
+        """Yields the nodes whose deliveries changed, and new nodes when the command arrives for another domain."""
+        for key in applied.keys:
+            if key.subject == self._subject:
+                known = set(self._targets)
+                yield from (node for node in self.items() if node not in known)
+            elif key.subject.startswith(f"{self._subject}/"):
+                yield key.subject.rpartition("/")[2]
+
+    def keys(self, item: str) -> Iterable[Key]:
+        """Returns the keys that a delivery is composed of."""
+        target = self._targets[item]
+        return Key(target.domain, self._subject, "command"), delivery_key(target)
+
+    def show(self, item: str) -> command_pb2.Delivery:
+        """Returns the delivery to a node."""
+        delivery = delivery_to(self._state, self._targets[item])
+        if delivery.state in FINISHED:
+            self.finished.add(item)
+        return delivery
+
+
+def _view(
+    facts: Facts, command_id: str, also_in: Iterable[str] = (), sees: Sees = sees_all
+) -> command_pb2.Command:
+    command = view_of(facts, command_id, also_in, sees)
+    if command is None:
+        raise _not_found(command_id)
+    return command
+
+
+def _not_found(command_id: str) -> NotFound:
+    return NotFound(
+        f"commands/{command_id} is not known here; it arrives with the next sync, or was issued elsewhere",
+        subject=subject_of_command(command_id),
+    )

@@ -1,0 +1,52 @@
+"""Selects the target nodes of a command by a filter, and tells what would become of the command."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import numpy as np
+
+from controller.features.rollouts.nodes import may_be_updated
+from controller.fleet.command.messages import CommandForNodes
+from controller.fleet.command.targets import check_count
+from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.facts import Facts
+from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE
+from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION
+from controller.fleet.twin.change_rules import freezes_above, judge_levels, levels_above
+from controller.readmodel.filter import compile_filter
+from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from souverix.v1 import command_pb2
+
+
+def matching_nodes(at: Snapshot, domains: Collection[str], node_filter: str) -> list[str]:
+    """Returns the ids of the nodes in some domains that match a filter.
+
+    Raises `InvalidWrite` for a filter that cannot be read, and for too many nodes.
+    """
+    fits = compile_filter(node_filter)
+    rows = np.flatnonzero(at.columns.in_domains(set(domains)) & fits(at, ALL_ROWS))
+    check_count(len(rows))
+    return [at.columns.ids.id_of(row) for row in rows.tolist()]
+
+
+def forecast(at: Snapshot, facts: Facts, command: CommandForNodes) -> command_pb2.TargetForecast:
+    """Returns what would become of a command to some nodes of a domain."""
+    domain, action = command.domain, command.action.WhichOneof("action")
+    rows = at.columns.ids.rows_of(command.nodes).astype(np.int64)
+    isolated = at.in_stages(ISOLATED, rows) & (action not in ALLOWED_IN_ISOLATION)
+    linked = np.isin(at.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~isolated
+    ready = linked.copy()
+    if command.obeys_constraints:
+        ready &= may_be_updated(at, rows, levels_above(facts, domain))
+    elif command.needs_permission:
+        freezes = freezes_above(facts, domain, command.override_domain)
+        ready &= not judge_levels(freezes, at.now_ms).reasons
+    return command_pb2.TargetForecast(
+        domain=domain,
+        ready_count=int(ready.sum()),
+        held_count=int((linked & ~ready).sum()),
+        waiting_count=len(command.nodes) - int((linked | isolated).sum()),
+        isolated_count=int(isolated.sum()),
+        maintenance_count=int(at.in_stages(MAINTENANCE, rows).sum()),
+    )

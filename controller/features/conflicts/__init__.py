@@ -1,0 +1,1 @@
+"""Conflicts between concurrent writes: listing and resolving them."""

@@ -1,0 +1,304 @@
+"""Conflicts for operators: lists and watches them, and restores a losing value."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Iterator
+
+from google.protobuf import json_format
+
+from controller.auth.caller import Caller
+from controller.errors.exceptions import AccessDenied
+from controller.fleet.facts import Facts, conflicts_in, home_of, state_of, timestamp
+from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.fields import check_domain_filter, id_in_name
+from controller.replica.node_rules import (
+    OPERATE,
+    Permissions,
+    check_etag,
+    permissions_to_declare,
+)
+from controller.replica.writes import WriteContext
+from controller.rpc.facts.rules import RULES, ruled_aspects
+from controller.rpc.paging import listed
+from controller.rpc.past import conflicts_at, past_time_ms
+from controller.rpc.services import Part
+from controller.rpc.watching import Watch, reply_of
+from controller.rpc.writes import write
+from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
+from federation.events.clock import wall_ms_of
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.events.invalid_values import remove_invalid
+from federation.events.merge import (
+    WIN_EXPLANATIONS,
+    Siblings,
+    concurrent_writes,
+    conflict_id_of,
+    etag_of,
+    winner_of,
+)
+from federation.state.conflicts import conflict_values, win_reason_of
+from federation.state.state import Applied, State
+from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.v1 import conflict_pb2
+
+#: Greater than every timestamp. Subtracting from it sorts the newest first, in the ascending order that
+#: page tokens need.
+END_OF_TIME = 1 << 64
+
+
+class ConflictService(Part):
+    """The service of one replica."""
+
+    async def list_conflicts(
+        self, request: conflict_pb2.ListConflictsRequest, caller: Caller
+    ) -> conflict_pb2.ListConflictsResponse:
+        """Returns a page of recorded conflicts, newest first, now or as they were known at a past time."""
+        check_domain_filter(request.domain)
+        facts: Facts = self._state
+        if request.HasField("as_of_time"):
+            facts = await conflicts_at(self._replica, request.domain, past_time_ms(request))
+        newest_first = sorted(
+            f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
+            for conflict_id, (key, write) in conflicts_in(facts).recorded.items()
+            if request.domain in ("", key.domain)
+            and (not request.states or _state(facts, conflict_id) in request.states)
+        )
+        return listed(request, newest_first, lambda place: _show(facts, place.partition("/")[2]))
+
+    async def get_conflict(
+        self, request: conflict_pb2.GetConflictRequest, caller: Caller
+    ) -> conflict_pb2.GetConflictResponse:
+        """Returns one conflict."""
+        conflict = _show(self._state, self._recorded(request.name)[0])
+        return conflict_pb2.GetConflictResponse(conflict=conflict)
+
+    async def watch_conflicts(
+        self, request: conflict_pb2.WatchConflictsRequest, caller: Caller
+    ) -> AsyncIterator[conflict_pb2.WatchConflictsResponse]:
+        """Yields the open conflicts, or those recorded or resolved since the token, and then every change."""
+        check_domain_filter(request.domain)
+        replica = self._replica
+        view = _View(replica.state, request)
+        watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
+        async for step in watch.steps(request.resume_token):
+            yield reply_of(step, conflict_pb2.WatchConflictsResponse)
+
+    async def restore_conflict_value(
+        self, request: conflict_pb2.RestoreConflictValueRequest, caller: Caller
+    ) -> conflict_pb2.RestoreConflictValueResponse:
+        """Writes one of the concurrent values again. The new write replaces all of them."""
+        state = self._state
+        conflict_id, key = self._recorded(request.name)
+        if not request.controller:
+            raise InvalidField("controller", "is required: whose value to restore")
+        if key.aspect == "authority":
+            raise WrongState(
+                f"the authority of {key.domain} is moved by TransferAuthority; the record it writes settles this "
+                "conflict",
+                domain=key.domain,
+            )
+        if not ruled_aspects(key):
+            raise WrongState(
+                f"the {key.aspect} of {key.subject} cannot be restored; write it anew instead",
+                domain=key.domain,
+            )
+        chosen = _chosen(state.conflicts.recorded[conflict_id][1].body(), request)
+
+        def decide(draft: WriteContext) -> None:
+            values = _open_values(draft.proposal, conflict_id, key)
+            held = draft.proposal.siblings(key)
+            etag = etag_of(held, winner_of(key, held, state.rank))
+            check_etag(request.etag, etag, f"{key.subject} {key.aspect}")
+            restored = next(each for each in values if _is_write_of(each, chosen))
+            self._check_moved_node(draft.proposal, key, caller, is_winner=restored is values[0])
+            body = restored.body()
+            if key.aspect == "placement":  # Nodes refuse frames of an earlier epoch.
+                body.epoch = max(each.body().epoch for each in values) + 1
+            draft.write(*key, body)
+
+        return await write(
+            self._replica,
+            request,
+            caller,
+            key.domain,
+            f"domains/{key.domain}/{key.subject}",
+            decide,
+            lambda _, reply: reply.conflict.CopyFrom(_show(state, conflict_id)),
+            permissions=_first_permission(key, _event_of(state, key, chosen)),
+        )
+
+    def _check_moved_node(self, facts: Facts, key: Key, caller: Caller, *, is_winner: bool) -> None:
+        """A write in a domain that a node has left is carried to its present one, past the rules there. So it may only
+        settle the conflict, and needs the role there too. Raises `AccessDenied`, `WrongState`.
+        """
+        home = home_of(facts, key.subject, lived_in=key.domain)
+        if home is None or home.domain == key.domain or key.aspect == "placement":
+            return
+        role = RULES[ruled_aspects(key)[0]].role
+        if not (
+            is_known(facts, home.domain) and self._replica.gate.allows(role, caller, home.domain)
+        ):
+            raise AccessDenied(
+                f"{key.subject} has left domain {key.domain}; this conflict is settled by a {role.label} of both "
+                "domains, at a controller that knows both",
+                principal=caller.principal,
+                role=role.label,
+            )
+        if not is_winner:
+            raise WrongState(
+                f"{key.subject} lives in domain {home.domain} now: change it there, and restore the winner to settle "
+                "this conflict",
+                subject=key.subject,
+                domain=home.domain,
+            )
+
+    def _recorded(self, name: str) -> tuple[str, Key]:
+        conflict_id = id_in_name(name, "conflicts")
+        found = self._state.conflicts.recorded.get(conflict_id)
+        if found is None:
+            raise NotFound(f"{name} is not recorded here", subject=name)
+        return conflict_id, found[0]
+
+
+class _View:
+    """The view for a watch of conflicts (`watching.View`): open, new and resolved conflicts."""
+
+    def __init__(self, state: State, request: conflict_pb2.WatchConflictsRequest) -> None:
+        self._state = state
+        self._domain = request.domain
+        self._resumes = bool(request.resume_token)
+        self._open: dict[Key, str] = {}
+
+    def items(self) -> Iterable[str]:
+        """Returns the open recorded conflicts. A resumed watch also checks the others: they may be resolved since."""
+        ledger = self._state.conflicts
+        if self._resumes:
+            return [
+                i for i, (key, _) in ledger.recorded.items() if self._domain in ("", key.domain)
+            ]
+        return [i for key, i in ledger.open_keys.items() if i in ledger.recorded]
+
+    def touched(self, applied: Applied) -> Iterator[str]:
+        """Yields the conflicts that a commit recorded, and shown conflicts that it resolved."""
+        for key in applied.keys:
+            if self._domain not in ("", key.domain):
+                continue
+            if key.aspect == "conflict":
+                yield key.subject.partition("/")[2]
+            elif key in self._open and self._state.conflicts.open_keys.get(key) != self._open[key]:
+                yield self._open.pop(key)
+
+    def keys(self, item: str) -> Iterable[Key]:
+        """Returns the key with the concurrent values."""
+        recorded = self._state.conflicts.recorded.get(item)
+        return (recorded[0],) if recorded is not None else ()
+
+    def show(self, item: str) -> conflict_pb2.Conflict | None:
+        """Returns the current state of the conflict, or None."""
+        recorded = self._state.conflicts.recorded.get(item)
+        if recorded is None or self._domain not in ("", recorded[0].domain):
+            return None
+        conflict = _show(self._state, item)
+        if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
+            self._open[recorded[0]] = item
+        return conflict
+
+
+def _state(facts: Facts, conflict_id: str) -> conflict_pb2.ConflictState:
+    conflicts = conflicts_in(facts)
+    key, _ = conflicts.recorded[conflict_id]
+    is_open = conflicts.open_keys.get(key) == conflict_id
+    return conflict_pb2.CONFLICT_STATE_OPEN if is_open else conflict_pb2.CONFLICT_STATE_RESOLVED
+
+
+def _show(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
+    key, write = conflicts_in(facts).recorded[conflict_id]
+    has_own_name = key.subject.startswith(("nodes/", "domains/"))
+    conflict = conflict_pb2.Conflict(
+        name=f"conflicts/{conflict_id}",
+        domain=key.domain,
+        resource=key.subject if has_own_name else f"domains/{key.domain}/{key.subject}",
+        aspect=key.aspect,
+        state=_state(facts, conflict_id),
+        record_time=timestamp(wall_ms_of(write.stamp)),
+    )
+    values = write.body().siblings
+    if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
+        # A timestamp cap or a transfer may have turned the winner since the record was written.
+        rank = state_of(facts).rank
+        values = conflict_values(key, concurrent_writes(key, facts.siblings(key), rank), rank)
+    conflict.values.extend(_value(facts, key, each) for each in values)
+    if reason := win_reason_of(values):
+        conflict.win_reason, conflict.win_explanation = reason, WIN_EXPLANATIONS[reason]
+    return conflict
+
+
+def _value(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> conflict_pb2.ConflictValue:
+    value = conflict_pb2.ConflictValue(
+        principal=recorded.principal,
+        controller=recorded.controller,
+        sequence=recorded.sequence,
+        winner=recorded.winner,
+        unconfirmed=recorded.unconfirmed,
+    )
+    if recorded.effective_stamp:
+        value.write_time.CopyFrom(timestamp(wall_ms_of(recorded.effective_stamp)))
+    event = _event_of(facts, key, recorded)
+    if event.WhichOneof("body") == key.aspect:
+        body = getattr(event, key.aspect)
+        remove_invalid(body)
+        value.value.update(json_format.MessageToDict(body, preserving_proto_field_name=True))
+    return value
+
+
+def _event_of(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> event_pb2.Event:
+    """Returns the event of a concurrent value, from the record or from the current values. Empty if neither has it."""
+    held = (write.raw for write in facts.siblings(key) if _is_write_of(write, recorded))
+    return event_pb2.Event.FromString(recorded.event or next(held, b""))
+
+
+def _is_write_of(write: Write, recorded: facts_pb2.RecordedValue) -> bool:
+    found = (*write.origin, write.sequence)
+    return found == (recorded.controller, recorded.incarnation, recorded.sequence)
+
+
+def _open_values(facts: Facts, conflict_id: str, key: Key) -> Siblings:
+    """Returns the concurrent values of an open conflict. Raises `WrongState` if the conflict is resolved."""
+    values = concurrent_writes(key, facts.siblings(key), state_of(facts).rank)
+    if values and conflict_id_of(key, tuple(each.dot for each in values)) == conflict_id:
+        return values
+    newer = state_of(facts).conflicts.open_keys.get(key) if values else None
+    next_step = (
+        f"see conflicts/{newer}, which has more values" if newer else "write it anew instead"
+    )
+    raise WrongState(
+        f"conflicts/{conflict_id} is resolved: {key.subject} was written since; {next_step}",
+        subject=key.subject,
+        domain=key.domain,
+    )
+
+
+def _chosen(
+    record: facts_pb2.ConflictRecord, request: conflict_pb2.RestoreConflictValueRequest
+) -> facts_pb2.RecordedValue:
+    found = [
+        each
+        for each in record.siblings
+        if each.controller == request.controller and request.sequence in (0, each.sequence)
+    ]
+    if len(found) == 1:
+        return found[0]
+    known = ", ".join(f"{each.controller}:{each.sequence}" for each in record.siblings)
+    values = "several values" if found else f"no value {request.sequence or ''}".strip()
+    raise InvalidWrite(
+        f"the conflict has {values} of {request.controller}: name one of {known} by controller and sequence",
+        field="sequence" if found else "controller",
+    )
+
+
+def _first_permission(key: Key, event: event_pb2.Event) -> Permissions:
+    """Returns what decides whether a value is restored in the master-of-record's place. Its rule checks the rest."""
+    if key.aspect == "desired_state":
+        return permissions_to_declare(event.desired_state)[:1]
+    return RULES[ruled_aspects(key)[0]].permissions[:1] or OPERATE

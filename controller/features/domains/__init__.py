@@ -1,0 +1,1 @@
+"""Domains: the tree, authority over its parts, their lag and their availability."""

@@ -1,0 +1,457 @@
+"""DomainService: the tree of domains, the authority over them, and the sums over their nodes.
+
+The master-of-record of the parent creates, deletes and transfers a domain. The events go to the control lane of the
+domain itself.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Container,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from dataclasses import dataclass, field
+from typing import Any
+
+from controller.auth.caller import Caller
+from controller.auth.scope import NOT_KNOWN
+from controller.features.domains.authority_claims import claims_on
+from controller.features.domains.lag_api import controller_of, lag_message
+from controller.features.domains.lag_history import Lag
+from controller.features.domains.lag_recorder import LagRecorder
+from controller.features.domains.node_counts import NodeCountRecorder, NodeCounts
+from controller.features.nodes.reads import fill_freshness
+from controller.fleet.facts import Facts, authority_in, body_of, state_of, timestamp
+from controller.fleet.twin.domain import (
+    DOMAIN_ASPECTS,
+    authority_etag,
+    check_domain,
+    compose_domain,
+    domain_etag,
+    is_known,
+)
+from controller.fleet.twin.effective import policies_along
+from controller.fleet.twin.field_masks import apply_update_mask, masks_below
+from controller.fleet.twin.fields import check_domain_spec, check_id, check_text, id_in_name
+from controller.fleet.twin.freshness import Freshness
+from controller.readmodel.domain_summaries import (
+    DomainSummaries,
+    Kept,
+    OldestReports,
+    ScopeSums,
+    cluster_state,
+)
+from controller.replica.node_rules import check_etag, freshness_of
+from controller.replica.replica import Replica
+from controller.replica.writes import WriteContext
+from controller.rpc.paging import listed
+from controller.rpc.past import columns_at, conflicts_at, domains_at, freshness_at, past_time_ms
+from controller.rpc.services import Part
+from controller.rpc.watching import Watch, reply_of
+from controller.rpc.writes import write, write_as_parent
+from controller.sync.links import PeerView
+from federation.errors import (
+    AlreadyExists,
+    InvalidField,
+    InvalidWrite,
+    NotFound,
+    WrongState,
+)
+from federation.events.identifiers import Key
+from federation.state.names import lost_in
+from federation.state.state import Applied, State
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.transfers import authority_key, transfer, transferable, unknown_target
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import authority_pb2, domain_pb2
+
+#: Maximum depth of a domain: global, region, zone, cluster and tenant, with room for more levels. Authority terms and
+#: many paths grow with the depth.
+MAX_DEPTH = 16
+
+
+@dataclass(frozen=True, slots=True)
+class DomainReader:
+    """Composes the domains of one answer."""
+
+    facts: Facts
+    freshness: Freshness
+    summaries: DomainSummaries | None
+    #: The last measurements, by controller.
+    lags: Mapping[str, Lag] = field(default_factory=dict)
+    #: Numbers of nodes that domains seldom exceed.
+    usual: Mapping[str, NodeCounts] = field(default_factory=dict)
+
+    def show(self, domain: str) -> domain_pb2.Domain | None:
+        """Returns a domain, or None if it is deleted or not known."""
+        if domain not in authority_in(self.facts).records or not is_known(self.facts, domain):
+            return None
+        resource = compose_domain(self.facts, domain, self.freshness)
+        if self.summaries is not None:
+            self.summaries.fill(resource)
+        lag = self.lags.get(controller_of(state_of(self.facts), domain))
+        if lag is not None:
+            resource.lag.CopyFrom(lag_message(lag))
+        usual = self.usual.get(domain)
+        if usual is not None:
+            counts = resource.usual_node_counts
+            counts.drifting_node_count, counts.absent_node_count = usual.drifting, usual.absent or 0
+        return resource
+
+    def computed(self, domain: str) -> tuple[object, ...]:
+        """Returns the parts of a domain that change without a write of it."""
+        summary = self.summaries.of(domain) if self.summaries is not None else None
+        return summary, self.freshness.reachable(domain)
+
+
+class DomainView:
+    """The domains of a watch, by their ids. `read` returns a reader of the present.
+
+    Changes are shown when `look` is called, so a domain that changes all the time is not sent all the time.
+    """
+
+    def __init__(
+        self, state: State, request: Any, read: Callable[[], Awaitable[DomainReader]]
+    ) -> None:
+        self._state = state
+        self._request = request
+        self._read = read
+        #: The computed parts that were last shown, by domain. Empty: the domain must be shown again.
+        self._shown: dict[str, tuple[object, ...]] = {}
+
+    def items(self) -> list[str]:
+        """Returns all domains ever known in the scope, parents first."""
+        found = domains_in_scope(self._state, self._request)
+        self._shown = dict.fromkeys(found, ())
+        return found
+
+    def touched(self, applied: Applied) -> tuple[str, ...]:
+        """Notes the domains that a commit changed. Domains inherit authority and rules from those above."""
+        for key in applied.keys:
+            if key.aspect in DOMAIN_ASPECTS and key.subject == f"domains/{key.domain}":
+                is_inherited = key.aspect in ("authority", "domain_spec")
+                below = self._state.authority.subtree_of(key.domain) if is_inherited else []
+                for domain in below or [key.domain]:
+                    if is_in_scope(self._state, self._request, domain):
+                        self._shown[domain] = ()
+        return ()
+
+    async def look(self) -> list[str]:
+        """Reads the present. Returns the domains that have changed since they were shown."""
+        self._reader = await self._read()
+        return [d for d, shown in self._shown.items() if self._reader.computed(d) != shown]
+
+    def keys(self, item: str) -> Iterator[Key]:
+        """Yields the keys that make up a domain."""
+        return (Key(item, f"domains/{item}", aspect) for aspect in DOMAIN_ASPECTS)
+
+    def show(self, item: str) -> domain_pb2.Domain | None:
+        """Returns a domain, or None if it is deleted."""
+        self._shown[item] = self._reader.computed(item)
+        return self._reader.show(item)
+
+
+def domains_in_scope(state: State, request: Any) -> list[str]:
+    """Returns all domains ever known that a request covers, parents first. Raises `InvalidWrite` or `NotFound`."""
+    if request.domain:
+        check_domain(state, check_id(request.domain, "domain"))
+    found = (domain for domain in state.authority.records if is_in_scope(state, request, domain))
+    return sorted(found, key=lambda domain: place_of(state, domain))
+
+
+def is_in_scope(state: State, request: Any, domain: str) -> bool:
+    """Tells whether a request covers a domain. Without a subtree, it covers one domain and its children."""
+    top = request.domain
+    if not top or request.include_subtree:
+        return not top or state.authority.is_within(domain, top)
+    record = state.authority.records.get(domain)
+    return top == domain or (record is not None and record.parent == top)
+
+
+def place_of(state: State, domain: str) -> str:
+    """Returns a sort key that puts parents before their children."""
+    return "\0".join(state.authority.path_of(domain) or (domain,))
+
+
+class DomainMethods(Part):
+    """The service of one replica. `peers` returns the links to other controllers."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        peers: Callable[[], Sequence[PeerView]],
+        lags: LagRecorder,
+        counts: NodeCountRecorder,
+    ) -> None:
+        super().__init__(replica)
+        self._peers = peers
+        self._lags = lags
+        self._counts = counts
+        self._kept: Kept = {}
+
+    async def get_domain(
+        self, request: domain_pb2.GetDomainRequest, caller: Caller
+    ) -> domain_pb2.GetDomainResponse:
+        """Returns one domain."""
+        domain = id_in_name(request.name, "domains")
+        reader = await self._reader(request, [domain])
+        resource = reader.show(domain)
+        if resource is None:
+            raise NotFound(
+                f"domain {domain} is deleted, or not known here; ask the controller of its parent",
+                domain=domain,
+            )
+        if reader.summaries is not None and not request.HasField("as_of_time"):
+            nodes, along = self._replica.nodes, policies_along(self._state, domain)
+            scope = ScopeSums(nodes.columns, nodes.tree.subtree(domain), reader.freshness)
+            resource.cluster_state.CopyFrom(cluster_state(scope, along))
+            resource.authority.claims.extend(await claims_on(self._replica, domain, self._peers()))
+        return domain_pb2.GetDomainResponse(domain=resource)
+
+    async def list_domains(
+        self, request: domain_pb2.ListDomainsRequest, caller: Caller
+    ) -> domain_pb2.ListDomainsResponse:
+        """Returns a page of domains, parents before children."""
+        state = self._state
+        asked = [d for d in domains_in_scope(state, request) if is_known(state, d)]
+        reader = await self._reader(request, asked)
+
+        def show(place: str) -> domain_pb2.Domain | None:
+            resource = reader.show(place.rpartition("\0")[2])
+            if resource is None or not set(request.tags) <= set(resource.spec.tags):
+                return None
+            return resource if not request.kinds or resource.spec.kind in request.kinds else None
+
+        places = [place_of(state, domain) for domain in asked]
+        reply = listed(request, places, show, as_of_time=reader.freshness.oldest(asked))
+        if reader.summaries is not None and not request.HasField("as_of_time"):
+            fill_freshness(reply.read_model, self._replica.nodes.freshness())
+        return reply
+
+    async def watch_domains(
+        self, request: domain_pb2.WatchDomainsRequest, caller: Caller
+    ) -> AsyncIterator[domain_pb2.WatchDomainsResponse]:
+        """Yields all domains, then every change."""
+        replica, state = self._replica, self._state
+        view = DomainView(state, request, lambda: self._present(request.view))
+        await view.look()
+        watch = Watch(state, replica.changes, view, request, replica.log_nonce, view.look)
+        async for step in watch.steps(request.resume_token):
+            reply = reply_of(step, domain_pb2.WatchDomainsResponse)
+            if reply.deleted:
+                reply.deleted = f"domains/{step.item}"
+            yield reply
+
+    async def create_domain(
+        self, request: domain_pb2.CreateDomainRequest, caller: Caller
+    ) -> domain_pb2.CreateDomainResponse:
+        """Creates a domain. It has no controller of its own yet, so the writer becomes its master-of-record."""
+        domain = check_id(request.domain_id, "domain_id")
+        spec = request.spec
+        parent = check_id(spec.parent, "spec.parent")
+        check_domain_spec(spec)
+        _require_keeper(spec, "")
+        _require_children(spec, ())
+        if spec.kind == domain_pb2.DOMAIN_KIND_GLOBAL:
+            raise InvalidField("spec.kind", "GLOBAL is the root's alone")
+        level = authority_pb2.AUTHORITY_LEVEL_LOCAL
+        if spec.kind == domain_pb2.DOMAIN_KIND_REGION:
+            level = authority_pb2.AUTHORITY_LEVEL_REGIONAL
+        declaration = DomainDeclaration(
+            domain=domain,
+            spec=spec,
+            master_of_record=self._replica.config.controller.id,
+            level=level,
+            reason="created by a client",
+        )
+
+        def decide(draft: WriteContext) -> None:
+            check_domain(draft.proposal, parent)
+            _require_new(draft.proposal, domain)
+            _require_depth(self._state, parent)
+            term = self._state.authority.term_of(parent)
+            declare_domain(draft.write, declaration, term, draft.proposal.wall_ms)
+
+        return await self._write(request, caller, domain, decide, parent)
+
+    async def update_domain(
+        self, request: domain_pb2.UpdateDomainRequest, caller: Caller
+    ) -> domain_pb2.UpdateDomainResponse:
+        """Changes the declared description of a domain."""
+        changed = request.domain
+        domain = id_in_name(changed.name, "domains")
+        check_domain(self._state, domain)
+        mask = masks_below(request, changed, "spec")["spec"]
+
+        def decide(draft: WriteContext) -> None:
+            check_domain(draft.proposal, domain)
+            check_etag(changed.etag, domain_etag(draft.proposal, domain), f"domains/{domain}")
+            old = body_of(draft.proposal, Key(domain, f"domains/{domain}", "domain_spec"))
+            old = old or domain_pb2.DomainSpec()
+            new = domain_pb2.DomainSpec(parent=old.parent)
+            new.MergeFrom(changed.spec)
+            spec = apply_update_mask(mask, old, new)
+            if spec.parent != old.parent:
+                raise InvalidField(
+                    "spec.parent",
+                    f"of domain {domain} is {old.parent} for good; a domain cannot be moved",
+                )
+            spec.conflict_strategy = spec.conflict_strategy or old.conflict_strategy
+            check_domain_spec(spec)
+            # The limit of a child that was deleted since must not prevent other changes.
+            limited = (each.domain for each in old.child_limits)
+            _require_children(spec, {*self._state.authority.children_of(domain), *limited})
+            record = self._state.authority.records.get(domain)
+            _require_keeper(spec, record.controller if record is not None else "")
+            draft.write(domain, f"domains/{domain}", "domain_spec", spec)
+
+        return await self._write(request, caller, domain, decide)
+
+    async def delete_domain(
+        self, request: domain_pb2.DeleteDomainRequest, caller: Caller
+    ) -> domain_pb2.DeleteDomainResponse:
+        """Deletes a domain."""
+        domain = id_in_name(request.name, "domains")
+        check_text(request.reason, "reason")
+        record = self._state.authority.records.get(domain)
+        if record is None:
+            check_domain(self._state, domain)
+        parent = record.parent if record is not None else ""
+        if not parent:
+            raise WrongState(f"domain {domain} is the root; it cannot be deleted", domain=domain)
+
+        def decide(draft: WriteContext) -> None:
+            check_domain(draft.proposal, domain)
+            check_etag(request.etag, domain_etag(draft.proposal, domain), f"domains/{domain}")
+            now = timestamp(draft.proposal.wall_ms)
+            gone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
+            draft.write(domain, f"domains/{domain}", "existence", gone)
+
+        return await self._write(request, caller, domain, decide, parent)
+
+    async def transfer_authority(
+        self, request: domain_pb2.TransferAuthorityRequest, caller: Caller
+    ) -> domain_pb2.TransferAuthorityResponse:
+        """Begins, cancels or forces a transfer of the authority over a domain."""
+        domain = check_id(request.domain, "domain")
+        target = check_id(request.to_controller, "to_controller")
+        check_text(request.reason, "reason")
+        parent = transferable(self._state, domain).parent
+        served = self._state.keys.domain_of(target) or NOT_KNOWN
+        is_above = self._state.authority.is_within(domain, served)
+        if not is_above and not self._replica.gate.sees(caller)(served):
+            raise unknown_target(target)
+
+        def decide(draft: WriteContext) -> None:
+            check_etag(request.etag, authority_etag(draft.proposal, domain), f"domains/{domain}")
+            me = draft.proposal.identity.controller
+            record = transfer(
+                self._state, me, domain, target, force=request.force, reason=request.reason
+            )
+            draft.write(*authority_key(domain), record)
+
+        return await self._write(request, caller, domain, decide, parent)
+
+    async def _write(
+        self,
+        request: Any,
+        caller: Caller,
+        domain: str,
+        decide: Callable[[WriteContext], None],
+        parent: str = "",
+    ) -> Any:
+        """Makes a write of a domain, at its own master-of-record or at that of its parent."""
+
+        def show(facts: Facts, reply: Any) -> None:
+            if "domain" in reply.DESCRIPTOR.fields_by_name:
+                reply.domain.CopyFrom(compose_domain(facts, domain, freshness_of(self._replica)))
+
+        make, governing = (write_as_parent, parent) if parent else (write, domain)
+        resource = f"domains/{domain}"
+        reply = await make(self._replica, request, caller, governing, resource, decide, show)
+        if reply.HasField("receipt"):
+            reply.receipt.domain = domain
+        return reply
+
+    async def _reader(self, request: Any, domains: Sequence[str]) -> DomainReader:
+        """Returns a reader of the present, or of the `as_of_time` of a request for some domains."""
+        if not request.HasField("as_of_time"):
+            return await self._present(request.view)
+        time_ms, tree = past_time_ms(request), self._replica.nodes.tree
+        facts = await domains_at(self._replica, domains, time_ms)
+        freshness = freshness_at(self._replica, facts, time_ms)
+        summaries = None
+        if request.view == domain_pb2.DOMAIN_VIEW_SUMMARY:
+            within = dict.fromkeys(each for domain in domains for each in tree.subtree(domain))
+            _, columns = await columns_at(self._replica, within, time_ms)
+            oldest = OldestReports(columns)
+            known = await conflicts_at(self._replica, "", time_ms)
+            conflicts = Counter(key.domain for key in known.conflicts.open_keys)
+            summaries = DomainSummaries(columns, oldest, tree, freshness, {}, conflicts, {})
+        return DomainReader(facts, freshness, summaries)
+
+    async def _present(self, view: domain_pb2.DomainView) -> DomainReader:
+        if view != domain_pb2.DOMAIN_VIEW_SUMMARY:
+            return DomainReader(self._state, freshness_of(self._replica), None)
+        nodes = self._replica.nodes
+        await nodes.caught_up()
+        freshness = freshness_of(self._replica)
+        summaries = DomainSummaries(
+            nodes.columns,
+            nodes.oldest_reports,
+            nodes.tree,
+            freshness,
+            self._kept,
+            Counter(key.domain for key in self._state.conflicts.open_keys),
+            self._replica.connectivity.waiting(),
+        )
+        lags, usual = self._lags.latest, self._counts.usual
+        return DomainReader(self._state, freshness, summaries, lags, usual)
+
+
+def _require_keeper(spec: domain_pb2.DomainSpec, controller: str) -> None:
+    """Raises `InvalidField` if a domain without a controller of its own keeps data: its data is already elsewhere."""
+    if spec.kept_data and not controller:
+        raise InvalidField(
+            "spec.kept_data",
+            "needs a controller of the domain's own: set it for the domain whose controller serves this one",
+        )
+
+
+def _require_children(spec: domain_pb2.DomainSpec, children: Container[str]) -> None:
+    """Raises `InvalidField` for a limit that would have no effect, because it names no child."""
+    for number, limit in enumerate(spec.child_limits):
+        if limit.domain and limit.domain not in children:
+            raise InvalidField(
+                f"spec.child_limits[{number}].domain",
+                f"is {limit.domain}, which is no domain directly below this one",
+            )
+
+
+def _require_new(facts: Facts, domain: str) -> None:
+    subject = f"domains/{domain}"
+    state = state_of(facts)
+    is_taken = domain in state.authority.records or lost_in(state, subject)
+    if is_taken or facts.siblings(authority_key(domain)):
+        raise AlreadyExists(
+            f"{subject} is taken, or was once; ids are never used again", subject=subject
+        )
+
+
+def _require_depth(state: State, parent: str) -> None:
+    path = state.authority.path_of(parent)
+    if path is None:
+        raise NotFound(
+            f"the way from the root to domain {parent} is not known here yet", domain=parent
+        )
+    if len(path) >= MAX_DEPTH:
+        raise InvalidWrite(
+            f"domain {parent} is {len(path)} levels deep; at most {MAX_DEPTH} are allowed",
+            field="spec.parent",
+        )

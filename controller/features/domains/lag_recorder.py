@@ -1,0 +1,88 @@
+"""Measures how far other controllers are behind this one, and keeps the measurements (`readmodel/lag_history.py`).
+
+This is local observation: it is not part of the log, and other replicas do not have it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+from controller.features.domains.lag_history import Lag, LagHistory
+from controller.replica.journal import Journal
+from controller.replica.node_rules import freshness_of
+from controller.replica.replica import Replica
+from controller.sync.links import PeerView
+from federation.events.identifiers import is_valid_id
+
+#: Seconds between two measurements. So the largest values of a minute include short peaks.
+LOOK_INTERVAL_S = 10.0
+
+#: How long a new master waits for a controller to connect, in seconds. Before that, it would count as behind since its
+#: last event, which may be days old.
+CONNECTS_WITHIN_S = 60.0
+
+#: Most controllers that are measured, those near the root first. Their files take half a gigabyte.
+MAX_CONTROLLERS = 1000
+
+_log = logging.getLogger(__name__)
+
+
+class LagRecorder:
+    """The measurements of one replica. `peers` returns its links to other controllers."""
+
+    def __init__(self, replica: Replica, peers: Callable[[], Sequence[PeerView]]) -> None:
+        self._replica = replica
+        self._peers = peers
+        self.history = LagHistory(replica.config.controller.data_dir / "lag")
+        #: The last measurement of each controller. Empty while this replica is not the master.
+        self.latest: dict[str, Lag] = {}
+        #: When each controller was last in sync, as measured before this mastership, in seconds since the epoch.
+        self._in_sync_s: dict[str, int] = {}
+
+    async def run(self, journal: Journal) -> None:
+        """Measures until cancelled."""
+        begin_s, told = time.monotonic(), ""
+        connected: set[str] = set()
+        with contextlib.suppress(OSError):
+            self._in_sync_s = await asyncio.to_thread(self.history.open, time.time())
+        try:
+            while True:
+                is_settled = time.monotonic() - begin_s >= CONNECTS_WITHIN_S
+                self.latest = dict(self._measure(connected, is_settled=is_settled))
+                problem = await asyncio.to_thread(self.history.add_if_possible, self.latest)
+                if problem and problem != told:
+                    _log.warning("the replication lag was not stored", extra={"error": problem})
+                told = problem
+                await asyncio.sleep(LOOK_INTERVAL_S)
+        finally:
+            self.latest = {}
+
+    def _measure(self, connected: set[str], *, is_settled: bool) -> Iterator[tuple[str, Lag]]:
+        """Yields the controllers that have been heard. Adds those that are in sync to `connected`."""
+        table, freshness = self._replica.state.authority, freshness_of(self._replica)
+        debts = {peer.controller: peer.debt for peer in self._peers()}
+        served = {
+            record.controller: domain
+            for domain, record in reversed(table.records.items())  # The topmost one counts.
+            if record.controller != self._replica.config.controller.id
+            and is_valid_id(record.controller)  # It names a file.
+        }
+        near = sorted(served, key=lambda controller: len(table.path_of(served[controller]) or ()))
+        for controller in near[:MAX_CONTROLLERS]:
+            behind_ms = 0
+            since_ms = freshness.unreachable_since_ms(served[controller])
+            if since_ms is None:
+                connected.add(controller)
+            else:
+                since_ms = max(since_ms, self._in_sync_s.get(controller, 0) * 1000)
+                behind_ms = freshness.now_ms - since_ms
+                if not since_ms or not (is_settled or controller in connected):
+                    continue  # It was never heard, or may connect at any moment.
+            debt, waiting = debts.get(controller), None
+            if debt is not None:
+                behind_ms, waiting = max(behind_ms, debt.behind_ms), debt.events
+            yield controller, Lag(freshness.now_ms // 60_000, max(0, behind_ms) // 1000, waiting)

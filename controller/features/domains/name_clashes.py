@@ -1,0 +1,47 @@
+"""Records which of two nodes with one id has lost it, and tells the parent when a declined domain is deleted.
+
+What is due is decided in `federation/writes/node_chains.py` and `federation/sync/name_claims.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from controller.replica.reconciler import Outcome, Reconciler
+from federation.state.names import ASPECT, COLLECTION
+from federation.state.state import Applied
+from federation.sync.name_claims import give_up, giving_up_due
+from federation.writes.node_chains import clashes_due, record_clashes
+
+#: The key for all declined domains.
+DOMAINS = "domains"
+
+
+class NameClashes(Reconciler[str]):
+    """The keys are nodes ("nodes/{id}"), and `DOMAINS`."""
+
+    def begin(self) -> None:
+        """Adds the declined domains, and all nodes that are known in several domains."""
+        self.queue.add(DOMAINS)
+        self.queue.scan(self._nodes)
+
+    def _nodes(self) -> Iterator[str | None]:
+        for _, subject in self.state.subjects_everywhere("nodes"):
+            yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        for key in applied.of("placement", "existence", ASPECT):
+            subject = key.subject.removeprefix(f"{COLLECTION}/")
+            if subject.startswith(f"{DOMAINS}/"):
+                self.queue.add(DOMAINS)
+            elif len(self.state.domains_of_subject.get(subject, ())) > 1:
+                self.queue.add(subject)
+
+    async def reconcile(self, key: str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        if key == DOMAINS:
+            own_domain = self.replica.config.controller.domain
+            return give_up if giving_up_due(self.state, own_domain) else None
+        return partial(record_clashes, subject=key) if clashes_due(self.state, key) else None

@@ -1,0 +1,1 @@
+"""Enrollment: join tokens, the first certificate of a machine, its renewal, and wiping."""

@@ -1,0 +1,215 @@
+"""EnrollmentService: join tokens, and machines that wait for approval. The machines call
+`controller/features/enrollment/join.py`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from controller.auth.caller import Caller
+from controller.fleet.enrollment import enrollments, tokens
+from controller.fleet.enrollment.enrollments import Waiting
+from controller.fleet.enrollment.errors import AuthorityNotHeld, QueueFull
+from controller.fleet.enrollment.stages import Step, stage_at
+from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.resource import ResourceKind
+from controller.fleet.twin.fields import check_id, check_text
+from controller.pki.issuing import Issuer
+from controller.replica.node_rules import Permissions
+from controller.replica.replica import Replica
+from controller.replica.writes import WriteContext
+from controller.rpc.resources import ResourceMethods
+from controller.rpc.writes import made_id
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidField, WrongState
+from federation.events.identifiers import Key
+from souverix.v1 import enrollment_pb2
+
+M = TypeVar("M", bound=Message)
+
+#: Maximum length of a reason, in bytes.
+MAX_REASON_BYTES = 1024
+
+
+class _IssuerMethods(ResourceMethods[M]):
+    """Resources that only the controller with the domain's certificate authority writes.
+
+    Only the issuer can ensure that a token is used once. Without an issuer, a replica shows them and forwards writes.
+    """
+
+    def __init__(self, replica: Replica, issuer: Issuer | None) -> None:
+        super().__init__(replica)
+        self._issuer = issuer
+
+    async def write(
+        self,
+        request: Any,
+        caller: Caller,
+        domain: str,
+        subject: str,
+        decide: Callable[[WriteContext], None],
+        permissions: Permissions | None = None,
+    ) -> Any:
+        """Makes a write where the certificate authority is. Raises `AuthorityNotHeld`."""
+
+        def decide_where_held(draft: WriteContext) -> None:
+            if self._issuer is None or domain != self._own_domain:
+                raise AuthorityNotHeld(
+                    f"machines of {domain} are enrolled by the controller that holds its certificate authority "
+                    f"([authority] in its configuration), and this one, of {self._own_domain}, does not",
+                    domain=domain,
+                )
+            self._issuer.authority()
+            decide(draft)
+
+        if self._issuer is not None and domain == self._own_domain:
+            permissions = ()
+        return await super().write(request, caller, domain, subject, decide_where_held, permissions)
+
+
+class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
+    """The join tokens of one replica."""
+
+    kind = ResourceKind(enrollment_pb2.JoinToken, tokens.COLLECTION, tokens.ASPECT, deletable=False)
+
+    def __init__(
+        self, replica: Replica, issuer: Issuer | None, waiting: Callable[[], Waiting]
+    ) -> None:
+        super().__init__(replica, issuer)
+        self._waiting = waiting
+
+    async def create(self, request: Any, caller: Caller) -> Any:
+        """Creates a token. The secret is generated here and not stored."""
+        domain = check_id(request.domain or self._own_domain, "domain")
+        _check_spec(request.spec)
+        secret = os.urandom(tokens.SECRET_BYTES)
+        token_id = made_id(caller, request.request_id, 2 * tokens.ID_BYTES)
+        subject = self.kind.subject(token_id)
+        is_made = False
+
+        def decide(draft: WriteContext) -> None:
+            nonlocal is_made
+            now_ms = draft.proposal.wall_ms
+            self._check_room(domain, now_ms)
+            record = tokens.Record(
+                spec=request.spec,
+                secret_hash=tokens.hash_of(secret),
+                create_principal=caller.principal,
+                create_time=timestamp(now_ms),
+            )
+            record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
+            draft.write(domain, subject, tokens.ASPECT, record)
+            is_made = not request.validate_only
+
+        reply = await self.write(request, caller, domain, subject, decide)
+        if is_made and self._issuer is not None:
+            reply.secret = tokens.written(domain, token_id, secret)
+            reply.root_fingerprint = self._issuer.root_fingerprint()
+        return reply
+
+    async def revoke_join_token(
+        self, request: enrollment_pb2.RevokeJoinTokenRequest, caller: Caller
+    ) -> enrollment_pb2.RevokeJoinTokenResponse:
+        """Revokes a token."""
+
+        def revoke(draft: WriteContext, held: tokens.Record) -> tokens.Record:
+            state = tokens.state_at(held, draft.proposal.wall_ms)
+            if state != enrollment_pb2.JOIN_TOKEN_STATE_OPEN:
+                raise WrongState(
+                    f"{request.name} cannot be used any more, so there is nothing to take back",
+                    subject=request.name,
+                )
+            record = tokens.Record(revoked=True)
+            record.MergeFrom(held)
+            return record
+
+        return await self.replace(request, caller, request, revoke)
+
+    def complete(self, resource: enrollment_pb2.JoinToken, facts: Facts, subject: str) -> None:
+        """Adds the present state."""
+        record = body_of(facts, Key(resource.domain, subject, tokens.ASPECT))
+        resource.state = tokens.state_at(record, wall_clock_ms())
+
+    def matches(self, request: Any, resource: enrollment_pb2.JoinToken) -> bool:
+        """Tells whether a list shows a token."""
+        return not request.states or resource.state in request.states
+
+    def _check_room(self, domain: str, now_ms: int) -> None:
+        held = self._waiting().open_tokens(domain, now_ms)
+        if held >= tokens.MAX_OPEN:
+            raise QueueFull(
+                f"{held} tokens of domain {domain} are open; revoke some, or wait until they are used",
+                domain=domain,
+            )
+
+
+class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
+    """The enrollments of one replica."""
+
+    kind = ResourceKind(
+        enrollment_pb2.Enrollment, enrollments.COLLECTION, enrollments.ASPECT, deletable=False
+    )
+
+    async def approve_enrollment(
+        self, request: enrollment_pb2.ApproveEnrollmentRequest, caller: Caller
+    ) -> enrollment_pb2.ApproveEnrollmentResponse:
+        """Approves a waiting machine, which then gets its certificate."""
+        return await self._take(Step.APPROVE, request, caller)
+
+    async def reject_enrollment(
+        self, request: enrollment_pb2.RejectEnrollmentRequest, caller: Caller
+    ) -> enrollment_pb2.RejectEnrollmentResponse:
+        """Rejects a machine."""
+        if not request.reason:
+            raise InvalidField(
+                "reason", "is required: whoever stands before the machine is told it"
+            )
+        return await self._take(Step.REJECT, request, caller)
+
+    async def _take(self, step: Step, request: Any, caller: Caller) -> Any:
+        check_text(request.reason, "reason", MAX_REASON_BYTES)
+
+        def decide(draft: WriteContext, held: enrollments.Record) -> enrollments.Record:
+            now_ms = draft.proposal.wall_ms
+            return enrollments.decided(
+                held, step, now_ms, draft.principal, request.reason, request.name
+            )
+
+        return await self.replace(request, caller, request, decide)
+
+    def complete(self, resource: enrollment_pb2.Enrollment, facts: Facts, subject: str) -> None:
+        """Adds the present stage, and names the keys."""
+        record: enrollments.Record = body_of(
+            facts, Key(resource.domain, subject, enrollments.ASPECT)
+        )
+        resource.node = subject.partition("/")[2]
+        resource.stage = stage_at(record, wall_clock_ms())  # type: ignore[assignment]
+        resource.key_fingerprint = record.key_hash.hex()
+        if record.certificate:
+            resource.certificate_fingerprint = hashlib.sha256(record.certificate).hexdigest()
+
+    def matches(self, request: Any, resource: enrollment_pb2.Enrollment) -> bool:
+        """Tells whether a list shows an enrollment."""
+        return not request.stages or resource.stage in request.stages
+
+
+def _check_spec(spec: enrollment_pb2.JoinTokenSpec) -> None:
+    if spec.kind not in enrollments.KINDS:
+        raise InvalidField("spec.kind", "is required: node or relay")
+    if spec.node:
+        check_id(spec.node, "spec.node")
+    check_text(spec.reason, "spec.reason", MAX_REASON_BYTES)
+
+
+def _expiry_ms(spec: enrollment_pb2.JoinTokenSpec, now_ms: int) -> int:
+    if not spec.HasField("expire_time"):
+        return now_ms + tokens.DEFAULT_LIFE_MS
+    expiry_ms: int = spec.expire_time.ToMilliseconds()
+    if not now_ms < expiry_ms <= now_ms + tokens.MAX_LIFE_MS:
+        raise InvalidField("spec.expire_time", "is past, or more than 30 days away")
+    return expiry_ms

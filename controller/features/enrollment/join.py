@@ -1,0 +1,242 @@
+"""JoinService: calls of machines without a valid certificate, at the enrollment listener.
+
+`controller/fleet/enrollment` decides about enrollment; `controller/pki/issuing.py` issues certificates.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import grpc
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
+from google.protobuf.duration_pb2 import Duration
+
+from controller.auth.active_calls import ClientRefused
+from controller.auth.caller import Caller
+from controller.auth.client_identity import CertificateAuthentication
+from controller.errors.exceptions import ServiceError
+from controller.features.enrollment.attempts import CHANCE_BYTES, Attempts, Nonces
+from controller.features.enrollment.renewal import Renewals, key_in
+from controller.features.enrollment.wiping import Wipes
+from controller.fleet.enrollment import enrollments, tokens
+from controller.fleet.enrollment.enrollments import Newcomer, Outcome, Waiting, admit
+from controller.fleet.enrollment.errors import (
+    EnrollmentRefused,
+)
+from controller.fleet.enrollment.stages import Stage
+from controller.fleet.facts import resource_name
+from controller.fleet.twin.fields import check_id
+from controller.pki.issuing import Issuer
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from controller.rpc.services import Part
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidWrite
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import join_pb2
+from souverix.trust.certificates import check_time, parse_der, to_der
+from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.identity import Kind
+from souverix.trust.keys import public_key_hash
+from souverix.trust.renewal import NONCE_BYTES
+from souverix.v1 import audit_pb2
+
+#: Failed attempts allowed per caller: at once, and then per second. The secrets have 256 bits and cannot be
+#: guessed; the limit bounds work and noise.
+FAILURES_BURST = 10
+FAILURES_PER_S = 0.2
+
+#: Time after which a machine that waits for approval should ask again, in seconds.
+PENDING_RETRY_S = 5
+
+
+class JoinService(Part):
+    """The service of one replica."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        issuer: Issuer,
+        bearers: CertificateAuthentication,
+        renewals: Renewals,
+        waiting: Callable[[], Waiting],
+    ) -> None:
+        super().__init__(replica)
+        self._renewals = renewals
+        self._issuer = issuer
+        self._bearers = bearers
+        self._waiting = waiting
+        self._failures = Attempts(FAILURES_PER_S, FAILURES_BURST)
+        self._nonces = Nonces(os.urandom(NONCE_BYTES))
+        self._wipes = Wipes(replica, bearers)
+
+    async def get_trust_anchors(
+        self, request: join_pb2.GetTrustAnchorsRequest, caller: Caller
+    ) -> join_pb2.GetTrustAnchorsResponse:
+        """Returns the certificate chain and the roots, which are public."""
+        shown = self._bearers.held.current
+        return join_pb2.GetTrustAnchorsResponse(
+            certificates=[to_der(c) for c in shown.certificates if c not in shown.roots],
+            roots=[to_der(c) for c in shown.roots],
+        )
+
+    async def enroll(
+        self, request: join_pb2.EnrollRequest, caller: Caller
+    ) -> join_pb2.EnrollResponse:
+        """Enrolls a machine, or puts it into the queue for approval."""
+        with self._attempt(caller):
+            shown = tokens.read(request.token)
+            node = check_id(request.node, "node")
+            key = key_in(request.request)
+            newcomer = Newcomer(node, shown, public_key_hash(key), caller.source)
+            journal = self._replica.journal()
+            committed = await journal.submit(partial(self._admit, newcomer=newcomer, key=key))
+            outcome = committed.value
+            if outcome.stage is Stage.PENDING:
+                return join_pb2.EnrollResponse(
+                    pending=join_pb2.EnrollmentPending(
+                        retry_after=Duration(seconds=PENDING_RETRY_S),
+                        expire_time=outcome.record.expire_time,
+                    )
+                )
+            leaf = parse_der(outcome.record.certificate)
+            self._check_good(leaf, newcomer)
+            return join_pb2.EnrollResponse(issued=self._issuer.answer(leaf))
+
+    async def begin_recovery(
+        self, request: join_pb2.BeginRecoveryRequest, caller: Caller
+    ) -> join_pb2.BeginRecoveryResponse:
+        """Returns a nonce for the recovery of a certificate."""
+        self._replica.journal()  # Only the elected master can use the nonce.
+        chance = os.urandom(CHANCE_BYTES)
+        return join_pb2.BeginRecoveryResponse(nonce=self._nonces.give(chance, wall_clock_ms()))
+
+    async def recover_certificate(
+        self, request: join_pb2.RecoverCertificateRequest, caller: Caller
+    ) -> join_pb2.RecoverCertificateResponse:
+        """Renews an expired certificate."""
+        with self._attempt(caller):
+            self._nonces.check(request.nonce, wall_clock_ms())
+            self._nonces.use(request.nonce, wall_clock_ms())
+            try:
+                bearer = self._bearers.of_shown(request.certificate, self._issuer.recovery)
+            except ClientRefused as error:
+                if error.reason != Reason.EXPIRED.value:
+                    raise
+                raise EnrollmentRefused(
+                    "RECOVERY_TOO_LATE",
+                    f"{error}; a certificate is recovered within {self._issuer.recovery.days} days of its end, so have "
+                    "a token made and enroll anew",
+                ) from error
+            issued = await self._renewals.issue(
+                bearer,
+                request.nonce,
+                request.request,
+                request.signature,
+                "certificate.recovered",
+                caller.source,
+            )
+            return join_pb2.RecoverCertificateResponse(issued=issued)
+
+    async def get_wipe_order(
+        self, request: join_pb2.GetWipeOrderRequest, caller: Caller
+    ) -> join_pb2.GetWipeOrderResponse:
+        """Tells a node whether it must wipe itself."""
+        with self._attempt(caller):
+            return join_pb2.GetWipeOrderResponse(order=self._wipes.order(request.certificate))
+
+    async def confirm_wipe(
+        self, request: join_pb2.ConfirmWipeRequest, caller: Caller
+    ) -> join_pb2.ConfirmWipeResponse:
+        """Takes the confirmation of a wipe."""
+        with self._attempt(caller):
+            await self._wipes.confirm(request, caller.source)
+            return join_pb2.ConfirmWipeResponse()
+
+    def _admit(
+        self, proposal: Proposal, newcomer: Newcomer, key: EllipticCurvePublicKey
+    ) -> Outcome:
+        """Decides about an enrollment, and writes token, enrollment and audit entry in one commit."""
+
+        def certificate(kind: Kind) -> bytes:
+            leaf = self._issuer.issue(key, kind, newcomer.node)
+            self._bearers.of_shown(
+                to_der(leaf)
+            )  # Check the new certificate now, so that no machine gets one that is refused later.
+            return to_der(leaf)
+
+        domain, now_ms = self._own_domain, proposal.wall_ms
+        pending = self._waiting().pending(domain, now_ms)
+        outcome = admit(proposal, newcomer, domain, now_ms, pending, certificate)
+        if outcome.stage is Stage.ISSUED and self._begins_later(outcome.record.certificate):
+            issued = enrollments.Record()
+            issued.CopyFrom(outcome.record)
+            issued.certificate = certificate(enrollments.KINDS[issued.kind])
+            outcome = outcome._replace(record=issued)
+        principal = f"token:{newcomer.token.id}"
+        if outcome.token is not None:
+            proposal.write(
+                domain, newcomer.token.subject, tokens.ASPECT, outcome.token, principal=principal
+            )
+        held = proposal.winner(Key(domain, newcomer.subject, enrollments.ASPECT))
+        if held is None or held.body() != outcome.record:
+            proposal.write(
+                domain, newcomer.subject, enrollments.ASPECT, outcome.record, principal=principal
+            )
+            write_audit(proposal, _audit_of(newcomer, outcome), domain=domain)
+        return outcome
+
+    def _begins_later(self, certificate: bytes) -> bool:
+        """Tells whether a certificate is not valid yet, as the clock ran ahead: its machine cannot have used it."""
+        return parse_der(certificate).not_valid_before_utc > self._issuer.now()
+
+    def _check_good(self, leaf: x509.Certificate, newcomer: Newcomer) -> None:
+        """Raises `EnrollmentRefused` if the certificate of a repeated enrollment has expired. No other is issued."""
+        try:
+            check_time(leaf, self._issuer.now())
+        except CertificateRefused as error:
+            raise EnrollmentRefused(
+                "JOIN_TOKEN_USED",
+                f"the token has admitted {newcomer.node} before, and of that: {error} (souverix-node recover)",
+            ) from error
+
+    @contextlib.contextmanager
+    def _attempt(self, caller: Caller) -> Iterator[None]:
+        """Counts the failures of an unauthenticated caller. Refuses it for a while after too many."""
+        host, now_s = caller.source.rpartition(":")[0], time.monotonic()
+        wait_s = self._failures.wait_s(host, now_s)
+        if wait_s > 0:
+            raise ServiceError(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "ENROLLMENT_ATTEMPTS_EXCEEDED",
+                f"too many failed attempts from {host}; the next one is looked at in {wait_s:.0f} s",
+                retry_after_ms=int(wait_s * 1000) + 1,
+            )
+        try:
+            yield
+        except (EnrollmentRefused, InvalidWrite, ClientRefused):
+            self._failures.note(host, now_s)
+            raise
+
+
+def _audit_of(newcomer: Newcomer, outcome: Outcome) -> audit_pb2.AuditRecord:
+    details = {"token": newcomer.token.id, "key": newcomer.key_hash.hex()}
+    if outcome.record.certificate:
+        details["bearer"] = f"{enrollments.KINDS[outcome.record.kind]}:{newcomer.node}"
+        details["fingerprint"] = hashlib.sha256(outcome.record.certificate).hexdigest()
+    issued = outcome.stage is Stage.ISSUED
+    return audit_pb2.AuditRecord(
+        principal=f"token:{newcomer.token.id}",
+        action="certificate.enrolled" if issued else "enrollment.requested",
+        resource=resource_name(newcomer.token.domain, newcomer.subject),
+        source=newcomer.source,
+        outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+        details=details,
+    )

@@ -1,0 +1,197 @@
+"""RenewalService: machines renew a certificate that is still valid. `Renewals` also replaces expired ones."""
+
+from __future__ import annotations
+
+import time
+
+import grpc
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
+
+from controller.auth.active_calls import ClientRefused
+from controller.auth.caller import Caller
+from controller.auth.client_identity import (
+    CertificateAuthentication,
+    ClientIdentity,
+    current_client,
+)
+from controller.errors.exceptions import ServiceError
+from controller.features.enrollment.attempts import Attempts
+from controller.fleet.enrollment.enrollments import certificate_of
+from controller.fleet.enrollment.errors import EnrollmentRefused, RequestRefused
+from controller.pki.issuing import Issuer
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from controller.rpc.services import Part
+from souverix.agent.v1 import join_pb2, renewal_pb2
+from souverix.trust.authority import renewal_time, requested_key
+from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_der
+from souverix.trust.errors import CertificateRefused
+from souverix.trust.identity import Kind
+from souverix.trust.renewal import is_proven
+from souverix.v1 import audit_pb2
+
+#: Certificates that one machine may get: at once, and then per second (one in ten minutes). On a bad link
+#: some answers may be lost. A machine that asks more often is faulty, and each certificate adds an audit
+#: entry.
+ISSUES_BURST = 6
+ISSUES_PER_S = 1 / 600
+
+
+#: Part of its lifetime after which a certificate may be renewed. Early enough before it expires, but not
+#: all the time.
+RENEWABLE_AT = 1 / 3
+
+
+class Renewals:
+    """Issues replacement certificates: checks the proof of the old key, limits the rate, and writes the audit entry."""
+
+    def __init__(
+        self, replica: Replica, issuer: Issuer, bearers: CertificateAuthentication
+    ) -> None:
+        self._replica = replica
+        self._issuer = issuer
+        self._bearers = bearers
+        self._issues = Attempts(ISSUES_PER_S, ISSUES_BURST)
+
+    async def issue(
+        self,
+        bearer: ClientIdentity,
+        nonce: bytes,
+        request: bytes,
+        signature: bytes,
+        action: str,
+        source: str,
+    ) -> join_pb2.IssuedCertificate:
+        """Returns a certificate for the same identity and the key in the request. Audits it as `action`.
+
+        Raises `EnrollmentRefused`, `ClientRefused`, `AuthorityNotHeld`, and the errors of the journal.
+        """
+        identity, own = bearer.identity, self._issuer.own_domain
+        if identity.domain != own:
+            # Certificates of domains below are known here, too. Issued here, they would be valid in a
+            # larger scope.
+            raise EnrollmentRefused(
+                "RENEWAL_FOREIGN",
+                f"the certificate of {identity.principal} is of domain {identity.domain}, and this is the controller "
+                f"of {own}; ask that domain's",
+                domain=own,
+            )
+        if identity.kind not in (Kind.NODE, Kind.RELAY):
+            raise EnrollmentRefused(
+                "RENEWAL_NOT_A_MACHINE",
+                f"{identity.principal} is no machine; its certificate is made by `souverixctl pki issue`",
+            )
+        present = parse_pem(bearer.leaf)[0]
+        if not is_proven(present, nonce, request, signature):
+            raise EnrollmentRefused(
+                "RENEWAL_PROOF_WRONG",
+                f"the signature is not by the key of the certificate of {identity.principal}",
+            )
+        key = key_in(request)
+        self._check_not_superseded(bearer)
+        self._check_pace(identity.principal)
+        leaf = self._issuer.issue(key, identity.kind, identity.name, present)
+        self._bearers.of_shown(to_der(leaf))
+        record = audit_pb2.AuditRecord(
+            principal=identity.principal,
+            action=action,
+            resource=f"domains/{identity.domain}/{identity.kind}s/{identity.name}",
+            source=source,
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            details={"fingerprint": fingerprint(leaf), "replaces": bearer.fingerprint},
+        )
+        journal = self._replica.journal()
+        # Count before waiting for the commit, so that parallel calls cannot exceed the rate.
+        self._issues.note(identity.principal, time.monotonic())
+        await journal.submit(lambda proposal: write_audit(proposal, record, domain=identity.domain))
+        return self._issuer.answer(leaf)
+
+    def _check_not_superseded(self, bearer: ClientIdentity) -> None:
+        """Raises `EnrollmentRefused` if the machine was replaced by a new enrollment but still has its key."""
+        identity = bearer.identity
+        last = certificate_of(self._replica.state, identity.domain, identity.name)
+        if last and bearer.not_before < parse_der(last).not_valid_before_utc:
+            raise EnrollmentRefused(
+                "RENEWAL_SUPERSEDED",
+                f"{identity.name} was enrolled anew after this certificate was made; if this is the right machine, "
+                "have a token made for it",
+                subject=f"nodes/{identity.name}",
+            )
+
+    def _check_pace(self, principal: str) -> None:
+        wait_s = self._issues.wait_s(principal, time.monotonic())
+        if wait_s > 0:
+            raise EnrollmentRefused(
+                "RENEWAL_TOO_EARLY",
+                f"{principal} was issued {ISSUES_BURST} certificates in a row; the next one in {wait_s:.0f} s",
+            )
+
+
+class RenewalService(Part):
+    """The service of one replica. Without an issuer it renews nothing."""
+
+    def __init__(
+        self,
+        own_domain: str,
+        issuer: Issuer | None,
+        bearers: CertificateAuthentication | None,
+        renewals: Renewals | None,
+    ) -> None:
+        self._own_domain = own_domain
+        self._issuer = issuer
+        self._bearers = bearers
+        self._renewals = renewals
+
+    async def renew_certificate(
+        self, request: renewal_pb2.RenewCertificateRequest, caller: Caller
+    ) -> renewal_pb2.RenewCertificateResponse:
+        """Issues a certificate for the same identity and a new key."""
+        if self._issuer is None or self._bearers is None or self._renewals is None:
+            # UNIMPLEMENTED is not audited as a refusal. Where certificates are renewed by files, every
+            # machine makes this call, and the caller does nothing wrong.
+            raise ServiceError(
+                grpc.StatusCode.UNIMPLEMENTED,
+                "AUTHORITY_NOT_HELD",
+                f"this controller holds no certificate authority of {self._own_domain}; renew by files "
+                "(souverixctl pki issue --replace), or configure [authority]",
+                {"domain": self._own_domain},
+            )
+        bearer = self._bearers.of_shown(request.certificate)
+        _check_bringer(bearer, current_client())
+        certificate = parse_der(request.certificate)
+        due = renewal_time(certificate, RENEWABLE_AT)
+        if self._issuer.now() < due and not self._issuer.has_replaced(certificate):
+            raise EnrollmentRefused(
+                "RENEWAL_TOO_EARLY",
+                f"the certificate of {bearer.identity.principal} may be renewed from {due:%Y-%m-%dT%H:%M:%SZ} on",
+            )
+        issued = await self._renewals.issue(
+            bearer,
+            b"",
+            request.request,
+            request.signature,
+            "certificate.renewed",
+            caller.source,
+        )
+        return renewal_pb2.RenewCertificateResponse(issued=issued)
+
+
+def key_in(request: bytes) -> EllipticCurvePublicKey:
+    """Returns the key in a certificate request. Raises `RequestRefused`."""
+    try:
+        return requested_key(request)
+    except CertificateRefused as error:
+        raise RequestRefused(error) from error
+
+
+def _check_bringer(bearer: ClientIdentity, bringer: ClientIdentity | None) -> None:
+    """Raises `ClientRefused` unless the machine itself asks for the renewal, or a relay of its domain does."""
+    brought, by = bearer.identity, bringer.identity if bringer is not None else None
+    relayed = by is not None and (by.kind, by.domain) == (Kind.RELAY, brought.domain)
+    if by != brought and not relayed:
+        who = by.principal if by is not None else "somebody without a certificate"
+        raise ClientRefused(
+            grpc.StatusCode.PERMISSION_DENIED,
+            "IDENTITY_MISMATCH",
+            f"{who} asks for a certificate of {brought.principal}",
+        )

@@ -1,0 +1,142 @@
+"""Has nodes wipe themselves that were decommissioned in an emergency, and takes their confirmation.
+
+Such a node has a revoked certificate, so it can call the enrollment listener only. `souverix/node/work/wiping.py` is
+the other side.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from controller.auth.active_calls import ClientRefused
+from controller.auth.client_identity import CertificateAuthentication
+from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.facts import Facts, body_of, resource_name
+from controller.fleet.lifecycle.decommissioning import began_ms
+from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
+from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.revocation.nodes import certificate_owner
+from controller.fleet.twin.node import find_node
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from controller.rpc.services import Part
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import join_pb2
+from souverix.trust.agent_proofs import wiped_message
+from souverix.trust.certificates import parse_der
+from souverix.trust.errors import Reason
+from souverix.trust.keys import is_signed_by_bearer
+from souverix.trust.renewal import MAX_RECOVERY
+from souverix.v1 import audit_pb2, lifecycle_pb2
+
+
+class _Leaver(NamedTuple):
+    """A node that must wipe itself, or has done so."""
+
+    principal: str
+    lifecycle: Key
+    order: str
+
+
+class Wipes(Part):
+    """The wipes of one replica."""
+
+    def __init__(self, replica: Replica, bearers: CertificateAuthentication) -> None:
+        super().__init__(replica)
+        self._bearers = bearers
+
+    def order(self, certificate: bytes) -> str:
+        """Returns the id of the order for the node with this certificate. Raises `EnrollmentRefused`, `ClientRefused`,
+        and `JournalClosed` on a replica that is not the master.
+        """
+        self._replica.journal()
+        leaver = self._leaver(self._replica.state, certificate)
+        if not _is_open(self._replica.state, leaver):
+            raise _not_ordered(leaver.principal)
+        return leaver.order
+
+    async def confirm(self, request: join_pb2.ConfirmWipeRequest, source: str) -> None:
+        """Records that a node has wiped itself, and retires it. Raises the errors of `order` and of the journal."""
+        message = wiped_message(request.order, data_wiped=request.data_wiped)
+
+        def decide(proposal: Proposal) -> None:
+            leaver = self._leaver(proposal, request.certificate)
+            public_key = parse_der(request.certificate).public_key()
+            if leaver.order != request.order or not is_signed_by_bearer(
+                public_key, message, request.signature
+            ):
+                raise EnrollmentRefused(
+                    "WIPE_PROOF_WRONG",
+                    f"{leaver.principal} did not sign that it has carried out this order",
+                )
+            if _is_open(proposal, leaver):
+                self._record(proposal, leaver, source, data_wiped=request.data_wiped)
+
+        await self._replica.journal().submit(decide)
+
+    def _record(
+        self, proposal: Proposal, leaver: _Leaver, source: str, *, data_wiped: bool
+    ) -> None:
+        key = leaver.lifecycle
+        what = "keys, stored state and data" if data_wiped else "keys and stored state only"
+        steps = [
+            Asked(
+                Transition.CONFIRM_DECOMMISSION_STEP,
+                f"the node has deleted its {what}",
+                step=lifecycle_pb2.DECOMMISSION_STEP_WIPED,
+                decided_by=leaver.principal,
+            )
+        ]
+        if stage_of(body_of(proposal, key)) is not Stage.RETIRED:
+            controller = f"controller:{proposal.identity.controller}"
+            steps.append(Asked(Transition.RETIRE, "it is wiped", decided_by=controller))
+        for asked in steps:
+            entered = transit(body_of(proposal, key), asked, proposal.wall_ms)
+            proposal.write(*key, entered, principal=asked.decided_by)
+        record = audit_pb2.AuditRecord(
+            principal=leaver.principal,
+            action="node.wiped",
+            resource=resource_name(key.domain, key.subject),
+            source=source,
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            message=steps[0].reason,
+        )
+        write_audit(proposal, record, domain=key.domain)
+
+    def _leaver(self, facts: Facts, certificate: bytes) -> _Leaver:
+        """Returns the node to which a revoked certificate belongs. Its domain must be decided here."""
+        try:
+            # The node may have been away for long.
+            bearer = self._bearers.of_shown(certificate, MAX_RECOVERY)
+        except ClientRefused as refusal:
+            if refusal.reason != Reason.REVOKED.value or refusal.bearer is None:
+                raise
+            bearer = refusal.bearer
+        else:
+            raise _not_ordered(bearer.principal)
+        node = find_node(facts, f"nodes/{bearer.identity.name}")
+        own = self._replica.config.controller.id
+        if node is None or not self._state.authority.is_decided_by(own, node.home.domain):
+            raise _not_ordered(bearer.principal)
+        # Another domain, or a person, can have a certificate with the same name.
+        if certificate_owner(facts, node.home.domain, node.subject) != (
+            bearer.principal,
+            bearer.identity.domain,
+        ):
+            raise _not_ordered(bearer.principal)
+        began = began_ms(self._replica.histories.of(node.subject, "lifecycle"))
+        return _Leaver(
+            bearer.principal,
+            Key(node.home.domain, node.subject, "lifecycle"),
+            f"{node.home.domain}/{node.subject}/{began}",
+        )
+
+
+def _is_open(facts: Facts, leaver: _Leaver) -> bool:
+    recorded = body_of(facts, leaver.lifecycle)
+    return recorded is not None and recorded.wipe_not_confirmed
+
+
+def _not_ordered(principal: str) -> EnrollmentRefused:
+    return EnrollmentRefused("NO_WIPE_ORDERED", f"{principal} is not to wipe itself")

@@ -1,0 +1,1 @@
+"""The fleet graph: vertices, edges, paths, and the impact of failures."""

@@ -1,0 +1,223 @@
+"""GraphService: the fleet graph, and relationships, which are its declared edges.
+
+An edge is stored in the nearest domain that contains both its ends (docs/decisions/0020).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import AsyncIterator, Callable, Hashable, Sequence
+from functools import partial
+from typing import Any
+
+from controller.auth.authorizer import Sees, sees_all
+from controller.auth.caller import Caller
+from controller.features.graph.health import fill_health
+from controller.features.graph.reads import GraphReads
+from controller.features.graph.surroundings import (
+    RELATIONSHIPS,
+    DeclaredEdges,
+    declared_edge,
+    read_all,
+)
+from controller.features.graph.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
+from controller.features.graph.watches import GraphWatch
+from controller.fleet.facts import Facts, home_of, resource_name, state_of
+from controller.fleet.resource import ResourceKind
+from controller.fleet.twin.fields import check_relationship
+from controller.replica.node_rules import freshness_of
+from controller.replica.replica import Replica
+from controller.rpc.facts.checks import homes_of_ends
+from controller.rpc.past import everything_at, freshness_at, past_time_ms
+from controller.rpc.resources import ResourceMethods
+from controller.rpc.scopes import Scope
+from controller.sync.links import PeerView
+from federation.errors import InvalidField, NotFound
+from federation.events.identifiers import is_valid_id
+from federation.state.state import Applied
+from federation.sync.phases import Phase
+from federation.writes.placement import common_ancestor
+from souverix.v1 import graph_pb2
+
+#: Maximum number of values in one filter field.
+MAX_FILTER_VALUES = 64
+
+#: Hexadecimal digits of a generated id: 64 bits, so that no two edges of a domain get the same one.
+MADE_ID_DIGITS = 16
+
+
+#: Delay in ms from which a peer with a session counts as catching up. A shorter delay is normal traffic on
+#: its way.
+CATCHING_UP_AFTER_MS = 10_000
+
+
+_PREFIX = f"{RELATIONSHIPS}/"
+
+
+class GraphIndex:
+    """The adjacency of the graph. The first use reads all edges; after that, only changed edges are read again."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._state = replica.state
+        self._edges: DeclaredEdges | None = None
+        self._changed: set[tuple[str, str]] = set()
+        self._listening = contextlib.ExitStack()
+        self._listening.enter_context(replica.changes.listen(self._take_note))
+
+    def edges(self) -> DeclaredEdges:
+        """Returns the current declared edges."""
+        if self._edges is None:
+            self._edges = read_all(self._state)
+        for domain, subject in self._changed:
+            edge = declared_edge(self._state, domain, subject)
+            self._edges.put(resource_name(domain, subject), edge)
+        self._changed.clear()
+        return self._edges
+
+    def _take_note(self, applied: Applied) -> None:
+        if self._edges is not None:
+            self._changed.update(
+                (key.domain, key.subject)
+                for key in applied.except_nodes()
+                if key.subject.startswith(_PREFIX)
+            )
+
+
+class GraphService(ResourceMethods[graph_pb2.Relationship]):
+    """The service of one replica. `peers` returns the state of its own links."""
+
+    kind = ResourceKind(graph_pb2.Relationship, "relationships", "relationship")
+    check = staticmethod(check_relationship)
+
+    def __init__(self, replica: Replica, peers: Callable[[], Sequence[PeerView]]) -> None:
+        super().__init__(replica)
+        self._peers = peers
+        self._index = GraphIndex(replica)
+
+    async def create(self, request: Any, caller: Caller) -> Any:
+        """Declares an edge. Without a domain or an id, both follow from the ends and the type."""
+        check_relationship(request.spec)
+        full = graph_pb2.CreateRelationshipRequest()
+        full.CopyFrom(request)
+        full.domain = request.domain or _holder(self._state, request.spec)
+        full.relationship_id = request.relationship_id or made_id(request.spec)
+        return await super().create(full, caller)
+
+    def complete(self, resource: graph_pb2.Relationship, facts: Facts, subject: str) -> None:
+        """Adds the health of an edge."""
+        edge = declared_edge(facts, resource.domain, subject)
+        # Who may read the edge may know its health, also if one of its ends has moved out of its domain.
+        condition = self._reads(sees_all).judge.condition_of(edge) if edge is not None else None
+        if condition is not None:
+            fill_health(resource.health, condition)
+
+    def matches(self, request: Any, resource: graph_pb2.Relationship) -> bool:
+        """Tells whether a list or a watch shows an edge."""
+        spec = resource.spec
+        return (
+            (not request.types or spec.type in request.types)
+            and set(request.tags) <= set(spec.tags)
+            and (not request.vertex or request.vertex in ends_of(spec))
+        )
+
+    def candidates(self, request: Any, scope: Scope) -> Sequence[str]:
+        """Returns the names of the edges in the scope, or of those at the requested vertex. Raises `InvalidWrite`."""
+        for field in ("types", "tags"):
+            if len(getattr(request, field)) > MAX_FILTER_VALUES:
+                raise InvalidField(field, f"holds more than {MAX_FILTER_VALUES} values")
+        vertex = request.vertex
+        collection, _, plain = vertex.partition("/")
+        if vertex and (collection not in (DOMAINS, NODES) or not is_valid_id(plain)):
+            raise InvalidField(
+                "vertex", f'{vertex[:160]!r} is not of the form "nodes/{{id}}" or "domains/{{id}}"'
+            )
+        if not vertex or hasattr(request, "resume_token"):
+            # A resumed watch must also report edges that are deleted, and no longer in the index.
+            return super().candidates(request, scope)
+        edges = self._index.edges()
+        names = {edge.relationship for edge in (*edges.out_of(vertex), *edges.into(vertex))}
+        return sorted(name for name in names if scope.holds(name.split("/")[1]))
+
+    async def get_graph(
+        self, request: graph_pb2.GetGraphRequest, caller: Caller
+    ) -> graph_pb2.GetGraphResponse:
+        """Returns the part of the graph around a vertex, now or as it was known at a past time."""
+        sees = self._replica.gate.sees(caller)
+        if not request.HasField("as_of_time"):
+            return self._reads(sees).surroundings_of(request)
+        time_ms, domain = past_time_ms(request), self._domain_of(request.root)
+        is_known = domain in self._state.authority.records
+        domains = self._replica.nodes.tree.subtree(domain) if is_known else []
+        facts = await everything_at(self._replica, domains, time_ms)
+        freshness = freshness_at(self._replica, facts, time_ms)
+        return GraphReads(facts, read_all(facts), freshness, sees).surroundings_of(request)
+
+    async def watch_graph(
+        self, request: graph_pb2.WatchGraphRequest, caller: Caller
+    ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
+        """Streams the part of the graph around a vertex, then every change."""
+        reads = partial(self._reads, self._replica.gate.sees(caller))
+        async for step in GraphWatch(reads, self._sign, request).steps(request.resume_token):
+            yield step
+
+    async def get_impact(
+        self, request: graph_pb2.GetImpactRequest, caller: Caller
+    ) -> graph_pb2.GetImpactResponse:
+        """Returns what depends on a vertex."""
+        return self._reads(self._replica.gate.sees(caller)).impact(request)
+
+    async def find_paths(
+        self, request: graph_pb2.FindPathsRequest, caller: Caller
+    ) -> graph_pb2.FindPathsResponse:
+        """Returns paths between two vertices."""
+        return self._reads(self._replica.gate.sees(caller)).paths(request)
+
+    def _reads(self, sees: Sees) -> GraphReads:
+        freshness = freshness_of(self._replica)
+        return GraphReads(self._state, self._index.edges(), freshness, sees, self._catching_up())
+
+    def _domain_of(self, vertex: str) -> str:
+        """Returns the domain in which a vertex lives, or lived; for a domain, itself. By default, that of this
+        controller.
+        """
+        collection, _, plain = vertex.partition("/")
+        if collection == NODES:
+            home = home_of(self._state, vertex)
+            return home.domain if home is not None else ""
+        if collection == CONTROLLERS:
+            return min(self._state.authority.spoken_for(plain), default="")
+        return plain or self._replica.config.controller.domain
+
+    def _sign(self) -> Hashable:
+        """Returns a value that changes with each commit and with each change of a session here."""
+        sessions = frozenset((view.controller, view.phase) for view in self._peers())
+        return self._replica.state.next_offset, sessions, self._catching_up()
+
+    def _catching_up(self) -> frozenset[str]:
+        return frozenset(
+            view.controller
+            for view in self._peers()
+            if view.phase is Phase.SYNCING
+            and view.debt is not None
+            and view.debt.behind_ms >= CATCHING_UP_AFTER_MS
+        )
+
+
+def made_id(spec: graph_pb2.RelationshipSpec) -> str:
+    """Returns the id of an edge that was declared without one. It depends only on the ends and the type."""
+    start, end = ends_of(spec)
+    told = f"{start}\0{end}\0{spec.type}".encode()
+    return f"r-{hashlib.sha256(told).hexdigest()[:MADE_ID_DIGITS]}"
+
+
+def _holder(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:
+    """Returns the domain that stores an edge. Raises `NotFound` with advice if an end is not known here."""
+    try:
+        one, other = homes_of_ends(facts, spec)
+    except NotFound as error:
+        raise NotFound(
+            f"{error}; name the domain that holds both ends, or ask the controller of one above them",
+            **error.metadata,
+        ) from error
+    return common_ancestor(state_of(facts).authority, one, other)

@@ -1,0 +1,317 @@
+"""Answers questions about the fleet graph: what is around a vertex, what depends on it, and paths between two."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from typing import Any, NamedTuple
+
+from controller.auth.authorizer import Sees
+from controller.features.graph.health import EdgeJudge, fill_health
+from controller.features.graph.surroundings import DeclaredEdges, Surroundings
+from controller.features.graph.traversal import (
+    MAX_VERTICES,
+    Affected,
+    Around,
+    affected_by,
+    around,
+    paths_between,
+)
+from controller.features.graph.vertices import (
+    COLLECTIONS,
+    CONTROLLERS,
+    DOMAINS,
+    NODES,
+    Direction,
+    Edge,
+    EdgeType,
+    VertexKind,
+    id_of,
+    named,
+)
+from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.twin.connectivity import controller_mode, mode_now
+from controller.fleet.twin.freshness import Freshness
+from controller.rpc.paging import Page, Room, bad_token, page_of
+from federation.errors import InvalidField, NotFound
+from federation.events.identifiers import Key, is_valid_id
+from souverix.v1 import graph_pb2
+
+#: Maximum depth of a search, in edges. More than the depth of any tree of domains.
+MAX_DEPTH = 32
+DEFAULT_DEPTH = 2
+DEFAULT_PATH_DEPTH = 8
+
+MAX_PATHS = 16
+DEFAULT_PATHS = 3
+
+#: Edge types whose loss can affect a vertex, and the edge types that paths use by default.
+LOSABLE = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL)
+FLOWING = (*LOSABLE, EdgeType.BYPASS)
+
+
+class Look(NamedTuple):
+    """What a watch sees at one time."""
+
+    vertices: dict[str, graph_pb2.Vertex]
+    edges: dict[Edge, graph_pb2.Edge]
+    bookmark: graph_pb2.GraphBookmark
+
+
+class GraphReads:
+    """Answers one request from the facts of the present or of a past time. `catching_up` holds the controllers whose
+    sessions here are not in sync.
+    """
+
+    def __init__(
+        self,
+        facts: Facts,
+        declared: DeclaredEdges,
+        freshness: Freshness,
+        sees: Sees,
+        catching_up: frozenset[str] = frozenset(),
+    ) -> None:
+        self._facts = facts
+        self._freshness = freshness
+        self._surroundings = Surroundings(facts, declared, sees)
+        self.judge = EdgeJudge(facts, self._surroundings, freshness, catching_up)
+
+    def surroundings_of(self, request: Any) -> graph_pb2.GetGraphResponse:
+        """Implements `GraphService.GetGraph`."""
+        page = page_of(request)
+        first = _first_of(page)
+        found, truncated = self._around(request)
+        reply = graph_pb2.GetGraphResponse(truncated=truncated)
+        room = Room()
+        end = first
+        for vertex, distance, edges in islice(
+            zip(found.vertices, found.distances, found.edges, strict=True), first, first + page.size
+        ):
+            part = graph_pb2.GetGraphResponse()
+            self._fill_vertex(part.vertices.add(distance=distance), vertex)
+            for edge in edges:
+                self._fill_edge(part.edges.add(), edge)
+            if not room.takes(part):
+                break
+            reply.MergeFrom(part)
+            end += 1
+        if end < len(found.vertices):
+            reply.next_page_token = page.token(str(end))
+        self._fill_as_of(reply, found.vertices[first:end])
+        return reply
+
+    def look(self, request: Any, most_vertices: int, most_edges: int) -> Look:
+        """Returns the nearest part of the result of `GraphService.GetGraph`, for a watch."""
+        found, truncated = self._around(request, most_vertices)
+        edges = [edge for layer in found.edges for edge in layer]
+        look = Look({}, {}, graph_pb2.GraphBookmark(truncated=truncated or len(edges) > most_edges))
+        for vertex, distance in zip(found.vertices, found.distances, strict=True):
+            message = graph_pb2.Vertex(distance=distance)
+            self._fill_vertex(message, vertex)
+            look.vertices[vertex] = message
+        for edge in edges[:most_edges]:
+            drawn = graph_pb2.Edge()
+            self._fill_edge(drawn, edge)
+            look.edges[edge] = drawn
+        self._fill_as_of(look.bookmark, found.vertices)
+        return look
+
+    def _around(self, request: Any, limit: int = MAX_VERTICES) -> tuple[Around, bool]:
+        """Returns what is around the requested root, and whether there is more."""
+        root = request.root or named(DOMAINS, self._freshness.own_domain)
+        self._require(root, "root")
+        depth = _bounded(request.depth, DEFAULT_DEPTH, MAX_DEPTH, "depth")
+        types = _types(request.edge_types, tuple(EdgeType))
+        kinds = _kinds(request.vertex_kinds)
+        direction = _direction(request.direction)
+        surroundings = self._surroundings
+
+        def shows(vertex: str) -> bool:
+            return len(kinds) == len(VertexKind) or surroundings.kind_of(vertex) in kinds
+
+        found = around(root, lambda v: surroundings.edges(v, types, direction), depth, shows, limit)
+        return found, found.truncated or surroundings.truncated
+
+    def impact(self, request: Any) -> graph_pb2.GetImpactResponse:
+        """Implements `GraphService.GetImpact`."""
+        page = page_of(request)
+        first = _first_of(page)
+        self._require(request.vertex, "vertex")
+        depth = _bounded(request.depth, MAX_DEPTH, MAX_DEPTH, "depth")
+        types = _types(request.edge_types, LOSABLE, LOSABLE)
+        failing = self._surroundings.within(request.vertex)
+        impacts: list[tuple[EdgeType, Affected]] = []
+        truncated = False
+        for type_ in types:
+            affected, cut = self._affected(failing, type_, depth, MAX_VERTICES - len(impacts))
+            truncated = truncated or cut
+            impacts += [(type_, each) for each in affected]
+        touched = {each.vertex for _, each in impacts} | failing
+        end = first + page.size
+        reply = graph_pb2.GetImpactResponse(truncated=truncated or self._surroundings.truncated)
+        shown = impacts[first:end]
+        for type_, each in shown:
+            reply.impacts.add(
+                vertex=each.vertex,
+                edge_type=graph_pb2.EdgeType.Name(type_),
+                distance=each.distance,
+                via=each.via,
+                lost=each.lost,
+                remaining=each.remaining,
+                bypasses=sum(
+                    1
+                    for edge in self._surroundings.out_of(each.vertex, (EdgeType.BYPASS,))
+                    if edge.end not in touched
+                ),
+            )
+        if end < len(impacts):
+            reply.next_page_token = page.token(str(end))
+        self._fill_as_of(reply, [request.vertex, *(each.vertex for _, each in shown)])
+        return reply
+
+    def paths(self, request: Any) -> graph_pb2.FindPathsResponse:
+        """Implements `GraphService.FindPaths`."""
+        start, end = getattr(request, "from"), request.to
+        self._require(start, "from")
+        self._require(end, "to")
+        depth = _bounded(request.depth, DEFAULT_PATH_DEPTH, MAX_DEPTH, "depth")
+        most = _bounded(request.max_paths, DEFAULT_PATHS, MAX_PATHS, "max_paths")
+        types = _types(request.edge_types, FLOWING)
+        direction = _direction(request.direction)
+        found, given_up = paths_between(
+            start, end, lambda v: self._surroundings.edges(v, types, direction), depth, most
+        )
+        reply = graph_pb2.FindPathsResponse(truncated=given_up or self._surroundings.truncated)
+        for way in found:
+            path = reply.paths.add()
+            for edge in way:
+                self._fill_edge(path.edges.add(), edge)
+        return reply
+
+    def _affected(
+        self, failing: set[str], type_: EdgeType, depth: int, limit: int
+    ) -> tuple[list[Affected], bool]:
+        surroundings = self._surroundings
+        return affected_by(
+            failing,
+            lambda v: surroundings.into(v, (type_,)),
+            lambda v: surroundings.out_of(v, (type_,)),
+            # Losses do not spread through a controller: it keeps working alone, so what it controls is not
+            # affected.
+            lambda v: not v.startswith(f"{CONTROLLERS}/"),
+            depth,
+            limit,
+        )
+
+    def _require(self, vertex: str, field: str) -> None:
+        collection, _, plain = vertex.partition("/")
+        if collection not in COLLECTIONS or not is_valid_id(plain):
+            raise InvalidField(
+                field,
+                f"{vertex[:160]!r} names no vertex; write one of "
+                + ", ".join(f'"{each}/{{id}}"' for each in COLLECTIONS),
+            )
+        if not self._surroundings.exists(vertex):
+            raise NotFound(
+                f"{vertex} is deleted, or not known here; ask the controller of a domain above",
+                subject=vertex,
+            )
+
+    def _fill_vertex(self, message: graph_pb2.Vertex, vertex: str) -> None:
+        surroundings = self._surroundings
+        message.name = vertex
+        message.kind = graph_pb2.VertexKind.Name(surroundings.kind_of(vertex))  # type: ignore[assignment]
+        message.missing = not surroundings.exists(vertex)
+        message.domain = surroundings.domain_of(vertex)
+        collection = vertex.partition("/")[0]
+        if message.missing:
+            return
+        if collection == NODES:
+            self._fill_node(message, vertex)
+        elif collection == CONTROLLERS:
+            message.mode = controller_mode(message.domain, self._freshness)
+        elif collection == DOMAINS:
+            spec = body_of(self._facts, Key(id_of(vertex), vertex, "domain_spec"))
+            if spec is not None:
+                message.display_name = spec.display_name
+                message.domain_kind = spec.kind
+        lives_in = id_of(vertex) if collection == DOMAINS else message.domain
+        since_ms = self._freshness.unreachable_since_ms(lives_in)
+        if since_ms is not None:
+            message.unreachable_since_time.CopyFrom(timestamp(since_ms))
+
+    def _fill_node(self, message: graph_pb2.Vertex, vertex: str) -> None:
+        domain = message.domain
+        mode = mode_now(self._facts, domain, vertex, self._freshness)
+        if int(mode) in set(map(int, Mode)):
+            message.mode = mode
+        spec = body_of(self._facts, Key(domain, vertex, "node_spec"))
+        if spec is not None:
+            message.display_name = spec.display_name
+        report = body_of(self._facts, Key(domain, vertex, "actual_state"))
+        if report is not None:
+            message.runtime_health = report.runtime.health
+        lifecycle = body_of(self._facts, Key(domain, vertex, "lifecycle"))
+        if lifecycle is not None:
+            message.phase = lifecycle.phase
+
+    def _fill_edge(self, message: graph_pb2.Edge, edge: Edge) -> None:
+        setattr(message, "from", edge.start)
+        message.to = edge.end
+        message.type = graph_pb2.EdgeType.Name(edge.type)  # type: ignore[assignment]
+        message.relationship = edge.relationship
+        condition = self.judge.condition_of(edge)
+        if condition is not None:
+            fill_health(message.health, condition)
+
+    def _fill_as_of(self, reply: Any, vertices: Iterable[str]) -> None:
+        surroundings = self._surroundings
+        domains = {
+            id_of(v) if v.startswith(f"{DOMAINS}/") else surroundings.domain_of(v) for v in vertices
+        }
+        oldest = self._freshness.oldest(domain for domain in domains if domain)
+        if oldest is not None:
+            reply.as_of_time.CopyFrom(oldest)
+
+
+def _first_of(page: Page) -> int:
+    """Returns the index of the page's first item. Each page computes the whole answer. Raises `InvalidWrite`."""
+    if page.after and not (page.after.isdecimal() and page.after.isascii()):
+        raise bad_token()
+    return min(int(page.after or 0), len(LOSABLE) * MAX_VERTICES)
+
+
+def _bounded(given: int, default: int, most: int, field: str) -> int:
+    if given > most:
+        raise InvalidField(field, f"is {given}; at most {most} is allowed")
+    return given or default
+
+
+def _types(
+    given: Sequence[int],
+    default: tuple[EdgeType, ...],
+    allowed: Sequence[EdgeType] = tuple(EdgeType),
+) -> tuple[EdgeType, ...]:
+    for number in given:
+        if number not in set(allowed):
+            names = ", ".join(f"EDGE_TYPE_{each.name}" for each in allowed)
+            raise InvalidField(
+                "edge_types", f"holds {number}, which cannot be asked for here; {names} can"
+            )
+    return tuple(sorted({EdgeType(number) for number in given})) or default
+
+
+def _kinds(given: Sequence[int]) -> frozenset[VertexKind]:
+    for number in given:
+        if number not in set(VertexKind):
+            raise InvalidField("vertex_kinds", f"holds {number}, which is no kind")
+    return frozenset(VertexKind(number) for number in given) or frozenset(VertexKind)
+
+
+def _direction(given: int) -> Direction:
+    if not given:
+        return Direction.BOTH
+    if given not in set(Direction):
+        raise InvalidField("direction", f"{given} is none")
+    return Direction(given)

@@ -1,0 +1,390 @@
+"""Finds the edges of any vertex in the fleet: declared edges, and edges derived from the state.
+
+Containment is derived from authority records and placements, control from link states and the domain tree, trust from
+key grants. Derived edges are computed for one answer and not stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import cache
+from heapq import nsmallest
+
+from controller.features.graph.traversal import MAX_VERTICES
+from controller.features.graph.vertices import (
+    CONTROLLERS,
+    DECLARABLE,
+    DOMAINS,
+    NODES,
+    TRUST_DOMAINS,
+    Direction,
+    Edge,
+    EdgeType,
+    VertexKind,
+    ends_of,
+    id_of,
+    named,
+)
+from controller.fleet.facts import (
+    Facts,
+    authority_in,
+    body_of,
+    domains_of,
+    exists,
+    resource_name,
+    state_of,
+)
+from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.node import NodeAt, find_node
+from federation.events.identifiers import Key
+from souverix.v1 import node_pb2
+
+#: Collection name of the subjects that are edges.
+RELATIONSHIPS = "relationships"
+
+
+def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
+    """Returns the edge as it is declared now, or None if it does not exist or its type is not known here."""
+    if not exists(facts, domain, subject):
+        return None
+    spec = body_of(facts, Key(domain, subject, "relationship"))
+    if spec is None or spec.type not in DECLARABLE:
+        return None
+    start, end = ends_of(spec)
+    return Edge(start, end, EdgeType(spec.type), resource_name(domain, subject))
+
+
+def _holder_of(edge: Edge) -> str:
+    """Returns the domain in which an edge is declared."""
+    return edge.relationship.split("/")[1]
+
+
+class DeclaredEdges:
+    """All declared edges known here."""
+
+    def __init__(self) -> None:
+        self._edges: dict[str, Edge] = {}
+        self._out: dict[str, set[Edge]] = {}
+        self._into: dict[str, set[Edge]] = {}
+
+    def __len__(self) -> int:
+        return len(self._edges)
+
+    def put(self, name: str, edge: Edge | None) -> None:
+        """Adds or replaces an edge. None removes it."""
+        held = self._edges.pop(name, None)
+        if held is not None:
+            _drop(self._out, held.start, held)
+            _drop(self._into, held.end, held)
+        if edge is not None:
+            self._edges[name] = edge
+            self._out.setdefault(edge.start, set()).add(edge)
+            self._into.setdefault(edge.end, set()).add(edge)
+
+    def out_of(self, vertex: str) -> list[Edge]:
+        """Returns the edges that start at a vertex, sorted."""
+        return sorted(self._out.get(vertex, ()))
+
+    def into(self, vertex: str) -> list[Edge]:
+        """Returns the edges that end at a vertex, sorted."""
+        return sorted(self._into.get(vertex, ()))
+
+    def ends(self) -> Iterator[str]:
+        """Yields the vertices at which a declared edge ends."""
+        return iter(self._into)
+
+
+def read_all(facts: Facts) -> DeclaredEdges:
+    """Returns all declared edges."""
+    edges = DeclaredEdges()
+    for domain, subject in state_of(facts).subjects_everywhere(RELATIONSHIPS):
+        edges.put(resource_name(domain, subject), declared_edge(facts, domain, subject))
+    return edges
+
+
+def _drop(index: dict[str, set[Edge]], vertex: str, edge: Edge) -> None:
+    left = index[vertex]
+    left.discard(edge)
+    if not left:
+        del index[vertex]
+
+
+_KINDS = {
+    DOMAINS: VertexKind.DOMAIN,
+    CONTROLLERS: VertexKind.CONTROLLER,
+    TRUST_DOMAINS: VertexKind.TRUST_DOMAIN,
+}
+
+#: Most nodes of one domain that one answer includes, in the order of their ids.
+MAX_NODES_LOOKED_AT = MAX_VERTICES
+
+
+class Surroundings:
+    """All edges in the facts of the present or of a past time, for one answer.
+
+    Nodes and declared edges of domains that the reader does not see count as not known here.
+    """
+
+    def __init__(self, facts: Facts, declared: DeclaredEdges, sees: Callable[[str], bool]) -> None:
+        self._sees = cache(sees)
+        self._facts = facts
+        self._authority = authority_in(facts)
+        self._declared = declared
+        records = self._authority.records
+        self._children: dict[str, list[str]] = {}
+        self._served: dict[str, list[str]] = {}
+        for domain, record in records.items():
+            if record.parent:
+                self._children.setdefault(record.parent, []).append(domain)
+            if record.controller:
+                self._served.setdefault(record.controller, []).append(domain)
+        #: Cache of nodes: a search needs each of them several times.
+        self._looked_at: dict[str, NodeAt | None] = {}
+        #: True if a domain has more nodes than one answer includes.
+        self.truncated = False
+
+    # Vertices.
+
+    def node(self, vertex: str) -> NodeAt | None:
+        """Returns the node of this name, or None if it is deleted or not known here."""
+        if vertex not in self._looked_at:
+            at = find_node(self._facts, vertex)
+            self._looked_at[vertex] = at if at is not None and self._sees(at.home.domain) else None
+        return self._looked_at[vertex]
+
+    def exists(self, vertex: str) -> bool:
+        """Tells whether a vertex exists, as far as known here."""
+        collection, _, plain = vertex.partition("/")
+        if collection == NODES:
+            return self.node(vertex) is not None
+        if collection == CONTROLLERS:
+            return plain in self._served
+        known = plain in self._authority.records and is_known(self._facts, plain)
+        if collection == TRUST_DOMAINS:
+            return known and bool(self._authority.records[plain].controller)
+        return known
+
+    def kind_of(self, vertex: str) -> VertexKind:
+        """Returns the kind of a vertex."""
+        kind = _KINDS.get(vertex.partition("/")[0], VertexKind.NODE)
+        return VertexKind.RELAY if kind is VertexKind.NODE and self._is_relay(vertex) else kind
+
+    def domain_of(self, vertex: str) -> str:
+        """Returns the domain of a vertex; for a domain, its parent. Empty if there is none or it is not known."""
+        collection, _, plain = vertex.partition("/")
+        if collection == NODES:
+            at = self.node(vertex)
+            return at.home.domain if at is not None else ""
+        if collection == CONTROLLERS:
+            served = self._served.get(plain)
+            return min(served) if served else ""
+        record = self._authority.records.get(plain)
+        return record.parent if record is not None and collection == DOMAINS else plain
+
+    def speaker_of(self, domain: str) -> tuple[str, str]:
+        """Returns the nearest domain upwards that has its own controller, and that; both empty if unknown."""
+        records = self._authority.records
+        at = domain
+        for _ in range(len(records)):
+            record = records.get(at)
+            if record is None:
+                break
+            if record.controller:
+                return at, record.controller
+            at = record.parent
+        return "", ""
+
+    # Edges.
+
+    def edges(
+        self, vertex: str, types: Collection[EdgeType], direction: Direction
+    ) -> Iterator[Edge]:
+        """Yields the edges of a vertex, always in the same order."""
+        if direction is not Direction.IN:
+            yield from self.out_of(vertex, types)
+        if direction is not Direction.OUT:
+            yield from self.into(vertex, types)
+
+    def out_of(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
+        """Yields the edges that start at a vertex."""
+        yield from self._shown(self._declared.out_of(vertex), types)
+        collection, _, plain = vertex.partition("/")
+        if EdgeType.CONTAINS in types and collection == DOMAINS:
+            yield from self._contents(vertex, plain)
+        if EdgeType.CONTROL in types:
+            above = self._controlled_by(vertex, collection, plain)
+            if above:
+                yield Edge(vertex, above, EdgeType.CONTROL)
+        if EdgeType.TRUST in types:
+            vouching = self._trusting(collection, plain)
+            if vouching:
+                yield Edge(vertex, named(TRUST_DOMAINS, vouching), EdgeType.TRUST)
+
+    def into(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
+        """Yields the edges that end at a vertex."""
+        yield from self._shown(self._declared.into(vertex), types)
+        collection, _, plain = vertex.partition("/")
+        if EdgeType.CONTAINS in types and collection != TRUST_DOMAINS:
+            holders = self._served.get(plain, ()) if collection == CONTROLLERS else ()
+            for holder in sorted(holders) or [self.domain_of(vertex)]:
+                if holder:
+                    yield Edge(named(DOMAINS, holder), vertex, EdgeType.CONTAINS)
+        if EdgeType.CONTROL in types:
+            for below in self._controls(vertex, collection, plain):
+                yield Edge(below, vertex, EdgeType.CONTROL)
+        if EdgeType.TRUST in types and collection == TRUST_DOMAINS:
+            yield from self._trusted_by(vertex, plain)
+
+    def _shown(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
+        return (
+            edge
+            for edge in edges
+            if edge.type in types and self._sees(_holder_of(edge)) and not self.mistaken_end(edge)
+        )
+
+    def mistaken_end(self, edge: Edge) -> str:
+        """Returns an end of a declared edge whose id means something else here, or an empty string.
+
+        Both ends were within the edge's domain when it was declared. What has never been there only has the same id.
+        """
+        holder = _holder_of(edge)
+        for end in (edge.start, edge.end):
+            domains = domains_of(self._facts, end)
+            if domains and not any(self._authority.is_within(each, holder) for each in domains):
+                return end
+        return ""
+
+    def _contents(self, vertex: str, domain: str) -> Iterator[Edge]:
+        record = self._authority.records.get(domain)
+        if record is not None and record.controller:
+            yield Edge(vertex, named(CONTROLLERS, record.controller), EdgeType.CONTAINS)
+        for child in self._domains_below(domain):
+            yield Edge(vertex, named(DOMAINS, child), EdgeType.CONTAINS)
+        for at in self.nodes_in(domain):
+            yield Edge(vertex, at.subject, EdgeType.CONTAINS)
+
+    def nodes_in(self, domain: str) -> Iterator[NodeAt]:
+        """Yields the nodes that live in a domain, sorted by id, up to `MAX_NODES_LOOKED_AT`."""
+        if not self._sees(domain):
+            return
+        subjects = nsmallest(
+            MAX_NODES_LOOKED_AT + 1, state_of(self._facts).subjects_of(domain, NODES)
+        )
+        if len(subjects) > MAX_NODES_LOOKED_AT:
+            self.truncated = True
+            subjects.pop()
+        for subject in subjects:
+            at = self.node(subject)
+            if at is not None and at.home.domain == domain:
+                yield at
+
+    def _domains_below(self, domain: str) -> list[str]:
+        return sorted(d for d in self._children.get(domain, ()) if is_known(self._facts, d))
+
+    def relay_of(self, at: NodeAt) -> str:
+        """Returns the id of the relay through which a node was last connected; empty if none was used."""
+        link = body_of(self._facts, Key(at.home.domain, at.subject, "link_state"))
+        relay: str = link.relay if link is not None else ""
+        return relay
+
+    def _controlled_by(self, vertex: str, collection: str, plain: str) -> str:
+        """Returns what delivers to a node (relay or controller), or is above a controller; empty if nothing is."""
+        if collection == NODES:
+            at = self.node(vertex)
+            if at is None:
+                return ""
+            relay = self.relay_of(at)
+            if relay and relay != plain:
+                return named(NODES, relay)
+            controller = self.speaker_of(at.home.domain)[1]
+            return named(CONTROLLERS, controller) if controller else ""
+        if collection == CONTROLLERS and plain in self._served:
+            record = self._authority.records[min(self._served[plain])]
+            above = self.speaker_of(record.parent)[1] if record.parent else ""
+            return named(CONTROLLERS, above) if above and above != plain else ""
+        return ""
+
+    def _controls(self, vertex: str, collection: str, plain: str) -> Iterator[str]:
+        """Yields the vertices that are controlled through a controller or a relay."""
+        if collection == CONTROLLERS:
+            for domain in sorted(self._served.get(plain, ())):
+                yield from self._controlled_within(domain, plain)
+        elif collection == NODES and self._is_relay(vertex):
+            at = self.node(vertex)
+            if at is not None:
+                serving = self.speaker_of(at.home.domain)[0]
+                for each in self._nodes_served_by(serving):
+                    if self.relay_of(each) == plain:
+                        yield each.subject
+
+    def _controlled_within(self, domain: str, controller: str) -> Iterator[str]:
+        """Yields the nearest controllers below a domain, then the nodes to which `controller` delivers directly."""
+        for child in self._speakers_below(domain):
+            below = self._authority.records[child].controller
+            if below != controller:
+                yield named(CONTROLLERS, below)
+        for at in self._nodes_served_by(domain):
+            if not self.relay_of(at):
+                yield at.subject
+
+    def _nodes_served_by(self, domain: str) -> Iterator[NodeAt]:
+        """Yields the nodes of a domain, and of the domains below it that have no controller of their own."""
+        yield from self.nodes_in(domain)
+        for child in self._domains_below(domain):
+            if not self._authority.records[child].controller:
+                yield from self._nodes_served_by(child)
+
+    def _speakers_below(self, domain: str) -> Iterator[str]:
+        """Yields the nearest domains below this one that have their own controller."""
+        for child in self._domains_below(domain):
+            if self._authority.records[child].controller:
+                yield child
+            else:
+                yield from self._speakers_below(child)
+
+    def _trusting(self, collection: str, plain: str) -> str:
+        """Returns the trust domain to which a domain belongs; for a trust domain, the one that granted its key."""
+        if collection == DOMAINS:
+            return self.speaker_of(plain)[0]
+        if collection == TRUST_DOMAINS:
+            record = self._authority.records.get(plain)
+            return self.speaker_of(record.parent)[0] if record is not None and record.parent else ""
+        return ""
+
+    def _trusted_by(self, vertex: str, domain: str) -> Iterator[Edge]:
+        yield Edge(named(DOMAINS, domain), vertex, EdgeType.TRUST)
+        waiting = [domain]
+        for at in waiting:
+            for child in self._domains_below(at):
+                if self._authority.records[child].controller:
+                    yield Edge(named(TRUST_DOMAINS, child), vertex, EdgeType.TRUST)
+                else:
+                    yield Edge(named(DOMAINS, child), vertex, EdgeType.TRUST)
+                    waiting.append(child)
+
+    def _is_relay(self, vertex: str) -> bool:
+        at = self.node(vertex)
+        if at is None:
+            return False
+        spec = body_of(self._facts, Key(at.home.domain, vertex, "node_spec"))
+        return spec is not None and spec.kind == node_pb2.NODE_KIND_RELAY
+
+    # Vertices that fail together.
+
+    def within(self, vertex: str) -> set[str]:
+        """Returns the vertices that fail together with this one, including itself. For a domain, these are all domains
+        of its subtree, their controllers, and those of their nodes at which declared edges end.
+        """
+        if vertex.partition("/")[0] != DOMAINS:
+            return {vertex}
+        table = self._authority
+        found = {vertex}
+        for domain in table.subtree_of(id_of(vertex)):
+            found.add(named(DOMAINS, domain))
+            record = table.records.get(domain)
+            if record is not None and record.controller:
+                found.add(named(CONTROLLERS, record.controller))
+        for end in self._declared.ends():
+            if end.startswith(f"{NODES}/") and named(DOMAINS, self.domain_of(end)) in found:
+                found.add(end)
+        return found

@@ -1,0 +1,191 @@
+"""Searches a graph: what is around a vertex, the paths between two vertices, and what is affected when vertices fail.
+
+Results are sorted by distance, then by name. So all controllers return the same result.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+
+from controller.features.graph.vertices import Edge
+
+#: Most vertices in one result. This is more than anyone can display, and few enough to compose within a second.
+MAX_VERTICES = 10_000
+
+#: Returns the edges of a vertex: outgoing, incoming or both, as the query requires.
+EdgesOf = Callable[[str], Iterable[Edge]]
+
+
+@dataclass(slots=True)
+class Around:
+    """The result of a search. `edges[i]`: those between `vertices[i]` and earlier ones; `places`: their indices."""
+
+    vertices: list[str]
+    distances: list[int]
+    edges: list[list[Edge]]
+    truncated: bool = False
+    places: dict[str, int] = field(default_factory=dict)
+
+
+def around(
+    root: str,
+    edges_of: EdgesOf,
+    depth: int,
+    shows: Callable[[str], bool] = lambda vertex: True,
+    limit: int = MAX_VERTICES,
+) -> Around:
+    """Returns everything within `depth` edges of the root. Vertices for which `shows` is False are left out, with
+    everything that is reached only through them. Each edge is returned once, also in a cycle.
+    """
+    found = Around([root], [0], [[]], places={root: 0})
+    told: set[Edge] = set()
+    layer = [root]
+    for distance in range(1, depth + 1):
+        fresh: dict[str, None] = {}
+        met: list[Edge] = []
+        for vertex in layer:
+            for edge in edges_of(vertex):
+                if edge in told:
+                    continue
+                other = edge.other(vertex)
+                if other not in found.places and other not in fresh:
+                    if not shows(other):
+                        continue
+                    if len(found.vertices) + len(fresh) >= limit:
+                        found.truncated = True
+                        continue
+                    fresh[other] = None
+                told.add(edge)
+                met.append(edge)
+        layer = sorted(fresh)
+        for vertex in layer:
+            found.places[vertex] = len(found.vertices)
+            found.vertices.append(vertex)
+            found.distances.append(distance)
+            found.edges.append([])
+        for edge in sorted(met):
+            later = max(found.places[edge.start], found.places[edge.end])
+            found.edges[later].append(edge)
+        if not layer:
+            break
+    return found
+
+
+#: Most edges that one search follows. This takes about 0.1 s.
+MAX_STEPS = 20_000
+
+
+def paths_between(
+    start: str, end: str, edges_of: EdgesOf, depth: int, most: int, max_steps: int = MAX_STEPS
+) -> tuple[list[tuple[Edge, ...]], bool]:
+    """Returns at most `most` paths of at most `depth` edges, and whether the search was stopped at `max_steps`. No path
+    visits a vertex twice. The shortest paths come first; paths of equal length are in the order of their edges.
+    """
+    found: list[tuple[Edge, ...]] = []
+    waiting: deque[tuple[str, tuple[Edge, ...], frozenset[str]]] = deque(
+        [(start, (), frozenset((start,)))]
+    )
+    steps = 0
+    while waiting:
+        vertex, way, visited = waiting.popleft()
+        if len(way) >= depth:
+            continue
+        for edge in edges_of(vertex):
+            steps += 1
+            if steps > max_steps:
+                return found, True
+            other = edge.other(vertex)
+            if other in visited:
+                continue
+            longer = (*way, edge)
+            if other == end:
+                found.append(longer)
+                if len(found) >= most:
+                    return found, False
+            else:
+                waiting.append((other, longer, visited | {other}))
+    return found, False
+
+
+@dataclass(frozen=True, slots=True)
+class Affected:
+    """One vertex that depends on a failing vertex."""
+
+    vertex: str
+    distance: int
+    #: The next vertex on the shortest path; the first by name if there are several.
+    via: str
+    lost: bool
+    #: Number of edges of this type that still work.
+    remaining: int
+
+
+def affected_by(
+    failing: Collection[str],
+    into: Callable[[str], Iterable[Edge]],
+    out_of: Callable[[str], Iterable[Edge]],
+    passes_on: Callable[[str], bool],
+    depth: int,
+    limit: int = MAX_VERTICES,
+) -> tuple[list[Affected], bool]:
+    """Returns the vertices that are affected when `failing` fail, sorted by distance, then by name, and whether `limit`
+    cut off the result.
+
+    `into` and `out_of` return edges of one type only. If `passes_on` is False for a vertex, the vertex itself is
+    affected, but not the vertices that depend on it.
+    """
+    distance = dict.fromkeys(failing, 0)
+    via: dict[str, str] = {}
+    order: list[str] = []
+    truncated = False
+    layer = sorted(failing)
+    for step in range(1, depth + 1):
+        fresh: dict[str, str] = {}
+        for vertex in layer:
+            if vertex not in failing and not passes_on(vertex):
+                continue
+            for edge in into(vertex):
+                start = edge.start
+                if start in distance:
+                    continue
+                if start in fresh:
+                    fresh[start] = min(fresh[start], vertex)
+                elif len(order) + len(fresh) < limit:
+                    fresh[start] = vertex
+                else:
+                    truncated = True
+        layer = sorted(fresh)
+        for start in layer:
+            distance[start] = step
+            via[start] = fresh[start]
+        order.extend(layer)
+        if not layer:
+            break
+    remaining = _remaining(failing, order, out_of, passes_on)
+    found = [Affected(v, distance[v], via[v], remaining[v] == 0, remaining[v]) for v in order]
+    return found, truncated
+
+
+def _remaining(
+    failing: Collection[str],
+    order: list[str],
+    out_of: Callable[[str], Iterable[Edge]],
+    passes_on: Callable[[str], bool],
+) -> dict[str, int]:
+    """Returns the number of edges that still work for each affected vertex, after all losses have spread."""
+    remaining: dict[str, int] = {}
+    relying: dict[str, list[str]] = {}
+    for vertex in order:
+        ends = [edge.end for edge in out_of(vertex)]
+        remaining[vertex] = len(ends)
+        for end in ends:
+            relying.setdefault(end, []).append(vertex)
+    gone = list(failing)
+    for vertex in gone:
+        for start in relying.get(vertex, ()):
+            remaining[start] -= 1
+            if remaining[start] == 0 and start not in failing and passes_on(start):
+                gone.append(start)
+    return remaining

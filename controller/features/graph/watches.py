@@ -1,0 +1,101 @@
+"""Watches of the fleet graph: send what is around a vertex, a bookmark, and then changes.
+
+Health depends on sessions and on silence as well as on commits. So a watch checks at intervals instead of
+waiting for a commit. A resume token is a digest of what was shown, not a position in a log. So it works at
+every replica of every controller that sees the same graph.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator
+from typing import Any
+
+from controller.features.graph.reads import GraphReads, Look
+from controller.rpc.paging import encode_token, query_digest
+from controller.rpc.watching import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, place_in
+from souverix.v1 import graph_pb2
+
+#: Maximum number of watched vertices. As much as a screen can show; a check takes 30 ms.
+MAX_WATCHED_VERTICES = 1_000
+
+#: Maximum number of watched edges: a few for each vertex.
+MAX_WATCHED_EDGES = 8_000
+
+#: Shortest interval between two checks, in seconds; the same as for overviews.
+LOOK_INTERVAL_S = 1.0
+
+#: Interval between checks while there are no commits and no changes of sessions, in seconds. These checks
+#: find changes that come with time alone.
+IDLE_LOOK_INTERVAL_S = 5.0
+
+
+class GraphWatch:
+    """One watch. `reads` returns current answers. The value of `sign` changes when something has happened."""
+
+    def __init__(
+        self, reads: Callable[[], GraphReads], sign: Callable[[], Hashable], request: Any
+    ) -> None:
+        self._reads = reads
+        self._sign = sign
+        self._request = request
+        self._query = query_digest(request)
+
+    async def steps(
+        self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
+    ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
+        """Yields steps until the stream reaches its maximum age. Raises `InvalidWrite`, `NotFound`, `ServiceError`."""
+        seen_then = place_in(resume_token, self._query, str) if resume_token else ""
+        sign, shown = self._sign(), self._look()
+        if _digest(shown) != seen_then:
+            for step in _changes(Look({}, {}, shown.bookmark), shown):
+                yield step
+        yield self._bookmark(shown)
+        now = asyncio.get_running_loop().time
+        end, bookmark = now() + max_age_s, now() + BOOKMARK_INTERVAL_S
+        looked = now()
+        while now() < end:
+            await asyncio.sleep(min(LOOK_INTERVAL_S, end - now()))
+            before = shown
+            if self._sign() != sign or now() >= looked + IDLE_LOOK_INTERVAL_S:
+                looked, sign, shown = now(), self._sign(), self._look()
+            changes = list(_changes(before, shown))
+            for step in changes:
+                yield step
+            if changes or now() >= min(bookmark, end):
+                bookmark = now() + BOOKMARK_INTERVAL_S
+                yield self._bookmark(shown)
+
+    def _look(self) -> Look:
+        return self._reads().look(self._request, MAX_WATCHED_VERTICES, MAX_WATCHED_EDGES)
+
+    def _bookmark(self, shown: Look) -> graph_pb2.WatchGraphResponse:
+        step = graph_pb2.WatchGraphResponse(bookmark=shown.bookmark)
+        step.bookmark.resume_token = encode_token(self._query, _digest(shown))
+        return step
+
+
+def _changes(before: Look, after: Look) -> Iterator[graph_pb2.WatchGraphResponse]:
+    """Yields the differences between two checks. Edges are removed before their vertices, and added after them."""
+    for edge, drawn in before.edges.items():
+        if edge not in after.edges:
+            drawn.ClearField("health")
+            yield graph_pb2.WatchGraphResponse(removed_edge=drawn)
+    for vertex in before.vertices:
+        if vertex not in after.vertices:
+            yield graph_pb2.WatchGraphResponse(removed_vertex=vertex)
+    for vertex, message in after.vertices.items():
+        if before.vertices.get(vertex) != message:
+            yield graph_pb2.WatchGraphResponse(vertex=message)
+    for edge, drawn in after.edges.items():
+        if before.edges.get(edge) != drawn:
+            yield graph_pb2.WatchGraphResponse(edge=drawn)
+
+
+def _digest(look: Look) -> str:
+    """Returns a digest of everything that was shown, in its order."""
+    told = hashlib.sha256(b"1" if look.bookmark.truncated else b"0")
+    for message in (*look.vertices.values(), *look.edges.values()):
+        told.update(message.SerializeToString(deterministic=True))
+    return told.hexdigest()[:32]

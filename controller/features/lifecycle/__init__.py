@@ -1,0 +1,1 @@
+"""Moves nodes through their lifecycle: maintenance, quarantine and decommissioning."""

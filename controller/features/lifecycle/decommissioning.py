@@ -1,0 +1,139 @@
+"""Works off the checklist of nodes that are decommissioned, and retires them.
+
+The steps are done in order. A node does its steps by command; if it cannot, or fails, a person must confirm the step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+from google.protobuf.message import Message
+
+from controller.fleet.command.decommission_steps import BY_NODE, command_for, evidence_in
+from controller.fleet.command.delivery import Target
+from controller.fleet.command.messages import delivery_to, subject_of_command
+from controller.fleet.facts import Facts, body_of, conflicted, resource_name
+from controller.fleet.lifecycle.decommissioning import began_ms, next_step
+from controller.fleet.lifecycle.stages import Transition
+from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.revocation.nodes import revocation_of
+from controller.fleet.twin.node import find_node
+from controller.replica.reconciler import Outcome, Reconciler
+from federation.events.identifiers import Key
+from federation.state.scan import Scan
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
+from souverix.v1 import audit_pb2, command_pb2, lifecycle_pb2
+
+#: Seconds between two looks for nodes that have answered.
+LOOK_S = 2.0
+
+#: The key that stands for all nodes. The others are nodes ("nodes/{id}") that are decommissioned.
+_ALL = "nodes"
+
+_CERTIFICATES = lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED
+
+
+class _Due(NamedTuple):
+    """What is to be written about a node."""
+
+    lifecycle: Key
+    #: The command that asks the node to do the next step, or the revocation of its certificates. None: neither.
+    fact: tuple[Key, Message] | None
+    #: The step that is done then. None: the node must do it first.
+    step: lifecycle_pb2.DecommissionStep | None
+    evidence: Mapping[str, str]
+
+
+class DecommissionReconciler(Reconciler[str]):
+    """Decommissions nodes of the domains of which this controller is master-of-record."""
+
+    needs_past = True
+
+    def begin(self) -> None:
+        """See `Reconciler.begin`."""
+        self.queue.add(_ALL)
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        for key in applied.of("lifecycle"):
+            self.queue.add(key.subject)
+
+    async def reconcile(self, key: str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        if key == _ALL:
+            columns = self.replica.nodes.columns
+            phase = lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING
+            found = columns.column("present") & (columns.column("phase") == phase)
+            for subject in columns.subjects(np.flatnonzero(found)):
+                self.queue.add(subject)
+            return LOOK_S
+        is_due = self._due(Scan(self.state), key) is not None
+        return partial(self._go_on, subject=key) if is_due else None
+
+    def _due(self, facts: Facts, subject: str) -> _Due | None:
+        """Returns what is to be written now, or None if others must act first."""
+        at = find_node(facts, subject)
+        if at is None or not self.decides(at.home.domain):
+            return None
+        key = Key(at.home.domain, subject, "lifecycle")
+        step = next_step(body_of(facts, key))
+        if step is None or conflicted(facts, [(key, facts.siblings(key))]):
+            return None
+        if step in BY_NODE:
+            return self._due_by_node(facts, key, step)
+        if step != _CERTIFICATES or self.replica.credentials is None:
+            return _Due(key, None, step, {})
+        now_ms = self.replica.steady_clock.now_ms()
+        revoked, spec = revocation_of(facts, *key[:2], "the node is decommissioned", now_ms)
+        # Only a controller of the issuing domain, or one above, can revoke them.
+        is_own = self.state.authority.is_within(
+            revoked.domain, self.replica.config.controller.domain
+        )
+        if not is_own or not self.replica.revocations.has_room(*revoked[:2]):
+            return None
+        return _Due(key, (revoked, spec), step, {"revocation": resource_name(*revoked[:2])})
+
+    def _due_by_node(
+        self, facts: Facts, key: Key, step: lifecycle_pb2.DecommissionStep
+    ) -> _Due | None:
+        node = key.subject.partition("/")[2]
+        began = began_ms(self.replica.histories.of(key.subject, "lifecycle"))
+        command = command_for(node, step, began, self.me, self.replica.steady_clock.now_ms())
+        issued = Key(key.domain, subject_of_command(command.command_id), "command")
+        if facts.winner(issued) is None:
+            return _Due(key, (issued, command), None, {})
+        delivery = delivery_to(facts, Target(key.domain, command.command_id, node))
+        is_done = delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED
+        return _Due(key, None, step, evidence_in(delivery)) if is_done else None
+
+    def _go_on(self, proposal: Proposal, subject: str) -> None:
+        due = self._due(proposal, subject)
+        if due is None:
+            return
+        if due.fact is not None:
+            key, body = due.fact
+            proposal.write(*key, body, principal=self.principal)
+        if due.step is None:
+            return
+        record = audit_pb2.AuditRecord(
+            action="node.decommission_step",
+            resource=resource_name(due.lifecycle.domain, subject),
+            reason=lifecycle_pb2.DecommissionStep.Name(due.step),
+            details=due.evidence,
+        )
+        self.audit(proposal, due.lifecycle.domain, record)
+        reason = ", ".join(f"{name} {value}" for name, value in due.evidence.items())
+        confirm = Asked(Transition.CONFIRM_DECOMMISSION_STEP, reason, step=due.step)
+        self._move(proposal, due.lifecycle, confirm)
+        if next_step(body_of(proposal, due.lifecycle)) is None:
+            retire = Asked(Transition.RETIRE, "the whole checklist is done")
+            self._move(proposal, due.lifecycle, retire)
+
+    def _move(self, proposal: Proposal, key: Key, asked: Asked) -> None:
+        entered = transit(body_of(proposal, key), asked, proposal.wall_ms)
+        entered.decided_by = self.principal
+        proposal.write(*key, entered, principal=self.principal)

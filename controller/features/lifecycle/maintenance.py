@@ -1,0 +1,64 @@
+"""Ends the maintenance of nodes when its time has expired."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from controller.fleet.facts import Facts, body_of, exists, home_of
+from controller.fleet.lifecycle.transitions import expired
+from controller.fleet.twin.node_flags import EXPIRES, may_be
+from controller.replica.reconciler import Outcome, Reconciler
+from federation.events.identifiers import Key
+from federation.state.scan import Scan
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
+from souverix.v1 import lifecycle_pb2
+
+#: Longest time between two looks, in seconds. If the wall clock is set forward, this is noticed within that time.
+LONGEST_WAIT_S = 30.0
+
+
+class MaintenanceExpiry(Reconciler[Key]):
+    """Ends maintenance in the domains of which this controller is master-of-record. Keys are those of lifecycles."""
+
+    needs_past = True
+
+    def begin(self) -> None:
+        """Adds the nodes that may be in maintenance."""
+        self.queue.scan(self._nodes)
+
+    def _nodes(self) -> Iterator[Key | None]:
+        state = self.state
+        for domain, subject in state.subjects_everywhere("nodes"):
+            can_expire = may_be(state, domain, subject, EXPIRES)
+            yield Key(domain, subject, "lifecycle") if can_expire else None
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        if applied.authority_changed:
+            self.begin()
+        for key in applied.of("lifecycle"):
+            self.queue.add(key)
+
+    async def reconcile(self, key: Key) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        recorded = self._recorded(Scan(self.state), key)
+        if recorded is None or not recorded.HasField("expire_time"):
+            return None
+        left_ms = recorded.expire_time.ToMilliseconds() - self.replica.steady_clock.now_ms()
+        return min(left_ms / 1000, LONGEST_WAIT_S) if left_ms > 0 else partial(self._end, key=key)
+
+    def _end(self, proposal: Proposal, key: Key) -> None:
+        entered = expired(self._recorded(proposal, key), proposal.wall_ms)
+        if entered is not None:
+            entered.decided_by = self.principal
+            proposal.write(*key, entered, principal=self.principal)
+
+    def _recorded(self, facts: Facts, key: Key) -> lifecycle_pb2.LifecycleState | None:
+        """Returns the state of a node, or None if it is gone, or another controller decides."""
+        home = home_of(facts, key.subject) if self.decides(key.domain) else None
+        if home is None or home.domain != key.domain or not exists(facts, *key[:2]):
+            return None
+        recorded: lifecycle_pb2.LifecycleState | None = body_of(facts, key)
+        return recorded

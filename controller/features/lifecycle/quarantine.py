@@ -1,0 +1,109 @@
+"""Quarantines nodes that break the rules of their domain for too long.
+
+The rules are in `controller/fleet/lifecycle/quarantine.py`. How long a node has broken one is counted from when this
+master first saw it, in the columns of the read model.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from functools import partial
+
+from controller.features.lifecycle.rule_breaches import RuleBreaches
+from controller.fleet.facts import Facts, body_of, conflicted
+from controller.fleet.lifecycle.evidence import facts_of
+from controller.fleet.lifecycle.quarantine import Breach, quarantine
+from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.twin.domain_rules import quarantine_rules_in
+from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.node import find_node
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.identifiers import Key
+from federation.state.scan import Scan
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
+from souverix.v1 import audit_pb2, domain_pb2
+
+#: Seconds between two looks at all nodes. Rules tolerate a breach for minutes or hours.
+LOOK_S = 10.0
+
+#: The key that stands for all nodes. The others are nodes ("nodes/{id}") that are due.
+_ALL = "nodes"
+
+
+class QuarantineReconciler(Reconciler[str]):
+    """Quarantines nodes of the domains of which this controller is master-of-record."""
+
+    needs_past = True
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._breaches = RuleBreaches()
+        self._due: dict[str, Breach] = {}
+        #: The rules of the domains for which this controller decides. None: they must be read again.
+        self._rules: dict[str, domain_pb2.QuarantineRules] | None = None
+
+    def begin(self) -> None:
+        """Forgets what lasted under an earlier mastership."""
+        self._breaches, self._rules = RuleBreaches(), None
+        self.queue.add(_ALL)
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        if applied.authority_changed or applied.of("domain_spec"):
+            self._rules = None
+
+    async def reconcile(self, key: str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        if key == _ALL:
+            self._look_at_all()
+            return LOOK_S
+        is_due = self._decide(Scan(self.state), key) is not None
+        return partial(self._quarantine, subject=key) if is_due else None
+
+    def _look_at_all(self) -> None:
+        if self._rules is None:
+            domains = filter(self.decides, self.state.authority.records)
+            found = ((domain, quarantine_rules_in(self.state, domain)) for domain in domains)
+            self._rules = {domain: rules for domain, rules in found if rules is not None}
+        if not self._rules:
+            # Nothing is measured meanwhile.
+            self._breaches = RuleBreaches()
+            return
+        columns = self.replica.nodes.columns
+        self._due = dict(self._breaches.due(columns, self._rules, time.monotonic()))
+        for subject in self._due:
+            self.queue.add(subject)
+
+    def _quarantine(self, proposal: Proposal, subject: str) -> None:
+        decided = self._decide(proposal, subject)
+        if decided is None:
+            return
+        key, asked = decided
+        entered = transit(body_of(proposal, key), asked, proposal.wall_ms)
+        proposal.write(*key, entered, principal=self.principal)
+        record = audit_pb2.AuditRecord(
+            action="node.quarantined",
+            resource=f"domains/{key.domain}/{subject}",
+            reason=self._due[subject].name,
+            message=asked.reason,
+        )
+        self.audit(proposal, key.domain, record)
+
+    def _decide(self, facts: Facts, subject: str) -> tuple[Key, Asked] | None:
+        """Returns the key of a node's lifecycle, and the transition that is due. None if the facts do not demand it."""
+        at, breach = find_node(facts, subject), self._due.get(subject)
+        if at is None or breach is None or not self.decides(at.home.domain):
+            return None
+        key = Key(at.home.domain, subject, "lifecycle")
+        rules = quarantine_rules_in(facts, key.domain)
+        now_ms = wall_clock_ms()
+        known = facts_of(facts, key.domain, subject, self.replica.histories.of, now_ms)
+        if rules is None or known is None or conflicted(facts, [(key, facts.siblings(key))]):
+            return None
+        score = DriftAnalyzer(facts, now_ms).drift_of(at).score
+        asked = quarantine(known, rules, breach, score)
+        return (key, replace(asked, decided_by=self.principal)) if asked is not None else None

@@ -1,0 +1,144 @@
+"""Moves nodes to their next lifecycle stage when the evidence supports it.
+
+The evidence is evaluated in `controller/fleet/lifecycle/evidence.py`. How long a node's health has supported a move is
+counted from the arrival of the first such report. A new master counts from the arrival of the last report.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from controller.fleet.facts import Facts, arrived_ms, body_of, conflicted, exists, home_of
+from controller.fleet.lifecycle.evidence import (
+    REPORTED_WITHIN_MS,
+    counts_later,
+    facts_of,
+    leaning,
+    moves_at_once,
+)
+from controller.fleet.lifecycle.stages import Transition
+from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.twin.node_flags import MAY_MOVE, may_be
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.identifiers import Key
+from federation.state.scan import Scan
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
+
+#: The aspects of a node that count as evidence.
+TELLING_ASPECTS = ("lifecycle", "link_state", "actual_state")
+
+
+class _Lasting(NamedTuple):
+    """A move that the node's health supports, and since when, in monotonic seconds."""
+
+    transition: Transition
+    since_s: float
+
+
+class LifecycleReconciler(Reconciler[str]):
+    """Moves the nodes ("nodes/{id}") of the domains of which this controller is master-of-record."""
+
+    #: A rack that is switched on needs only a few commits.
+    pause_s = 0.25
+    needs_past = True
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._for_all = replica.config.lifecycle
+        self._for_domains = {own.domain: own for own in self._for_all.domains}
+        self._domains: frozenset[str] = frozenset()
+        self._lasting: dict[str, _Lasting] = {}
+
+    def begin(self) -> None:
+        """Adds all nodes of the domains for which this controller decides."""
+        self.queue.clear()
+        self._lasting.clear()
+        self._domains = frozenset()
+        self._follow_domains()
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        if applied.authority_changed:
+            self._follow_domains()
+        self.queue.add_all(
+            subject
+            for domain, subject, _ in applied.of(*TELLING_ASPECTS)
+            if domain in self._domains and subject.startswith("nodes/")
+        )
+
+    def _follow_domains(self) -> None:
+        """Adds the nodes of new domains. If a domain was lost, begins anew: what lasted there is not known any more."""
+        domains = frozenset(filter(self.decides, self.state.authority.records))
+        if self._domains - domains:
+            self.begin()
+            return
+        for domain in domains - self._domains:
+            self.queue.scan(partial(self._nodes, domain))
+        self._domains = domains
+
+    def _nodes(self, domain: str) -> Iterator[str | None]:
+        for subject in self.state.subjects_of(domain, "nodes"):
+            yield subject if may_be(self.state, domain, subject, MAY_MOVE) else None
+
+    async def reconcile(self, key: str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        due = self._moves(Scan(self.state), key)
+        return partial(self._move, subject=key) if isinstance(due, list) else due
+
+    def _move(self, proposal: Proposal, subject: str) -> None:
+        due = self._moves(proposal, subject)
+        home = home_of(proposal, subject)
+        if home is None or not isinstance(due, list):
+            return
+        key = Key(home.domain, subject, "lifecycle")
+        for asked in due:
+            decided = replace(asked, decided_by=self.principal)
+            entered = transit(body_of(proposal, key), decided, proposal.wall_ms)
+            proposal.write(*key, entered, principal=self.principal)
+
+    def _moves(self, facts: Facts, subject: str) -> list[Asked] | float | None:
+        """Returns the moves that are due, or in how many seconds one may be, or None."""
+        domain = self._deciding_domain(facts, subject)
+        history, now_ms = self.replica.histories.of, wall_clock_ms()
+        known = facts_of(facts, domain, subject, history, now_ms) if domain else None
+        if domain is None or known is None:
+            self._lasting.pop(subject, None)
+            return None
+        automation = self._for_domains.get(domain, self._for_all)
+        if moves := moves_at_once(known, automation):
+            return moves
+        towards = leaning(known, automation)
+        if towards is None:
+            self._lasting.pop(subject, None)
+            return REPORTED_WITHIN_MS / 1000 if counts_later(known) else None
+        lasting = self._lasting.get(subject)
+        if lasting is None or lasting.transition is not towards.transition:
+            since_s = _arrived_s(facts, domain, subject)
+            lasting = self._lasting[subject] = _Lasting(towards.transition, since_s)
+        left_s = lasting.since_s + towards.after_s - time.monotonic()
+        return left_s if left_s > 0 else [Asked(towards.transition, towards.reason)]
+
+    def _deciding_domain(self, facts: Facts, subject: str) -> str | None:
+        """Returns the node's domain. None if this controller does not decide there or the lifecycle is in conflict."""
+        home = home_of(facts, subject)
+        if home is None or home.domain not in self._domains:
+            return None
+        if not exists(facts, home.domain, subject):
+            return None
+        key = Key(home.domain, subject, "lifecycle")
+        return None if conflicted(facts, [(key, facts.siblings(key))]) else home.domain
+
+
+def _arrived_s(facts: Facts, domain: str, subject: str) -> float:
+    """Returns when the evidence about a node's health was complete here, in monotonic seconds."""
+    keys = [Key(domain, subject, aspect) for aspect in ("link_state", "actual_state")]
+    wall_ms = wall_clock_ms()
+    arrived = [arrived_ms(facts, key, w) or wall_ms for key in keys if (w := facts.winner(key))]
+    return time.monotonic() - max(0, wall_ms - max(arrived, default=wall_ms)) / 1000

@@ -1,0 +1,1 @@
+"""Gauges about the fleet and this controller."""

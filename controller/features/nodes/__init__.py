@@ -1,0 +1,1 @@
+"""Nodes: reads, writes, counts, history and explanations of their twins."""

@@ -1,0 +1,60 @@
+"""Counts nodes by the values of one field."""
+
+from __future__ import annotations
+
+from controller.auth.caller import Caller
+from controller.features.nodes.reads import NodeSelection, fill_freshness, snapshot_of
+from controller.readmodel.grouping import Counts, Grouping
+from controller.readmodel.snapshot import Snapshot
+from controller.replica.node_rules import freshness_of
+from controller.rpc.past import columns_at, freshness_at, past_time_ms
+from controller.rpc.services import Part
+from federation.errors import InvalidField
+from souverix.v1 import node_pb2
+
+#: As many groups as fit on a screen, and as many as a page of a list can have entries.
+DEFAULT_GROUPS, MAX_GROUPS = 20, 1000
+
+
+class NodeCounting(Part):
+    """The sums of one replica."""
+
+    async def count_nodes(
+        self, request: node_pb2.CountNodesRequest, caller: Caller
+    ) -> node_pb2.CountNodesResponse:
+        """Returns the numbers of nodes by the values of a field, now or at a past time."""
+        replica, selected = self._replica, NodeSelection(self._replica, request)
+        grouping = Grouping(request.group_by)
+        if request.max_groups < 0:
+            raise InvalidField("max_groups", "is negative; leave it out for the default")
+        reply = node_pb2.CountNodesResponse()
+        if request.HasField("as_of_time"):
+            time_ms = past_time_ms(request)
+            facts, columns = await columns_at(replica, selected.domains(), time_ms)
+            freshness = freshness_at(replica, facts, time_ms)
+            at = Snapshot(columns, time_ms, freshness.cut_off(selected.domains()))
+            reply.read_model.next_offset = replica.state.next_offset
+        else:
+            fill_freshness(reply.read_model, await replica.nodes.caught_up())
+            freshness = freshness_of(replica)
+            at = snapshot_of(replica, freshness, selected.domains())
+        most = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
+        sums = await grouping.sums(at, selected.matching(at), most)
+        for group in sums.groups:
+            condition = " AND ".join(filter(None, (request.filter, group.condition)))
+            reply.groups.add(value=group.value, filter=condition, counts=_message(group.counts))
+        if sums.other.nodes:
+            reply.other.CopyFrom(_message(sums.other))
+        reply.total.CopyFrom(_message(sums.total))
+        oldest = freshness.oldest(selected.domains())
+        if oldest is not None:
+            reply.as_of_time.CopyFrom(oldest)
+        return reply
+
+
+def _message(counts: Counts) -> node_pb2.NodeCounts:
+    return node_pb2.NodeCounts(
+        node_count=counts.nodes,
+        drifting_node_count=counts.drifting,
+        not_live_node_count=counts.not_live,
+    )

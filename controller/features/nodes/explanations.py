@@ -1,0 +1,286 @@
+"""Explains a field of a node: returns the events that led to its value. `node_history` lists all events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from google.protobuf.json_format import MessageToDict, ParseDict
+
+from controller.auth.caller import Caller
+from controller.features.nodes.history import event_message
+from controller.features.nodes.reads import whole_node
+from controller.fleet.twin.configuration_drift import read_path
+from controller.fleet.twin.drift_waivers import (
+    COMPONENTS_FIELD,
+    MEASURED_FIELD,
+    POLICY_FIELD,
+    covers,
+)
+from controller.fleet.twin.effective import (
+    GOVERNED_FIELDS,
+    EffectiveState,
+    GovernedField,
+    PolicyAt,
+    declared_in,
+    effective_state,
+    policy_to_follow,
+    why_over,
+)
+from controller.fleet.twin.fields import id_in_name
+from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, NodeAt
+from controller.readmodel.fields import BY_NAME
+from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.replica import Replica
+from controller.rpc.services import Part
+from federation.errors import InvalidField, InvalidWrite
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.events.merge import WIN_EXPLANATIONS, Precedence, why_wins
+from souverix.v1 import history_pb2, node_pb2
+
+#: Aspects that state each part of a node, if they have other names than the part.
+STATED: dict[str, tuple[str, ...]] = {
+    **dict.fromkeys(("name", "id", "create_time"), ("existence",)),
+    **dict.fromkeys(("domain", "placement_epoch"), ("placement",)),
+    **dict.fromkeys(("spec", "supply_chain"), ("node_spec",)),
+    **dict.fromkeys(("conflicted_aspects", "etag", "update_time"), NODE_ASPECTS),
+    "connectivity": ("link_state",),
+    "trust": ("attestation",),
+    "observations": ("inventory", "actual_state"),
+    "drift_waivers": ("drift_waiver",),
+    "unconfirmed": DECLARED_ASPECTS,
+}
+
+#: The part that compares the policy a node should follow with the policy it follows.
+POLICIES = "drift.policy_drift"
+
+#: Names with another meaning here than in a query, or unknown in queries. Names of drifting fields are
+#: those of `Drift`.
+ELSEWHERE = {
+    POLICY_FIELD: POLICIES,
+    "governing_policy": f"{POLICIES}.policy",
+    "conflicted": "conflicted_aspects",
+    "unknown": "connectivity.unreachable_since_time",
+}
+
+#: Prefix of the governed fields of a node. Drift reports name these fields without it.
+GOVERNING = "effective_desired_state.desired_state"
+
+#: Maximum length of a path, in bytes. Paths into a configuration are the longest.
+MAX_FIELD_BYTES = 1024
+
+_DECIDES, _INPUT = history_pb2.EXPLANATION_ROLE_DECIDES, history_pb2.EXPLANATION_ROLE_INPUT
+
+_Chain = Iterator[history_pb2.Explanation]
+
+
+class _Level(NamedTuple):
+    """A resource that declares desired state for a node."""
+
+    source: str
+    key: Key
+    #: None: it is the node itself.
+    policy: PolicyAt | None
+    declared: frozenset[GovernedField]
+
+
+class NodeExplanations(Part):
+    """The explanations of one replica."""
+
+    async def explain_node(
+        self, request: node_pb2.ExplainNodeRequest, caller: Caller
+    ) -> node_pb2.ExplainNodeResponse:
+        """Returns the events behind one field of a node."""
+        subject = f"nodes/{id_in_name(request.name, 'nodes')}"
+        path = _path_of(request.field)
+        state = self._replica.state
+        at, freshness = required_node(state, subject), freshness_of(self._replica)
+        reply = node_pb2.ExplainNodeResponse(field=path, as_of_time=freshness.as_of(at.home.domain))
+        node = MessageToDict(
+            whole_node(state, subject, freshness), preserving_proto_field_name=True
+        )
+        value = _value_at(node, path)
+        if value is not None:
+            ParseDict(value, reply.value)
+        reply.chain.extend(_Explainer(self._replica, at).chain(path))
+        return reply
+
+
+class _Explainer:
+    """Finds the events behind the fields of one node."""
+
+    def __init__(self, replica: Replica, at: NodeAt) -> None:
+        self._replica = replica
+        self._state = replica.state
+        self._at = at
+
+    def chain(self, path: str) -> _Chain:
+        """Yields the events behind a field, the deciding event first."""
+        part, _, rest = path.partition(".")
+        if part == "effective_desired_state":
+            yield from self._levels(rest)
+        elif part == "drift":
+            yield from self._key(self._own("actual_state"), _INPUT)
+            yield from self._followed() if path.startswith(POLICIES) else self._governing()
+            yield from self._key(self._own("drift_waiver"), _INPUT)
+        elif part == "authority":
+            # The records of the domain and of those above it, nearest first.
+            domain = self._at.home.domain
+            for above in reversed(self._state.authority.path_of(domain) or (domain,)):
+                for aspect in ("authority", "genesis"):
+                    key = Key(above, f"domains/{above}", aspect)
+                    yield from self._key(key, _DECIDES if above == domain else _INPUT)
+        else:
+            aspects = STATED.get(part, (part,) if part in NODE_ASPECTS else ())
+            for aspect in aspects:
+                yield from self._key(self._own(aspect), _DECIDES)
+            if len(aspects) == 1:
+                yield from self._earlier(self._own(aspects[0]))
+
+    def _own(self, aspect: str) -> Key:
+        return Key(self._at.home.domain, self._at.subject, aspect)
+
+    def _key(self, key: Key, role: history_pb2.ExplanationRole, note: str = "") -> _Chain:
+        """Yields the winning write of a key, then the concurrent writes that lost."""
+        winner = self._state.winner(key)
+        if winner is None:
+            return
+        yield self._explanation(role, key, winner, note or _told(winner))
+        for sibling in self._state.siblings(key):
+            if sibling.dot != winner.dot:
+                told = _why_lost(self._state.rank(key, winner), self._state.rank(key, sibling))
+                yield self._explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, told)
+
+    def _earlier(self, key: Key) -> _Chain:
+        """Yields the earlier modes, phases or attestation states, newest first."""
+        standing = {sibling.dot for sibling in self._state.siblings(key)}
+        for write in reversed(self._replica.histories.of(key.subject, key.aspect)):
+            if write.dot not in standing:
+                earlier = history_pb2.EXPLANATION_ROLE_EARLIER
+                yield self._explanation(earlier, key, write, _told(write))
+
+    def _levels(self, rest: str) -> _Chain:
+        """Yields every level that declares the field: first the decider, then the others from the node upwards."""
+        effective = effective_state(self._state, self._at.home.domain, self._at.subject)
+        own = self._state.winner(self._own("desired_state"))
+        # From the node upwards. The node's own declaration is not a policy.
+        levels: list[_Level] = []
+        if own is not None:
+            declared = frozenset(declared_in(own.body()))
+            levels.append(_Level(self._at.subject, self._own("desired_state"), None, declared))
+        levels += [
+            _Level(at.name, at.key, at, frozenset(declared_in(at.spec)))
+            for at in reversed(effective.policies)
+        ]
+        below = rest.partition(".")[2]
+        is_governed = below.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
+        for field in sorted(frozenset().union(*(level.declared for level in levels)), key=_order):
+            if not is_governed or covers(below, str(field)) or covers(str(field), below):
+                holders = [level for level in levels if field in level.declared]
+                yield from self._levels_of(field, holders, effective)
+
+    def _levels_of(
+        self, field: GovernedField, holders: list[_Level], effective: EffectiveState
+    ) -> _Chain:
+        decided_by = effective.decided_by.get(str(field), "")
+        levels = {level.source: (level.key, level.policy) for level in holders}
+        decider = levels.pop(decided_by, None)
+        if decider is not None:
+            reasons = [_why(decider[1], policy) for _, policy in levels.values()]
+            how = reasons[0] if reasons else "nothing else declares it"
+            yield from self._key(decider[0], _DECIDES, f"{field}: {how}")
+        for source, (key, policy) in levels.items():
+            if (source, field) in effective.held_back:
+                version = effective.held_back[source, field]
+                note = f"{field}: no verified artifact stands for {version}"
+            else:
+                how = _why(decider[1] if decider is not None else None, policy)
+                note = f"{field}: {decided_by} overrides it, since {how}"
+            yield from self._key(key, history_pb2.EXPLANATION_ROLE_OVERRIDDEN, note)
+
+    def _governing(self) -> _Chain:
+        """Yields the declarations that decide the desired state, each once."""
+        seen = set()
+        for step in self._levels(""):
+            if step.role == _DECIDES and step.event.resource not in seen:
+                seen.add(step.event.resource)
+                step.role = _INPUT
+                yield step
+
+    def _followed(self) -> _Chain:
+        """Yields the policy that the node should follow, the declaration that names it, and the policies that limit
+        measured values.
+        """
+        effective = effective_state(self._state, self._at.home.domain, self._at.subject)
+        followed = policy_to_follow(effective)
+        for policy in effective.policies:
+            if policy is followed or policy.spec.value_limits:
+                yield from self._key(policy.key, _INPUT)
+        if effective.desired.policy:
+            yield from self._key(self._own("desired_state"), _INPUT)
+
+    def _explanation(
+        self, role: history_pb2.ExplanationRole, key: Key, write: Write, note: str
+    ) -> history_pb2.Explanation:
+        event = event_message(self._replica, key, write, write.event())
+        return history_pb2.Explanation(role=role, event=event, note=note)
+
+
+def _order(field: GovernedField) -> tuple[str, int]:
+    """Returns the place of a field in an explanation: those of the node itself come first."""
+    return field.component, GOVERNED_FIELDS.index(field.name)
+
+
+def _why(decides: PolicyAt | None, other: PolicyAt | None) -> str:
+    """Returns why one level decides and the other does not. None stands for the node's own declaration."""
+    if decides is None:
+        return "it is nearer"
+    return why_over(decides, other) if other is not None else "it is enforced"
+
+
+def _why_lost(winner: Precedence, loser: Precedence) -> str:
+    """Returns why a concurrent value lost."""
+    return f"a concurrent value wins: {WIN_EXPLANATIONS[why_wins(winner, loser)]}"
+
+
+def _told(write: Write) -> str:
+    """Returns the reason in an event, with its evidence if there is any."""
+    body = write.body()
+    return ": ".join(filter(None, (getattr(body, name, "") for name in ("reason", "evidence"))))
+
+
+def _path_of(field: str) -> str:
+    """Returns the full path of a field name. Raises `InvalidWrite`."""
+    if len(field.encode()) > MAX_FIELD_BYTES:
+        raise InvalidField("field", f"is longer than {MAX_FIELD_BYTES} bytes")
+    known = BY_NAME.get(field)
+    path = ELSEWHERE.get(field) or (known.path if known is not None else field)
+    if path.partition(".")[0] == MEASURED_FIELD:
+        path = POLICIES
+    if path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD):
+        path = f"{GOVERNING}.{path}"
+    at: Any = node_pb2.Node.DESCRIPTOR
+    for name in path.split("."):
+        if at is None or at.full_name.startswith("google.protobuf.") or at.GetOptions().map_entry:
+            break
+        found = at.fields_by_name.get(name)
+        if found is None:
+            legal = ", ".join(each.name for each in at.fields)
+            raise InvalidField(
+                "field", f"{field[:80]!r} is none of a node: {name[:80]!r} is not among {legal}"
+            )
+        at = found.message_type
+    return path
+
+
+def _value_at(node: dict[str, Any], path: str) -> Any:
+    """Returns the value at a path, or None. Raises `InvalidWrite`."""
+    value: Any = node
+    try:
+        names = read_path(path)
+    except ValueError as error:
+        raise InvalidWrite(str(error), field="field") from error
+    for name in names:
+        value = value.get(name) if isinstance(value, dict) else None
+    return value

@@ -1,0 +1,171 @@
+"""Lists the events behind a node, newest first. `node_past` reads them from the log."""
+
+from __future__ import annotations
+
+import json
+import math
+
+from google.protobuf.json_format import MessageToDict
+
+from controller.auth.caller import Caller
+from controller.fleet.facts import domains_of, effective_ms, home_of, set_time
+from controller.fleet.twin.fields import id_in_name
+from controller.fleet.twin.node import HISTORY_ASPECTS, NODE_ASPECTS
+from controller.readmodel.lineage import Place, places_of
+from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.replica import Replica
+from controller.replica.writes import given_request_id
+from controller.rpc.paging import Room, bad_token, page_of
+from controller.rpc.past import OutOfReach, PastReader, Walk
+from controller.rpc.services import Part
+from federation.errors import InvalidField
+from federation.events.codec import UNKNOWN_ASPECTS, Write
+from federation.events.identifiers import Dot, Key, Origin
+from federation.events.invalid_values import remove_invalid
+from federation.state.state import State
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import history_pb2, node_pb2, observation_pb2
+
+#: All aspects whose events are listed. Page tokens contain positions in this list.
+LISTED_ASPECTS = (*NODE_ASPECTS, *HISTORY_ASPECTS, *UNKNOWN_ASPECTS.values())
+
+
+class NodeHistory(Part):
+    """The events of one replica."""
+
+    async def list_node_events(
+        self, request: node_pb2.ListNodeEventsRequest, caller: Caller
+    ) -> node_pb2.ListNodeEventsResponse:
+        """Returns a page of the events behind a node, which may be deleted."""
+        subject = f"nodes/{id_in_name(request.name, 'nodes')}"
+        page = page_of(request)
+        start_ms = request.start_time.ToMilliseconds()
+        end_ms = request.end_time.ToMilliseconds() if request.HasField("end_time") else math.inf
+        if end_ms < start_ms:
+            raise InvalidField("end_time", "is before start_time")
+        home = home_of(self._state, subject) or required_node(self._state, subject).home
+        for aspect in request.aspects:
+            if aspect not in LISTED_ASPECTS:
+                raise InvalidField(
+                    "aspects",
+                    f"names {aspect[:80]!r}; the aspects of a node are {', '.join(LISTED_ASPECTS)}",
+                )
+        reader, sees = PastReader(self._replica), self._replica.gate.sees(caller)
+        starts = (
+            _read_places(page.after, subject)
+            if page.after
+            else _newest(self._state, subject, frozenset(request.aspects or LISTED_ASPECTS))
+        )
+        walk, room, goes_on = Walk(reader, starts, sees), Room(), False
+        reply = node_pb2.ListNodeEventsResponse(
+            as_of_time=freshness_of(self._replica).as_of(home.domain)
+        )
+        try:
+            async for past in walk.events():
+                if past.time_ms < start_ms:
+                    break
+                if past.time_ms < end_ms and not _is_minor(past.event, request.min_severity):
+                    message = event_message(self._replica, past.place.key, past.write, past.event)
+                    reply.events.append(message)
+                    # The page may end after the event that fills it: events are small compared to a page.
+                    room.takes(message)
+                if len(reply.events) >= page.size or room.is_full:
+                    goes_on = bool(walk.left)
+                    break
+        except OutOfReach:
+            goes_on = True
+        if goes_on:
+            reply.next_page_token = page.token(_write_places(walk.left))
+        reply.earlier_events_missing = reader.missing > 0
+        return reply
+
+
+def event_message(
+    replica: Replica, key: Key, write: Write, event: event_pb2.Event
+) -> history_pb2.NodeEvent:
+    """Returns an event in the form that clients see."""
+    state, place = replica.state, Place(key, write.dot)
+    in_domain = key.subject.startswith("policies/")
+    message = history_pb2.NodeEvent(
+        resource=f"domains/{key.domain}/{key.subject}" if in_domain else key.subject,
+        aspect=key.aspect,
+        domain=key.domain,
+        controller=write.origin.controller,
+        incarnation=write.origin.incarnation,
+        sequence=write.sequence,
+        principal=write.principal,
+        request_id=given_request_id(write.request_id),
+        unconfirmed=write.unconfirmed,
+        standing=None if key.aspect in HISTORY_ASPECTS else _standing(state, key, write.dot),
+        moved_from_domain=event.moved_from.domain,
+        report_sequence=event.report_sequence,
+    )
+    set_time(message.write_time, effective_ms(state, key, write))
+    reader = PastReader(replica)
+    offset, time_ms = reader.offset(place), reader.time_ms(place)
+    if offset is not None and time_ms is not None:
+        message.log_offset = offset
+        set_time(message.receive_time, time_ms)
+    body = getattr(event, key.aspect, None)  # None: only a later release knows what it says.
+    if body is not None:
+        remove_invalid(body)
+        if document := MessageToDict(body, preserving_proto_field_name=True):
+            message.document.update(document)
+    return message
+
+
+def _is_minor(event: event_pb2.Event, min_severity: observation_pb2.EventSeverity) -> bool:
+    return event.HasField("local_event") and event.local_event.severity < min_severity
+
+
+def _standing(state: State, key: Key, dot: Dot) -> history_pb2.EventStanding:
+    home = home_of(state, key.subject) if key.subject.startswith("nodes/") else None
+    has_moved = home is not None and home.domain != key.domain
+    if has_moved or all(write.dot != dot for write in state.siblings(key)):
+        return history_pb2.EVENT_STANDING_SUPERSEDED
+    winner = state.winner(key)
+    if winner is not None and winner.dot == dot:
+        return history_pb2.EVENT_STANDING_CURRENT
+    return history_pb2.EVENT_STANDING_RIVAL
+
+
+def _newest(state: State, subject: str, aspects: frozenset[str]) -> list[Place]:
+    """Returns the current events of a node, in every domain it lived in. The search for older events starts there."""
+    return [
+        place
+        for domain in domains_of(state, subject)
+        for aspect, siblings in state.table.glance(domain, subject).items()
+        if aspect in aspects
+        for place in places_of(Key(domain, subject, aspect), siblings)
+    ]
+
+
+def _write_places(places: list[Place]) -> str:
+    """Encodes places for a page token. Each name is stored once, because names repeat."""
+    names: dict[str, int] = {}
+    told = [
+        [
+            names.setdefault(place.key.domain, len(names)),
+            LISTED_ASPECTS.index(place.key.aspect),
+            names.setdefault(place.dot.origin.controller, len(names)),
+            place.dot.origin.incarnation,
+            place.dot.sequence,
+        ]
+        for place in places
+    ]
+    return json.dumps([list(names), told], separators=(",", ":"))
+
+
+def _read_places(told: str, subject: str) -> list[Place]:
+    """Decodes the places in a page token. Raises `InvalidWrite`."""
+    try:
+        names, numbers = json.loads(told)
+        return [
+            Place(
+                Key(str(names[domain]), subject, LISTED_ASPECTS[aspect]),
+                Dot(Origin(str(names[controller]), int(incarnation)), int(sequence)),
+            )
+            for domain, aspect, controller, incarnation, sequence in numbers
+        ]
+    except (ValueError, TypeError, IndexError, KeyError, OverflowError) as error:
+        raise bad_token() from error

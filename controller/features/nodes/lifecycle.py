@@ -1,0 +1,156 @@
+"""Writes of a node's lifecycle and of its agent's key. `controller/fleet/lifecycle` decides what is legal."""
+
+from __future__ import annotations
+
+from controller.auth.caller import Caller
+from controller.auth.methods import method_of
+from controller.auth.roles import Role
+from controller.features.nodes.writes import change_of, write_node
+from controller.fleet.attestation.record import verified_ms
+from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.lifecycle.decommissioning import began_ms
+from controller.fleet.lifecycle.stages import Transition
+from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.revocation.nodes import certificate_owner, revocation_of
+from controller.fleet.revocation.targets import subject_of_identity
+from controller.fleet.twin.fields import check_node_spec, check_text
+from controller.fleet.twin.node import NodeAt
+from controller.nodelink.agent_keys import pinned_key
+from controller.nodelink.incidents import draft_resolution
+from controller.replica.writes import WriteContext
+from controller.rpc.services import Part
+from federation.errors import InvalidField, InvalidWrite, WrongState
+from federation.events.identifiers import Key
+from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
+
+
+class NodeLifecycle(Part):
+    """The lifecycle transitions of one replica."""
+
+    async def transition_node(
+        self, request: node_pb2.TransitionNodeRequest, caller: Caller
+    ) -> node_pb2.TransitionNodeResponse:
+        """Moves a node to another lifecycle stage."""
+        check_text(request.reason, "reason")
+        check_text(request.exit_condition, "exit_condition")
+        if int(request.transition) not in set(Transition):
+            raise InvalidField(
+                "transition",
+                f"{request.transition} is none; one of "
+                f"{', '.join(t.name for t in Transition)} is needed",
+            )
+        transition = Transition(request.transition)
+
+        def decide(draft: WriteContext, at: NodeAt) -> None:
+            proposal, domain, subject = draft.proposal, at.home.domain, at.subject
+            spec = node_pb2.NodeSpec()
+            spec.MergeFrom(body_of(proposal, Key(domain, subject, "node_spec")) or spec)
+            attested = body_of(proposal, Key(domain, subject, "attestation"))
+            asked = Asked(
+                transition,
+                request.reason,
+                request.expire_time.ToMilliseconds() if request.HasField("expire_time") else None,
+                request.exit_condition,
+                request.step,
+                request.hardware if request.HasField("hardware") else None,
+                draft.principal,
+                spec.hardware if spec.HasField("hardware") else None,
+                verified_ms=verified_ms(attested, proposal.wall_ms),
+                overrides_attestation=request.override_attestation,
+            )
+            recorded = body_of(proposal, Key(domain, subject, "lifecycle"))
+            entered = transit(recorded, asked, proposal.wall_ms)
+            if request.step == lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED:
+                self._check_revoked(proposal, domain, subject)
+            draft.write(domain, subject, "lifecycle", entered)
+            if transition is Transition.BEGIN_EMERGENCY_DECOMMISSION:
+                self._revoke(draft, domain, subject, request.reason)
+            if request.HasField("hardware"):
+                spec.hardware.CopyFrom(request.hardware)
+                check_node_spec(spec, "hardware")
+                draft.write(domain, subject, "node_spec", spec)
+                draft_key_given_up(draft, domain, subject, "the node stands on other hardware")
+
+        change = change_of(self._replica, request, caller, decide)
+        # Replacing the hardware releases the agent's key, like ResetAgentKey. Accepting measurements needs the same
+        # role, so skipping the attestation needs it, too.
+        if request.override_attestation or transition is Transition.REPLACE_HARDWARE:
+            part = "override_attestation" if request.override_attestation else "REPLACE_HARDWARE"
+            action = f"{method_of(request)} with {part}"
+            self._replica.gate.require(Role.DOMAIN_ADMIN, action, caller, change.domain)
+        return await write_node(self._replica, change, caller)
+
+    async def reset_agent_key(
+        self, request: node_pb2.ResetAgentKeyRequest, caller: Caller
+    ) -> node_pb2.ResetAgentKeyResponse:
+        """Removes the key binding of a node's agent."""
+        check_text(request.reason, "reason")
+        if not request.reason:
+            raise InvalidWrite("giving a key up needs a reason", field="reason")
+
+        def decide(draft: WriteContext, at: NodeAt) -> None:
+            if not draft_key_given_up(draft, at.home.domain, at.subject, request.reason):
+                raise WrongState(
+                    f"no key of {at.subject} is pinned: the next one offered will be",
+                    subject=at.subject,
+                )
+
+        change = change_of(self._replica, request, caller, decide)
+        return await write_node(self._replica, change, caller)
+
+    def _revoke(self, draft: WriteContext, domain: str, subject: str, reason: str) -> None:
+        """Revokes a node's certificates, in the same commit as its isolation, if this controller can."""
+        if self._replica.credentials is None:
+            return
+        key, spec = revocation_of(draft.proposal, domain, subject, reason, draft.proposal.wall_ms)
+        if self._state.authority.is_within(key.domain, self._own_domain):
+            # A revocation is valid even if the master-of-record has not confirmed the isolation yet.
+            draft._replace(unconfirmed=False).write(*key, spec)
+
+    def _check_revoked(self, facts: Facts, domain: str, subject: str) -> None:
+        """Refuses to confirm that a node's certificates are revoked if they are not. Raises `WrongState`.
+
+        Without TLS a node has no certificates.
+        """
+        if self._replica.credentials is None:
+            return
+        principal, _ = certificate_owner(facts, domain, subject)
+        began_s = began_ms(self._replica.histories.of(subject, "lifecycle")) // 1000
+        for issuer in self._replica.state.authority.path_of(domain) or (domain,):
+            entry = self._replica.revocations.held(issuer, subject_of_identity(principal))
+            if entry is not None and (entry.issued_before_s or 0) >= began_s:
+                return
+        raise WrongState(
+            f"the certificates of {subject} have not been revoked since its decommissioning began: souverixctl "
+            f'certificate revoke {principal} --domain {domain} --reason "decommissioned"',
+            subject=subject,
+        )
+
+
+def draft_key_given_up(draft: WriteContext, domain: str, subject: str, reason: str) -> bool:
+    """Gives up the key of a node's agent, and resolves the incident about it. Returns False if none is bound."""
+    proposal, node = draft.proposal, subject.partition("/")[2]
+    if not pinned_key(proposal, domain, node):
+        return False
+    given_up = reconnect_pb2.AgentKey(reason=reason, time=timestamp(proposal.wall_ms))
+    draft.write(domain, subject, "agent_key", given_up)
+    draft_resolution(
+        proposal,
+        domain,
+        node,
+        principal=draft.principal,
+        request_id=draft.request_id,
+        request_digest=draft.request_digest,
+    )
+    _draft_attester_given_up(draft, domain, subject)
+    return True
+
+
+def _draft_attester_given_up(draft: WriteContext, domain: str, subject: str) -> None:
+    """Removes the attester's key, which is replaced together with the agent's. The accepted measurements stay."""
+    held = body_of(draft.proposal, Key(domain, subject, "attestation_baseline"))
+    if held is not None and held.public_key:
+        baseline = attestation_pb2.AttestationBaseline()
+        baseline.CopyFrom(held)
+        baseline.ClearField("public_key")
+        draft.write(domain, subject, "attestation_baseline", baseline)

@@ -1,0 +1,350 @@
+"""Reads of nodes: one node, lists with filters, and watches. Writes are in `node_writes`, `node_batches`,
+`node_lifecycle` and `drift_waivers`; the past of a node is in `node_history`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from typing import Any
+
+import numpy as np
+
+from controller.auth.authorizer import Sees
+from controller.auth.caller import Caller
+from controller.auth.methods import method_of
+from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_time
+from controller.fleet.lifecycle.stages import legal_from, stage_of
+from controller.fleet.resource import POLICY
+from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
+from controller.fleet.twin.change_rules import judge_change
+from controller.fleet.twin.connectivity import reported_until_ms, synced_ms
+from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.effective import effective_state
+from controller.fleet.twin.field_masks import apply_read_mask, check_mask, keep_masked
+from controller.fleet.twin.fields import id_in_name
+from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.node import (
+    HISTORY_ASPECTS,
+    NODE_ASPECTS,
+    NodeAt,
+    NodeCache,
+    compose_node,
+    fill_artifacts,
+    fill_node,
+    find_node,
+)
+from controller.fleet.twin.updates import fill_update_history
+from controller.readmodel.drift_cache import UNKNOWN_FIELDS
+from controller.readmodel.filter import Mask, all_of, compile_filter
+from controller.readmodel.live_columns import ViewFreshness
+from controller.readmodel.node_summary import NEVER, NodeSummary
+from controller.readmodel.ordering import next_rows, parse_order, place_of, read_place
+from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.replica import Replica
+from controller.rpc.paging import Room, page_of
+from controller.rpc.past import columns_at, facts_at, freshness_at, past_time_ms
+from controller.rpc.scopes import Scope
+from controller.rpc.services import Part
+from controller.rpc.watching import Watch, reply_of
+from federation.events.identifiers import Key
+from federation.state.state import Applied
+from souverix.v1 import node_pb2, reads_pb2
+
+#: Composes a node from its facts in an empty message, like `fill_node`.
+Fill = Callable[[node_pb2.Node, Any, NodeAt, Freshness], None]
+
+
+class NodeReads(Part):
+    """The reads of one replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._composed = NodeCache()
+
+    async def get_node(
+        self, request: node_pb2.GetNodeRequest, caller: Caller
+    ) -> node_pb2.GetNodeResponse:
+        """Returns one node, now or as it was known at a past time."""
+        subject = f"nodes/{id_in_name(request.name, 'nodes')}"
+        check_mask(request.read_mask, node_pb2.Node, "read_mask")
+        facts: Facts = self._replica.state
+        freshness = freshness_of(self._replica)
+        if request.HasField("as_of_time"):
+            time_ms = past_time_ms(request)
+            facts = await facts_at(self._replica, [subject], time_ms)
+            freshness = freshness_at(self._replica, facts, time_ms)
+            if (then := home_of(facts, subject)) is not None:
+                self._replica.gate.check_domain(method_of(request), caller, then.domain)
+        with_drift = _wants_drift(request.read_mask)
+        node = whole_node(facts, subject, freshness, with_drift=with_drift)
+        if not request.HasField("as_of_time"):
+            told = self._replica.histories.of(subject, "local_event")
+            fill_update_history(node, (write.body() for write in told))
+        transitions = legal_from(stage_of(node.lifecycle))
+        return node_pb2.GetNodeResponse(
+            node=apply_read_mask(request.read_mask, node),
+            allowed_transitions=[f"LIFECYCLE_TRANSITION_{each.name}" for each in transitions],
+        )
+
+    async def list_nodes(
+        self, request: node_pb2.ListNodesRequest, caller: Caller
+    ) -> node_pb2.ListNodesResponse:
+        """Returns a page of nodes, now or as they were known at a past time."""
+        replica, wanted = self._replica, NodeQuery(self._replica, request)
+        page = _NodePage(wanted, request)
+        if request.HasField("as_of_time"):
+            time_ms = past_time_ms(request)
+            facts, columns = await columns_at(replica, wanted.domains(), time_ms)
+            freshness = freshness_at(replica, facts, time_ms)
+            at = Snapshot(columns, time_ms, freshness.cut_off(wanted.domains()))
+            reply = page.answer(facts, at, freshness, fill_node)
+            reply.read_model.next_offset = replica.state.next_offset
+            return reply
+        fresh = await replica.nodes.caught_up()
+        freshness = freshness_of(replica)
+        at = snapshot_of(replica, freshness, wanted.domains())
+        reply = page.answer(replica.state, at, freshness, self._composed.fill)
+        fill_freshness(reply.read_model, fresh)
+        return reply
+
+    async def watch_nodes(
+        self, request: node_pb2.WatchNodesRequest, caller: Caller
+    ) -> AsyncIterator[node_pb2.WatchNodesResponse]:
+        """Yields the nodes that match, then every change."""
+        replica, wanted = self._replica, NodeQuery(self._replica, request)
+        await replica.nodes.caught_up()
+        view = _NodeView(replica, wanted, resumes=bool(request.resume_token))
+        watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
+        shown: dict[str, int] = {}
+        async for step in watch.steps(request.resume_token):
+            reply = reply_of(step, node_pb2.WatchNodesResponse)
+            if reply.deleted:
+                shown.pop(step.item, None)
+                view.explain_removal(reply, replica.gate.sees(caller))
+            elif request.read_mask.paths and not reply.bookmark:
+                keep_masked(request.read_mask, reply.changed)
+                # Leave out changes that the mask hides.
+                digest = hash(reply.changed.SerializeToString(deterministic=True))
+                if shown.get(step.item) == digest:
+                    continue
+                shown[step.item] = digest
+            yield reply
+
+
+def whole_node(
+    facts: Facts, subject: str, freshness: Freshness, *, with_drift: bool = True
+) -> node_pb2.Node:
+    """Returns a node with its effective desired state and its drift in detail. Raises `NotFound`."""
+    at = required_node(facts, subject)
+    node = compose_node(facts, at, freshness)
+    gate, analyzer = (
+        AdmissionPolicy(facts, freshness.now_ms),
+        DriftAnalyzer(facts, freshness.now_ms),
+    )
+    along = analyzer.policies_along(at.home.domain)
+    effective = effective_state(facts, at.home.domain, subject, along, gate)
+    node.effective_desired_state.desired_state.CopyFrom(effective.desired)
+    node.effective_desired_state.decided_by.update(effective.decided_by)
+    verdict = judge_change(facts, at.home.domain, subject, effective, freshness.now_ms)
+    if verdict.reasons:
+        obstacle = node.effective_desired_state.change_obstacle
+        obstacle.reasons.extend(verdict.reasons)
+        if verdict.until_ms is not None:
+            set_time(obstacle.end_time, verdict.until_ms)
+    for (source, declared), version in sorted(effective.held_back.items()):
+        component = declared.component or main_component(node.spec, node.actual_state)
+        node.effective_desired_state.held_back.add(
+            version=version,
+            declared_by=source,
+            reason=gate.standing(at.home.domain, version, component).words,
+            component=declared.component,
+        )
+    fill_artifacts(node, gate)
+    if with_drift:
+        drift = analyzer.drift_of(at, effective)
+        until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
+        node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
+    return node
+
+
+class NodeSelection:
+    """Selects nodes by domain and filter. Raises `InvalidWrite` or `NotFound` for an invalid request."""
+
+    def __init__(self, replica: Replica, request: Any) -> None:
+        scope = Scope(replica, request)
+        self.domains, self.holds = scope.domains, scope.holds
+        self._fits = compile_filter(request.filter) if request.filter else all_of(())
+
+    def matching(self, at: Snapshot) -> Mask:
+        """Returns the rows of the matching nodes."""
+        return at.columns.in_domains(set(self.domains())) & self._fits(at, ALL_ROWS)
+
+    def fits(self, at: Snapshot, row: int) -> bool:
+        """Tells whether the node in a row matches, in whatever domain it lives."""
+        return bool(self._fits(at, np.array([row]))[0])
+
+
+class NodeQuery(NodeSelection):
+    """Selects the nodes of a list or a watch, and what is shown of them."""
+
+    def __init__(self, replica: Replica, request: Any) -> None:
+        super().__init__(replica, request)
+        check_mask(request.read_mask, node_pb2.Node, "read_mask")
+        self.shows_drift = _wants_drift(request.read_mask)
+
+    def complete(self, node: node_pb2.Node, summary: NodeSummary, freshness: Freshness) -> None:
+        """Fills in the target version in force, and the drift without details. Removes certificates, which are long."""
+        if node.HasField("agent_key") and node.agent_key.encryption_key.certificates:
+            node.agent_key.encryption_key.ClearField("certificates")
+        if summary.effective_version:
+            governing = node.effective_desired_state.desired_state
+            governing.target_version = summary.effective_version
+        if not self.shows_drift:
+            return
+        drift = node.drift
+        drift.state = summary.drift_state  # type: ignore[assignment]
+        drift.score = summary.drift_score
+        drift.drifting_object_count = summary.drift_objects
+        drift.severity = summary.drift_severity  # type: ignore[assignment]
+        drift.waived_objects = summary.drift_waived
+        if summary.drift_unknown:
+            drift.unknown_fields.extend(
+                name for bit, name in enumerate(UNKNOWN_FIELDS) if summary.drift_unknown >> bit & 1
+            )
+        set_time(drift.last_evaluated_time, freshness.now_ms)
+        if summary.unchanged_until_ms != NEVER:
+            until_ms = synced_ms(summary.unchanged_until_ms, summary.domain, freshness)
+            set_time(drift.last_sync_time, until_ms)
+            set_span(drift.stale_by, max(0, freshness.now_ms - until_ms))
+
+
+class _NodePage:
+    """The page of nodes that a request asks for. Raises `InvalidWrite` for an invalid order or token."""
+
+    def __init__(self, wanted: NodeQuery, request: node_pb2.ListNodesRequest) -> None:
+        self._wanted = wanted
+        self._read_mask = request.read_mask
+        self._order = parse_order(request.order_by)
+        self._page = page_of(request)
+        self._after = read_place(self._page.after, self._order) if self._page.after else None
+
+    def answer(
+        self, facts: Facts, at: Snapshot, freshness: Freshness, fill: Fill
+    ) -> node_pb2.ListNodesResponse:
+        """Returns the page. The columns must have been made from the same facts."""
+        fitting = self._wanted.matching(at)
+        rows = next_rows(at, fitting, self._order, self._after, self._page.size + 1).tolist()
+        reply = node_pb2.ListNodesResponse(
+            total_size=int(np.count_nonzero(fitting)),
+            as_of_time=freshness.oldest(self._wanted.domains()),
+        )
+        if len(rows) > self._page.size:
+            rows.pop()
+            reply.next_page_token = self._token_after(at, rows[-1])
+        shown = at.columns.summaries(np.array(rows, np.int64))
+        room = Room()
+        for number, (row, (summary, _)) in enumerate(zip(rows, shown, strict=True)):
+            node_at = find_node(facts, f"nodes/{at.columns.ids.id_of(row)}")
+            # Leave out nodes that were deleted after the row was read.
+            if node_at is not None and summary is not None:
+                node = reply.nodes.add()
+                fill(node, facts, node_at, freshness)
+                self._wanted.complete(node, summary, freshness)
+                keep_masked(self._read_mask, node)
+                if not room.takes(node):
+                    del reply.nodes[-1]
+                    reply.next_page_token = self._token_after(at, rows[number - 1])
+                    break
+        return reply
+
+    def _token_after(self, at: Snapshot, row: int) -> str:
+        return self._page.token(json.dumps(place_of(at, row, self._order)))
+
+
+class _NodeView:
+    """The nodes of a watch, by subject. With `resumes`, it must also report nodes that are no longer visible."""
+
+    def __init__(self, replica: Replica, wanted: NodeQuery, *, resumes: bool) -> None:
+        self._replica = replica
+        self._state = replica.state
+        self._wanted = wanted
+        self._resumes = resumes
+
+    def items(self) -> Iterable[str]:
+        """Returns the subjects that may be visible, by id; if the watch resumes, all ever known in the domains."""
+        nodes = self._replica.nodes
+        pending = nodes.pending()
+        if self._resumes or pending is None:
+            domains = self._wanted.domains()
+            return sorted({s for d in domains for s in self._state.subjects_of(d, "nodes")})
+        at = snapshot_of(self._replica, freshness_of(self._replica), self._wanted.domains())
+        rows = np.flatnonzero(self._wanted.matching(at))
+        fitting = (f"nodes/{each.decode()}" for each in nodes.columns.ids.column(rows).tolist())
+        return sorted({*fitting, *pending})
+
+    def touched(self, applied: Applied) -> Iterator[str]:
+        """Yields the nodes that a commit changed, including those whose computed values changed.
+
+        A move writes in both domains, so a node that leaves is among them.
+        """
+        return (
+            key.subject
+            for key in applied.keys
+            if key.subject.startswith("nodes/")
+            and key.aspect not in HISTORY_ASPECTS
+            and self._wanted.holds(key.domain)
+        )
+
+    def keys(self, item: str) -> Iterator[Key]:
+        """Yields the keys of the node, in every domain it lived in, and of the policies that may govern it."""
+        for domain in domains_of(self._state, item):
+            for aspect in NODE_ASPECTS:
+                yield Key(domain, item, aspect)
+            for above in self._state.authority.path_of(domain) or (domain,):
+                for policy in self._state.subjects_of(above, "policies"):
+                    yield from POLICY.keys(above, policy)
+
+    def show(self, item: str) -> node_pb2.Node | None:
+        """Returns the node if the watch covers its domain and it matches the filter, otherwise None."""
+        at = find_node(self._state, item)
+        if at is None or not self._wanted.holds(at.home.domain):
+            return None
+        nodes = self._replica.nodes
+        row = nodes.read_now(item)
+        freshness = freshness_of(self._replica)
+        present = snapshot_of(self._replica, freshness, [at.home.domain])
+        summary = nodes.columns.summary(row) if row is not None else None
+        if row is None or summary is None or not self._wanted.fits(present, row):
+            return None
+        node = compose_node(self._state, at, freshness)
+        self._wanted.complete(node, summary, freshness)
+        return node
+
+    def explain_removal(self, reply: node_pb2.WatchNodesResponse, sees: Sees) -> None:
+        """Fills in why a node is no longer visible."""
+        home = home_of(self._state, reply.deleted)
+        if home is not None and not self._wanted.holds(home.domain):
+            reply.cause = reads_pb2.REMOVAL_CAUSE_MOVED
+            reply.moved_to_domain = home.domain if sees(home.domain) else ""
+        elif find_node(self._state, reply.deleted) is None:
+            reply.cause = reads_pb2.REMOVAL_CAUSE_DELETED
+        else:
+            reply.cause = reads_pb2.REMOVAL_CAUSE_NO_LONGER_MATCHES
+
+
+def fill_freshness(field: reads_pb2.ReadModelFreshness, fresh: ViewFreshness) -> None:
+    """Fills in how far the columns are behind the log."""
+    field.next_offset = fresh.next_offset
+    field.pending_node_count = fresh.pending
+
+
+def snapshot_of(replica: Replica, freshness: Freshness, domains: list[str]) -> Snapshot:
+    """Returns a current snapshot of the columns, for answers about some domains."""
+    return Snapshot(replica.nodes.columns, freshness.now_ms, freshness.cut_off(domains))
+
+
+def _wants_drift(mask: Any) -> bool:
+    """Tells whether a read of nodes needs their drift."""
+    return not mask.paths or any(path.partition(".")[0] in ("*", "drift") for path in mask.paths)

@@ -1,0 +1,77 @@
+"""Shows the progress of nodes that reconnect and replay their reports."""
+
+from __future__ import annotations
+
+import time
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from controller.auth.caller import Caller
+from controller.fleet.facts import timestamp
+from controller.fleet.twin.fields import check_domain_filter, check_id
+from controller.nodelink.link_manager import LinkManager
+from controller.nodelink.replays import Replay
+from controller.replica.replica import Replica
+from controller.rpc.paging import listed
+from controller.rpc.services import Part
+from controller.scheduling.steady_clock import wall_clock_ms
+from souverix.v1 import node_pb2, reconnect_pb2
+
+
+class Reconnects(Part):
+    """The replays on the links of this replica. Only the elected master has links."""
+
+    def __init__(self, replica: Replica, desk: LinkManager) -> None:
+        super().__init__(replica)
+        self._desk = desk
+
+    async def list_reconnects(
+        self, request: node_pb2.ListReconnectsRequest, caller: Caller
+    ) -> node_pb2.ListReconnectsResponse:
+        """Returns a page of reconnecting nodes."""
+        self._replica.journal()
+        check_domain_filter(request.domain)
+        if request.node:
+            check_id(request.node, "node")
+        within = self._replica.state.authority.is_within
+        wanted = {
+            replay.node: replay
+            for replay in self._desk.replays
+            if (not request.node or replay.node == request.node)
+            and (not request.domain or within(replay.domain, request.domain))
+            and not (request.running_only and replay.ended_s is not None)
+        }
+        deferred = self._desk.admission.deferred
+        return listed(
+            request, sorted(wanted), lambda node: _message(wanted[node]), deferred_nodes=deferred
+        )
+
+
+def _message(replay: Replay) -> reconnect_pb2.Reconnect:
+    now_s, now_ms = time.monotonic(), wall_clock_ms()
+
+    def date(at_s: float) -> Timestamp:
+        """Converts a monotonic time of this process."""
+        return timestamp(now_ms + int((at_s - now_s) * 1000))
+
+    message = reconnect_pb2.Reconnect(
+        node=replay.node,
+        domain=replay.domain,
+        state=reconnect_pb2.SessionState.Name(replay.state),
+        reports_total=replay.total,
+        reports_staged=replay.staged,
+        reports_applied=replay.applied,
+        begin_time=date(replay.began_s),
+        resumed_reports=replay.resumed,
+        reason=replay.reason,
+        rate_per_s=replay.rate_per_s(now_s),
+        drift_objects=replay.drift_objects,
+    )
+    over_s = now_s if replay.ended_s is None else replay.ended_s
+    message.elapsed.FromMilliseconds(int((over_s - replay.began_s) * 1000))
+    if replay.ended_s is not None:
+        message.end_time.CopyFrom(date(replay.ended_s))
+    elif message.HasField("rate_per_s"):
+        left_s = max(0, replay.total - replay.arrived) / message.rate_per_s
+        message.estimated_end_time.CopyFrom(date(now_s + left_s))
+    return message

@@ -1,0 +1,301 @@
+"""Writes of nodes: create, update, delete, move, and waivers of drift. `writes.py` makes them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from controller.auth.caller import Caller
+from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.rollout.attempts import IN_PROGRESS, State, attempt_key
+from controller.fleet.twin.connectivity import reported_until_ms
+from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.drift_waivers import check_waiver, with_waiver, without_waiver
+from controller.fleet.twin.field_masks import apply_update_mask, masks_below
+from controller.fleet.twin.fields import (
+    accept_desired_state,
+    check_id,
+    check_node_spec,
+    check_text,
+    id_in_name,
+)
+from controller.fleet.twin.node import NodeAt, fill_node, find_node, node_etag
+from controller.replica.node_rules import (
+    OPERATE,
+    POLICIES,
+    Permissions,
+    check_etag,
+    declare_desired,
+    domain_to_write,
+    draft_node,
+    freshness_of,
+    node_in,
+    permissions_to_change,
+    permissions_to_declare,
+)
+from controller.replica.replica import Replica
+from controller.replica.writes import WriteContext
+from controller.rpc.kept_data import leave_out_kept
+from controller.rpc.services import Part
+from controller.rpc.writes import made_id, write
+from federation.errors import InvalidField, InvalidWrite, WrongState
+from federation.events.identifiers import Key
+from federation.writes.placement import common_ancestor, move_node
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import drift_pb2, node_pb2
+
+#: Maximum length of a waiver's field, in bytes. Long enough for a path into the deepest document, with long names.
+MAX_FIELD_BYTES = 1024
+
+#: Hexadecimal digits of a generated node id. 64 bits make it practically certain that all ids of a fleet differ.
+MADE_ID_DIGITS = 16
+
+
+class NodeWrite(NamedTuple):
+    """One write of a node, after all checks that do not need the proposal."""
+
+    #: The written node, "nodes/{id}".
+    subject: str
+    #: The domain whose master-of-record decides.
+    domain: str
+    permissions: Permissions
+    #: The request as it can be forwarded.
+    request: Any
+    decide: Callable[[WriteContext], None]
+
+
+class NodeWrites(Part):
+    """The writes of one replica."""
+
+    async def create_node(
+        self, request: node_pb2.CreateNodeRequest, caller: Caller
+    ) -> node_pb2.CreateNodeResponse:
+        """Registers a node."""
+        creation = creation_of(self._replica, request, caller, request.request_id)
+        return await write_node(self._replica, creation, caller)
+
+    async def update_node(
+        self, request: node_pb2.UpdateNodeRequest, caller: Caller
+    ) -> node_pb2.UpdateNodeResponse:
+        """Changes the description of a node, its desired state, or both."""
+        update = update_of(self._replica, request, caller)
+        return await write_node(self._replica, update, caller)
+
+    async def delete_node(
+        self, request: node_pb2.DeleteNodeRequest, caller: Caller
+    ) -> node_pb2.DeleteNodeResponse:
+        """Deletes a node."""
+        check_text(request.reason, "reason")
+
+        def decide(draft: WriteContext, at: NodeAt) -> None:
+            now = timestamp(draft.proposal.wall_ms)
+            gone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
+            draft.write(at.home.domain, at.subject, "existence", gone)
+
+        deletion = change_of(self._replica, request, caller, decide)
+        return await write_node(self._replica, deletion, caller)
+
+    async def move_node(
+        self, request: node_pb2.MoveNodeRequest, caller: Caller
+    ) -> node_pb2.MoveNodeResponse:
+        """Moves a node to another domain. The common ancestor of both domains decides."""
+        target = check_id(request.domain, "domain")
+        check_text(request.reason, "reason")
+        state = self._replica.state
+
+        def decide(draft: WriteContext, at: NodeAt) -> None:
+            check_domain(draft.proposal, target)
+            _check_not_updating(draft.proposal, at)
+            move_node(
+                draft.proposal,
+                at.subject,
+                at.home.domain,
+                target,
+                principal=draft.principal,
+                request_id=draft.request_id,
+                request_digest=draft.request_digest,
+                unconfirmed=draft.unconfirmed,
+                reason=request.reason,
+            )
+
+        move = change_of(self._replica, request, caller, decide)
+        repeated = (caller.principal, request.request_id) in state.requests
+        if move.domain == target and not repeated:
+            raise InvalidWrite(f"{move.subject} lives in domain {target} already", field="domain")
+        check_domain(state, target)
+        move = move._replace(domain=common_ancestor(state.authority, move.domain, target))
+        return await write_node(self._replica, move, caller)
+
+    async def waive_drift(
+        self, request: node_pb2.WaiveDriftRequest, caller: Caller
+    ) -> node_pb2.WaiveDriftResponse:
+        """Accepts one drift of a node."""
+        check_text(request.field, "field", MAX_FIELD_BYTES)
+        check_text(request.reason, "reason")
+        expire_ms = (
+            request.expire_time.ToMilliseconds() if request.HasField("expire_time") else None
+        )
+
+        def decide(draft: WriteContext, at: NodeAt) -> None:
+            now_ms = self._replica.steady_clock.now_ms()
+            check_waiver(request.field, request.reason, expire_ms, now_ms)
+            waiver = drift_pb2.DriftWaiver(
+                field=request.field,
+                reason=request.reason,
+                expire_time=request.expire_time,
+                any_value=request.any_value,
+                principal=caller.principal,
+            )
+            drift = DriftAnalyzer(draft.proposal, now_ms).drift_of(at)
+            differing = [*drift.objects, *(each for each, _ in drift.waived)]
+            held = body_of(draft.proposal, Key(at.home.domain, at.subject, "drift_waiver"))
+            standing = {each.field: each.actual for each in differing}
+            waivers = with_waiver(held, waiver, standing, now_ms)
+            draft.write(at.home.domain, at.subject, "drift_waiver", waivers)
+
+        change = change_of(self._replica, request, caller, decide, POLICIES)
+        return await write_node(self._replica, change, caller, with_drift=True)
+
+    async def revoke_drift_waiver(
+        self, request: node_pb2.RevokeDriftWaiverRequest, caller: Caller
+    ) -> node_pb2.RevokeDriftWaiverResponse:
+        """Revokes a waiver."""
+        if not request.field:
+            raise InvalidField("field", "is required: name the waiver by its field")
+
+        def decide(draft: WriteContext, at: NodeAt) -> None:
+            held = body_of(draft.proposal, Key(at.home.domain, at.subject, "drift_waiver"))
+            waivers = without_waiver(held, request.field, self._replica.steady_clock.now_ms())
+            draft.write(at.home.domain, at.subject, "drift_waiver", waivers)
+
+        change = change_of(self._replica, request, caller, decide, POLICIES)
+        return await write_node(self._replica, change, caller, with_drift=True)
+
+
+def creation_of(
+    replica: Replica,
+    request: node_pb2.CreateNodeRequest,
+    caller: Caller,
+    request_id: str,
+    number: int = 0,
+) -> NodeWrite:
+    """Returns the creation of a node; `number` is its place in a batch. Raises `InvalidWrite`."""
+    domain = check_id(request.domain or replica.config.controller.domain, "domain")
+    new_id = f"n-{made_id(caller, request_id, MADE_ID_DIGITS, number)}"
+    node_id = check_id(request.node_id or new_id, "node_id")
+    check_node_spec(request.spec)
+    desired, permissions = None, OPERATE
+    if request.HasField("desired_state"):
+        desired = request.desired_state
+        accept_desired_state(desired)
+        permissions = (*permissions, *permissions_to_declare(desired))
+    subject = f"nodes/{node_id}"
+    # Another controller, if it is forwarded, must create the same node.
+    request.domain, request.node_id = domain, node_id
+
+    def decide(draft: WriteContext) -> None:
+        check_domain(draft.proposal, domain)
+        draft_node(draft, domain, subject, request.spec, desired)
+
+    return NodeWrite(subject, domain, permissions, request, decide)
+
+
+def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Caller) -> NodeWrite:
+    """Returns the update of a node. Raises `InvalidWrite`, `NotFound`."""
+    node, desired = request.node, request.node.desired_state
+    permissions: Permissions = ()
+    masks = masks_below(request, node, "spec", "desired_state")
+    spec_mask, desired_mask = masks.get("spec"), masks.get("desired_state")
+    if spec_mask is not None:
+        permissions = OPERATE
+    if desired_mask is not None:
+        if "config_hash" in desired_mask.paths:
+            raise InvalidField(
+                "update_mask",
+                "names 'desired_state.config_hash', which the controller computes from the configuration",
+            )
+        accept_desired_state(desired)
+        permissions = (*permissions, *permissions_to_change(desired, desired_mask))
+
+    def decide(draft: WriteContext, at: NodeAt) -> None:
+        domain, subject = at.home.domain, at.subject
+        if spec_mask is not None:
+            old = body_of(draft.proposal, Key(domain, subject, "node_spec")) or node_pb2.NodeSpec()
+            spec = apply_update_mask(spec_mask, old, node.spec)
+            check_node_spec(spec)
+            draft.write(domain, subject, "node_spec", spec)
+        if desired_mask is not None:
+            declare_desired(draft, domain, subject, desired, desired_mask)
+
+    return change_of(replica, request, caller, decide, permissions)
+
+
+def change_of(
+    replica: Replica,
+    request: Any,
+    caller: Caller,
+    decide: Callable[[WriteContext, NodeAt], None],
+    permissions: Permissions = OPERATE,
+) -> NodeWrite:
+    """Returns a write of an existing node, which must have the requested etag. Raises `InvalidWrite`, `NotFound`."""
+    named = request.node if isinstance(request, node_pb2.UpdateNodeRequest) else request
+    subject = f"nodes/{id_in_name(named.name, 'nodes')}"
+    # A repeated request goes to the domain of the first one: the node may be deleted or moved since.
+    earlier = replica.state.requests.get((caller.principal, request.request_id))
+    domain = (
+        earlier.stream.domain
+        if earlier is not None and earlier.subject == subject
+        else domain_to_write(replica.state, subject, caller)
+    )
+
+    def check_and_decide(draft: WriteContext) -> None:
+        at = node_in(draft.proposal, subject, domain)
+        if named.etag:
+            check_etag(named.etag, node_etag(draft.proposal, domain, subject), subject)
+        decide(draft, at)
+
+    return NodeWrite(subject, domain, permissions, request, check_and_decide)
+
+
+async def write_node(
+    replica: Replica, change: NodeWrite, caller: Caller, *, with_drift: bool = False
+) -> Any:
+    """Makes a write of one node. The response shows the node, if it has a field for it. Raises like `write`."""
+
+    def show(facts: Facts, reply: Any) -> None:
+        if "node" not in reply.DESCRIPTOR.fields_by_name:
+            return
+        at = find_node(facts, change.subject, within=change.domain)
+        if at is None:  # Deleted since: the reply has the receipt only.
+            return
+        freshness = freshness_of(replica)
+        fill_node(reply.node, facts, at, freshness)
+        leave_out_kept(replica.state, reply.node, caller)
+        if with_drift:
+            drift = DriftAnalyzer(facts, freshness.now_ms).drift_of(at)
+            until_ms = reported_until_ms(reply.node, drift.report_ms or 0, freshness)
+            reply.node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
+
+    return await write(
+        replica,
+        change.request,
+        caller,
+        change.domain,
+        change.subject,
+        change.decide,
+        show,
+        permissions=change.permissions,
+    )
+
+
+def _check_not_updating(facts: Facts, at: NodeAt) -> None:
+    """Refuses to move a node while a rollout updates it: its place in the budget would be free too early. Raises
+    `WrongState`.
+    """
+    attempt = body_of(facts, attempt_key(at.home.domain, at.subject))
+    if attempt is not None and State(attempt.state) in IN_PROGRESS:
+        raise WrongState(
+            f"{attempt.rollout} updates {at.subject}: move it when the update has ended",
+            subject=at.subject,
+        )

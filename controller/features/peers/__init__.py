@@ -1,0 +1,1 @@
+"""Other controllers: their keys, their links, and bundles for those without a link."""

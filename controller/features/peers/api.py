@@ -1,0 +1,262 @@
+"""The status of one controller, its links to other controllers, and its streams of events."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.metadata
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
+from typing import Final
+
+from controller.auth.caller import Caller
+from controller.config.history import KeptHistory
+from controller.eventlog.errors import LogError
+from controller.fleet.facts import optional_timestamp, set_span, timestamp
+from controller.fleet.twin.fields import check_domain_filter
+from controller.replica.children import refused_children
+from controller.replica.replica import Replica
+from controller.replica.retention import history_of
+from controller.rpc.services import Part
+from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.bundle.ledger import Ledger
+from controller.sync.bundle.peers import peer_of
+from controller.sync.dialer import strategy_of
+from controller.sync.links import Links, PeerView
+from federation.errors import InvalidField, WrongState
+from federation.events.clock import wall_ms_of
+from federation.events.codec import stream_to_message
+from federation.rules.stream_index import SyncDebt, debt_of
+from federation.sync.phases import Phase
+from souverix.payloads.transfers import Payloads
+from souverix.v1 import authority_pb2, child_limit_pb2, connectivity_pb2, controller_pb2
+
+#: Name of the Python distribution whose version is reported.
+DISTRIBUTION = "souverix-control-plane"
+
+#: Default and maximum time to wait for a sync, in seconds.
+DEFAULT_SYNC_TIMEOUT_S = 60.0
+MAX_SYNC_TIMEOUT_S = 3600.0
+
+#: What `Peer` tells about exchanged bundles. The ledger uses the same names.
+_EXCHANGED: Final = {"export_time", "import_time", "imported_counter", "imported_create_time"}
+
+
+class ControllerService(Part):
+    """The service of one replica. `connected_nodes` returns the number of connected nodes."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        links: Links,
+        ledger: Ledger,
+        payloads: Payloads,
+        connected_nodes: Callable[[], int],
+    ) -> None:
+        super().__init__(replica)
+        self._links = links
+        self._payloads = payloads
+        self._ledger = ledger
+        self._connected_nodes = connected_nodes
+        self._version = importlib.metadata.version(DISTRIBUTION)
+
+    async def list_peers(
+        self, request: controller_pb2.ListPeersRequest, caller: Caller
+    ) -> controller_pb2.ListPeersResponse:
+        """Returns the parent and the children. Only the leader has links, so other replicas refuse."""
+        self._replica.journal()
+        peers = [await self._peer(view) for view in self._links.peers()]
+        return controller_pb2.ListPeersResponse(peers=peers)
+
+    async def get_status(
+        self, request: controller_pb2.GetStatusRequest, caller: Caller
+    ) -> controller_pb2.GetStatusResponse:
+        """Returns the status of this controller. Values that the log cannot provide now are left out."""
+        replica, config = self._replica, self._replica.config
+        sees = replica.gate.sees(caller)
+        status = controller_pb2.GetStatusResponse(
+            controller=config.controller.id,
+            replica=config.controller.replica,
+            domain=config.controller.domain,
+            incarnation=replica.incarnation,
+            leader=replica.is_master,
+            next_offset=replica.state.next_offset,
+            applied_offset=replica.state.next_offset,
+            log_kind=config.log.kind,
+            clock=timestamp(max(wall_clock_ms(), wall_ms_of(replica.state.clock))),
+            version=self._version,
+            connected_nodes=self._connected_nodes(),
+            missing_payloads=self._payloads.missing if sees(self._own_domain) else (),
+            kept_history=[
+                _kept_history("", config.history),
+                *(
+                    _kept_history(
+                        each.domain, history_of(config.history, replica.state, each.domain)
+                    )
+                    for each in config.history.domains
+                    if sees(each.domain)
+                ),
+            ],
+        )
+        if replica.is_master:
+            status.fencing_token = replica.journal().fencing_token
+        try:
+            head = await replica.log.head()
+            status.next_offset = head.next_offset
+            status.head_hash = head.hash.hex()
+            status.leader_address = await replica.log.current_master() or ""
+        except LogError:
+            status.leader_address = ""
+        used = replica.log_storage
+        if used is not None:
+            status.log_storage.CopyFrom(
+                controller_pb2.LogStorage(
+                    start_offset=used.start,
+                    archived_offset=used.archived_to,
+                    archive_segments=used.segments,
+                    archive_bytes=used.archive_bytes,
+                    archived_commit_bytes=used.archived_commit_bytes,
+                    store_bytes=used.store.file_bytes,
+                    store_free_bytes=used.store.free_bytes,
+                    limit_gib=config.history.max_gib,
+                    limit_used_share=used.used_share,
+                )
+            )
+        if config.parent is not None:
+            strategy = strategy_of(replica)
+            status.sync.CopyFrom(
+                authority_pb2.SyncStrategy(
+                    mode=strategy.mode,  # type: ignore[arg-type]
+                    batch_size=strategy.batch_events,
+                )
+            )
+            status.sync.frequency.FromMilliseconds(int(strategy.frequency_s * 1000))
+        return status
+
+    async def sync_now(
+        self, request: controller_pb2.SyncNowRequest, caller: Caller
+    ) -> AsyncIterator[controller_pb2.SyncNowResponse]:
+        """Opens a session with the parent now, and streams its progress."""
+        timeout_s = DEFAULT_SYNC_TIMEOUT_S
+        if request.HasField("timeout"):
+            timeout_s = min(request.timeout.ToTimedelta().total_seconds(), MAX_SYNC_TIMEOUT_S)
+        if timeout_s <= 0:
+            raise InvalidField("timeout", "must be longer than nothing; leave it out for 60 s")
+        self._replica.journal()
+        if self._replica.config.parent is None:
+            raise WrongState(
+                "this is the root's controller: it has no parent to sync with; children dial it",
+                domain=self._replica.config.controller.domain,
+            )
+        now = asyncio.get_running_loop().time
+        end = now() + timeout_s
+        async with aclosing(self._links.sync_now(timeout_s)) as steps:
+            async for view in steps:
+                yield controller_pb2.SyncNowResponse(parent=await self._peer(view))
+        parent = await self._peer(self._links.peers()[0])
+        yield controller_pb2.SyncNowResponse(parent=parent, in_sync=now() < end)
+
+    async def list_streams(
+        self, request: controller_pb2.ListStreamsRequest, caller: Caller
+    ) -> controller_pb2.ListStreamsResponse:
+        """Returns how far each stream has arrived here."""
+        check_domain_filter(request.domain)
+        state = self._replica.state
+        reply = controller_pb2.ListStreamsResponse()
+        for stream in sorted(state.streams):
+            if request.domain in ("", stream.domain):
+                held = state.streams[stream]
+                waiting = held.waiting_reason if held.waiting else ""
+                quarantined = len(held.waiting) if held.quarantine_reason else 0
+                reply.streams.add(
+                    stream=stream_to_message(stream),
+                    received=held.received,
+                    applied=held.applied,
+                    pending_reason=held.quarantine_reason or waiting,
+                    chain_hash=held.chain_hash.hex(),
+                    unapplied_batches=state.evidence.undecided(stream) + quarantined,
+                )
+        return reply
+
+    async def _peer(self, view: PeerView) -> controller_pb2.Peer:
+        exchanged = await asyncio.to_thread(self._ledger.peer, view.controller)
+        debt, now_ms = view.debt, wall_clock_ms()
+        is_refused = view.controller in refused_children(self._replica.config, self._replica.state)
+        if debt is None and exchanged is not None and not is_refused:
+            debt = self._debt_by_bundle(view.controller, now_ms)
+        peer = controller_pb2.Peer(
+            controller=view.controller,
+            domain=view.domain,
+            role=f"PEER_ROLE_{view.role.name}",
+            state=peer_state(view),
+            address=view.address,
+            last_seen_time=optional_timestamp(view.last_seen_ms),
+            lag=_lag(debt, view.last_level_ms, now_ms) if debt is not None else None,
+            last_error=view.last_error,
+            limit_uses=[
+                child_limit_pb2.LimitUse(
+                    data=f"LIMITED_DATA_{use.measure.data.name}",
+                    in_bytes=use.measure.in_bytes,
+                    used=round(use.used),
+                    limit=use.limit,
+                )
+                for use in view.uses
+            ],
+            limit_waits=[
+                child_limit_pb2.LimitWait(
+                    data=f"LIMITED_DATA_{wait.data.name}",
+                    until_time=timestamp(wait.until_ms),
+                    reason=wait.reason,
+                )
+                for wait in view.waits
+            ],
+            next_attempt_time=optional_timestamp(view.next_attempt_ms),
+            **{
+                field.name: value
+                for field, value in (exchanged.ListFields() if exchanged is not None else ())
+                if field.name in _EXCHANGED
+            },
+        )
+        if view.skew_ms is not None:
+            peer.clock_skew.FromMilliseconds(view.skew_ms)
+        return peer
+
+    def _debt_by_bundle(self, controller: str, now_ms: int) -> SyncDebt:
+        """Returns how far a peer is behind by what its bundles acknowledged."""
+        state = self._replica.state
+        scope = peer_of(self._replica.config, state, controller).scope
+        held = self._ledger.held(controller, state)
+        return debt_of(state.streams, held, scope.is_sent, 0.0, now_ms)
+
+
+def peer_state(view: PeerView) -> controller_pb2.PeerState:
+    """Returns the state of a link. A live link counts as catching up while the peer has not acknowledged all events."""
+    if view.phase is Phase.CLOSED:
+        return controller_pb2.PEER_STATE_DISCONNECTED
+    if view.phase is not Phase.SYNCING:
+        return controller_pb2.PEER_STATE_HANDSHAKE
+    behind = view.debt is not None and view.debt.events > 0
+    return controller_pb2.PEER_STATE_CATCHING_UP if behind else controller_pb2.PEER_STATE_LIVE
+
+
+def _lag(debt: SyncDebt, last_level_ms: int | None, now_ms: int) -> connectivity_pb2.ReplicationLag:
+    lag = connectivity_pb2.ReplicationLag(
+        last_sync_time=optional_timestamp(last_level_ms),
+        as_of_time=timestamp(now_ms),
+        backlog=connectivity_pb2.SyncBacklog(
+            messages=debt.by_kind.get("message", 0),
+            config_updates=debt.by_kind.get("config", 0),
+            policy_updates=debt.by_kind.get("policy", 0),
+            version_updates=debt.by_kind.get("version", 0),
+        ),
+    )
+    set_span(lag.behind, debt.behind_ms)
+    if debt.estimated_duration_ms is not None:
+        set_span(lag.estimated_duration, debt.estimated_duration_ms)
+        lag.replay_eta.CopyFrom(timestamp(now_ms + debt.estimated_duration_ms))
+    return lag
+
+
+def _kept_history(domain: str, kept: KeptHistory) -> controller_pb2.KeptHistory:
+    return controller_pb2.KeptHistory(
+        domain=domain, reports_days=kept.reports_days, state_days=kept.state_days, hold=kept.hold
+    )

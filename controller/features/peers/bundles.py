@@ -1,0 +1,367 @@
+"""Exports and imports bundles, with progress and audit. `controller/sync/bundle` reads and writes the files."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shutil
+import tempfile
+from collections.abc import AsyncGenerator, AsyncIterator
+from pathlib import Path
+
+import grpc
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from controller.auth.caller import Caller
+from controller.errors.exceptions import DataKept, JournalError, ServiceError
+from controller.eventlog.errors import LogError
+from controller.replica.blobs import ValueStore
+from controller.replica.owners import Owned
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from controller.rpc.blobs import check_digest
+from controller.rpc.services import Part
+from controller.scheduling.steady_clock import wall_clock_ms
+from controller.scheduling.tasks import end, finish
+from controller.sync.bundle.exporting import ExportOrder, exporting
+from controller.sync.bundle.importing import Importer
+from controller.sync.bundle.ledger import Ledger
+from controller.sync.bundle.payloads import ALL, PayloadChoice, choose, needed_in
+from controller.sync.bundle.peers import AUDITING, BundlePeer, peer_of
+from controller.sync.links import Links
+from controller.sync.payload_rights import PayloadRights
+from federation.errors import InvalidWrite
+from federation.events.identifiers import StreamId
+from federation.state.data_policy import PAYLOADS, keeper_of
+from souverix.formats.bundle.layout import AUDITORS
+from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
+from souverix.internal.v1 import bundle_pb2
+from souverix.payloads.transfers import Payloads
+from souverix.v1 import audit_pb2, controller_pb2, payload_pb2
+
+_log = logging.getLogger(__name__)
+
+DEFAULT_VALIDITY_S = 30 * 86_400.0
+
+#: Longest validity of a bundle, in seconds. A site that is visited once a year still accepts the file made
+#: a year before.
+MAX_VALIDITY_S = 366 * 86_400.0
+
+#: Maximum size of a volume, in bytes. The volume stays on the controller's disk while it is checked.
+MAX_VOLUME_BYTES = 16 * 1024 * 1024 * 1024
+
+#: Maximum file data in one message, in bytes, in both directions. A quarter of the maximum message size.
+DATA_BYTES = 1024 * 1024
+
+#: Interval between progress reports, in seconds.
+PROGRESS_S = 0.25
+
+X25519_BYTES = 32
+
+
+class BundleMethods(Part):
+    """The methods of one replica. `private` decrypts bundles made for this controller; None if there is no key."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        links: Links,
+        values: ValueStore,
+        payloads: Payloads,
+        directory: Path,
+        private: X25519PrivateKey | None,
+    ) -> None:
+        super().__init__(replica)
+        self._links = links
+        self._values = values
+        self._payloads = payloads
+        self._directory = directory
+        self._private = private
+        #: What is known of the bundles exchanged with each peer.
+        self.ledger = Ledger(directory)
+        #: One export and one import at a time: each can use a whole CPU core and fill the disk.
+        self._exporting = asyncio.Lock()
+        self._importing = asyncio.Lock()
+
+    async def export_bundle(
+        self, request: controller_pb2.ExportBundleRequest, caller: Caller
+    ) -> AsyncIterator[controller_pb2.ExportBundleResponse]:
+        """Makes a bundle and sends its volumes."""
+        self._replica.journal()
+        order = await self._order(request)
+        async with _alone(self._exporting, "export"):
+            await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
+            await asyncio.to_thread(_check_room, self._directory, order.payloads.size_bytes)
+            replica, stores = self._replica, (self._values, self._payloads)
+            export = exporting(replica, *stores, replica.signer, order, self._directory)
+            async with export as exporter:
+
+                def exporting_now() -> controller_pb2.ExportBundleResponse:
+                    return controller_pb2.ExportBundleResponse(
+                        progress=controller_pb2.ExportProgress(
+                            events=exporter.events,
+                            events_total=exporter.events_total,
+                            payload_bytes=exporter.payload_bytes,
+                            payload_bytes_total=order.payloads.size_bytes,
+                        )
+                    )
+
+                running = asyncio.create_task(exporter.run())
+                try:
+                    while not (await asyncio.wait({running}, timeout=PROGRESS_S))[0]:
+                        yield exporting_now()
+                    volumes = running.result()
+                finally:
+                    await end(running)
+                yield exporting_now()
+                manifest = exporter.manifest
+                # Audit before sending: a client that has received everything may disconnect.
+                await self._audit(
+                    caller,
+                    "ExportBundle",
+                    f"bundles/{manifest.set_id}",
+                    f"{exporter.events} events and {len(order.payloads.included)} payloads for {manifest.audience}, "
+                    f"{len(volumes)} volumes",
+                )
+                for number, path in enumerate(volumes, 1):
+                    size = (await asyncio.to_thread(path.stat)).st_size
+                    begin = controller_pb2.VolumeBegin(
+                        volume=number,
+                        volumes=len(volumes),
+                        size=size,
+                        suggested_name=_name(manifest, number, len(volumes)),
+                    )
+                    yield controller_pb2.ExportBundleResponse(volume=begin)
+                    with await asyncio.to_thread(path.open, "rb") as file:
+                        while data := await asyncio.to_thread(file.read, DATA_BYTES):
+                            yield controller_pb2.ExportBundleResponse(data=data)
+                if not request.for_auditors:
+                    await asyncio.to_thread(
+                        self.ledger.exported, manifest.audience, order.create_ms
+                    )
+                summary = controller_pb2.ExportSummary(
+                    set_id=manifest.set_id,
+                    events=exporter.events,
+                    volumes=len(volumes),
+                    expire_time=manifest.expire_time,
+                    counter=manifest.counter,
+                    payloads=[*order.payloads.included, *order.payloads.lacking],
+                )
+                yield controller_pb2.ExportBundleResponse(summary=summary)
+
+    async def import_bundle(
+        self, request_iterator: AsyncIterator[controller_pb2.ImportBundleRequest], caller: Caller
+    ) -> AsyncIterator[controller_pb2.ImportBundleResponse]:
+        """Imports one volume."""
+        self._replica.journal()
+        async with _alone(self._importing, "import"):
+            await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
+            with tempfile.NamedTemporaryFile(dir=self._directory, prefix="import-") as file:
+                size, check_only = 0, False
+                async for request in request_iterator:
+                    if request.size_bytes:
+                        await asyncio.to_thread(_check_room, self._directory, request.size_bytes)
+                    size, check_only = size + len(request.data), request.check_only
+                    if size > MAX_VOLUME_BYTES:
+                        raise ServiceError(
+                            grpc.StatusCode.INVALID_ARGUMENT,
+                            "BUNDLE_TOO_LARGE",
+                            f"the volume has more than {MAX_VOLUME_BYTES} bytes: export smaller volumes",
+                        )
+                    await asyncio.to_thread(file.write, request.data)
+                await asyncio.to_thread(file.flush)
+                importer = Importer(
+                    self._replica,
+                    self._values,
+                    self._payloads,
+                    self.ledger,
+                    self._private,
+                    wall_clock_ms(),
+                )
+                running = asyncio.create_task(importer.run(Path(file.name), check_only=check_only))
+                try:
+                    while not (await asyncio.wait({running}, timeout=PROGRESS_S))[0]:
+                        progress = controller_pb2.ImportProgress(
+                            phase=importer.phase,
+                            done=importer.done,
+                            total=importer.total,
+                        )
+                        yield controller_pb2.ImportBundleResponse(progress=progress)
+                    imported = running.result()
+                finally:
+                    await end(running)
+                    if importer.imported is not None and not check_only:
+                        await finish(self._audit_import(caller, importer.imported))
+            yield controller_pb2.ImportBundleResponse(result=imported)
+
+    async def _order(self, request: controller_pb2.ExportBundleRequest) -> ExportOrder:
+        """Returns the export that a request describes. Raises `InvalidWrite`, `NotFound`, `OSError`."""
+        if request.for_auditors and (
+            request.audience
+            or request.volume_bytes
+            or request.recipient_public_key
+            or request.payloads
+            or request.without_payloads
+        ):
+            raise InvalidWrite(
+                "an export for auditors is one file that everybody can verify: leave audience, volume_bytes, "
+                "recipient_public_key, payloads and without_payloads out",
+                field="for_auditors",
+            )
+        validity_s = DEFAULT_VALIDITY_S
+        if request.HasField("validity"):
+            validity_s = request.validity.ToTimedelta().total_seconds()
+        if not 0 < validity_s <= MAX_VALIDITY_S:
+            raise InvalidWrite("validity is out of range: more than nothing, at most 366 days")
+        if request.volume_bytes and request.volume_bytes < MIN_VOLUME_BYTES:
+            raise InvalidWrite(
+                f"volume_bytes {request.volume_bytes} is too small; at least {MIN_VOLUME_BYTES} are needed"
+            )
+        recipient = request.recipient_public_key or None
+        if recipient is not None and len(recipient) != X25519_BYTES:
+            raise InvalidWrite(
+                f"recipient_public_key has {len(recipient)} bytes; an X25519 key has {X25519_BYTES}"
+            )
+        config = self._replica.config
+        peer = AUDITING if request.for_auditors else peer_of(config, self._state, request.audience)
+        now_ms = wall_clock_ms()
+        return ExportOrder(
+            peer,
+            now_ms,
+            now_ms + int(validity_s * 1000),
+            None if request.for_auditors else request.volume_bytes or MAX_VOLUME_BYTES,
+            recipient,
+            {} if request.full or request.for_auditors else self._held(peer.controller),
+            await self._choice(request, peer),
+        )
+
+    async def _choice(
+        self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer
+    ) -> PayloadChoice:
+        """Returns the payloads of an export. Raises `InvalidWrite`, `NotFound`, `OSError`."""
+        for digest in request.payloads:
+            check_digest(digest, "payloads")
+        for digest in set(request.without_payloads) - {ALL}:
+            check_digest(digest, "without_payloads")
+        keeper = keeper_of(self._state, PAYLOADS, self._own_domain, peer.domain)
+        if keeper and request.payloads:
+            raise DataKept(
+                f"payloads are kept in {keeper} by its data policy: a bundle for {peer.controller} contains none",
+                domain=keeper,
+            )
+        if request.for_auditors or peer.is_parent:
+            return await choose(self._payloads, (), request.payloads, request.without_payloads)
+        rights = PayloadRights(self._replica, self._values.owners.uploaded)
+        readers = set(self._state.authority.subtree_of(peer.domain))
+        desired = await needed_in(self._replica, peer.domain)
+        needed = (
+            set() if ALL in request.without_payloads else desired - set(request.without_payloads)
+        )
+        if not request.full:
+            needed -= self.ledger.held_payloads(peer.controller)
+        # An artifact of the recipient may name any digest.
+        allowed = {digest for digest in needed if await rights.allows(readers, digest)}
+        choice = await choose(self._payloads, allowed, request.payloads, request.without_payloads)
+        choice.lacking.extend(
+            payload_pb2.Payload(digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT)
+            for digest in sorted(needed - allowed - set(request.payloads))
+        )
+        for digest in sorted({*desired, *request.payloads}):
+            owners = await rights.owners_within(peer.domain, digest)
+            choice.owners.extend(Owned(domain, digest) for domain in owners)
+        return choice
+
+    def _held(self, controller: str) -> dict[StreamId, int]:
+        """Returns the last event of each stream that a peer is known to hold, from its bundles and its sessions."""
+        held = self.ledger.held(controller, self._replica.state)
+        for stream, sequence in self._links.acknowledged_by(controller).items():
+            held[stream] = max(sequence, held.get(stream, 0))
+        return held
+
+    async def _audit_import(self, caller: Caller, result: controller_pb2.ImportResult) -> None:
+        """Audits the import of a valid volume, also if it was interrupted."""
+        outcome = controller_pb2.ImportOutcome.Name(result.outcome).removeprefix("IMPORT_OUTCOME_")
+        interrupted = result.outcome == controller_pb2.IMPORT_OUTCOME_INTERRUPTED
+        try:
+            await self._audit(
+                caller,
+                "ImportBundle",
+                f"bundles/{result.set_id}",
+                f"volume {result.volume} of {result.volumes} of {result.exporter}: {outcome}, "
+                f"{result.events_applied} events applied, {result.events_repeated} were here, "
+                f"{len(result.payloads)} payloads",
+                reason=outcome if interrupted else "",
+            )
+        except (JournalError, LogError) as error:
+            if not interrupted:
+                raise
+            # The client is told why the import was interrupted. Most likely the log accepts no writes now.
+            _log.error(
+                "an import that was broken off is not on record",
+                extra={
+                    "set_id": result.set_id,
+                    "principal": caller.principal,
+                    "events_applied": result.events_applied,
+                    "error": str(error),
+                },
+            )
+
+    async def _audit(
+        self, caller: Caller, method: str, resource: str, message: str, *, reason: str = ""
+    ) -> None:
+        record = audit_pb2.AuditRecord(
+            principal=caller.principal,
+            action=f"souverix.v1.ControllerService/{method}",
+            resource=resource,
+            source=caller.source,
+            issued_by=caller.issued_by,
+            outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
+            reason=reason,
+            message=message,
+        )
+        journal = self._replica.journal()
+        await journal.submit(lambda p: write_audit(p, record, domain=self._own_domain))
+
+
+@contextlib.asynccontextmanager
+async def _alone(lock: asyncio.Lock, work: str) -> AsyncGenerator[None, None]:
+    """Runs the block while holding the lock. Raises `ServiceError` if the lock is taken or the disk fails."""
+    if lock.locked():
+        raise ServiceError(
+            grpc.StatusCode.RESOURCE_EXHAUSTED,
+            "BUNDLE_BUSY",
+            f"another {work} runs on this controller; try again when it is over",
+            retry_after_ms=5_000,
+        )
+    async with lock:
+        try:
+            yield
+        except OSError as error:
+            raise ServiceError(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "BUNDLE_STORAGE_FAILED",
+                f"the {work} failed on this controller's disk ({error.strerror or error}); it needs room for the "
+                "whole bundle below data_dir",
+            ) from error
+
+
+def _check_room(directory: Path, size_bytes: int) -> None:
+    """Checks that a disk has room for a bundle of this size, twice: exports copy the content once, and imports take it
+    out of the file. Raises `ServiceError`, `OSError`.
+    """
+    free_bytes = shutil.disk_usage(directory).free
+    if 2 * size_bytes > free_bytes:
+        raise ServiceError(
+            grpc.StatusCode.RESOURCE_EXHAUSTED,
+            "BUNDLE_NO_ROOM",
+            f"a bundle of {size_bytes} bytes needs twice as much space in {directory}, where {free_bytes} bytes are "
+            "free: make room, or leave payloads out of the bundle",
+        )
+
+
+def _name(manifest: bundle_pb2.Manifest, volume: int, volumes: int) -> str:
+    """Returns a file name that shows the exporter, the recipient and the volume number."""
+    part = f".{volume}-of-{volumes}" if volumes > 1 else ""
+    what = "audit" if manifest.audience == AUDITORS else f"to-{manifest.audience}"
+    return f"{manifest.exporter}-{what}-{manifest.counter}{part}.svxb"

@@ -1,0 +1,104 @@
+"""Records changes of links as `peer_link` events. `controller/fleet/connectivity/peer_links.py` decides them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+
+from controller.fleet.connectivity.peer_links import Contact, PeerChange, PeerLinks, PeerLinkState
+from controller.fleet.connectivity.spectrum import Thresholds
+from controller.fleet.facts import body_of, timestamp
+from controller.fleet.twin.hops import Hop, link_key
+from controller.replica.children import refused_children
+from controller.replica.journal import Journal
+from controller.replica.patient_commits import commit
+from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
+from controller.sync.links import Links
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+
+#: Seconds between two checks of the sessions. It is finer than any limit needs.
+LOOK_INTERVAL_S = 1.0
+
+
+class PeerLinkRecorder:
+    """Records the links of one replica while it is master."""
+
+    def __init__(self, replica: Replica, links: Links) -> None:
+        self._replica = replica
+        self._links = links
+        connectivity = replica.config.connectivity
+        self._default: Thresholds = connectivity
+        self._of_domain = {own.domain: own for own in connectivity.domains}
+
+    async def run(self, journal: Journal) -> None:
+        """Records changes until cancelled. The records of an earlier master stay valid until a change is found."""
+        watched = PeerLinks()
+        while True:
+            now_s = time.monotonic()
+            changes = [
+                (hop, change)
+                for hop in self._hops()
+                if (change := self._look(watched, hop, now_s)) is not None
+            ]
+            if changes:
+                await commit(journal, lambda p, changes=changes: self._write(p, changes))  # type: ignore[misc]
+            await asyncio.sleep(LOOK_INTERVAL_S)
+
+    def _hops(self) -> Iterator[Hop]:
+        """Yields all links: to the configured parent, and to children that are configured or have connected."""
+        config, table = self._replica.config, self._replica.state.authority
+        me = config.controller.id
+        if config.parent is not None:
+            yield Hop(me, config.parent.controller, config.controller.domain)
+        domains = {child.controller: child.domain for child in config.children}
+        refused = refused_children(config, self._replica.state)
+        for controller in sorted((domains.keys() | self._links.children.keys()) - refused.keys()):
+            domain = domains.get(controller) or table.domain_served_by(controller)
+            if domain is not None and table.path_of(domain) is not None:
+                yield Hop(me, controller, domain)
+
+    def _look(self, watched: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
+        if hop.far not in watched:
+            self._take_up(watched, hop, now_s)
+        driver = self._links.syncing().get(hop.far)
+        level = driver.session.last_level_ms is not None if driver is not None else None
+        contact = Contact(self._links.heard_s(hop.far), level)
+        limits = self._of_domain.get(hop.domain, self._default)
+        return watched.look(hop.far, contact, limits.autonomous_after_s, now_s)
+
+    def _take_up(self, watched: PeerLinks, hop: Hop, now_s: float) -> None:
+        """Loads the recorded state of a link. The peer was last heard when its last event was committed here."""
+        state = self._replica.state
+        link = body_of(state, link_key(hop))
+        heard_ms = max(
+            (
+                time_ms
+                for stream, held in state.streams.items()
+                if stream.origin.controller == hop.far
+                and (time_ms := held.index.time_ms_of(held.received)) is not None
+            ),
+            default=None,
+        )
+        recorded = PeerLinkState.UP
+        if link is not None and link.state == PeerLinkState.DOWN:
+            recorded = PeerLinkState.DOWN
+            heard_ms = max(heard_ms or 0, link.last_heard_time.ToMilliseconds())
+        heard_s = None if heard_ms is None else now_s - max(0, wall_clock_ms() - heard_ms) / 1000
+        watched.known(hop.far, recorded, heard_s, now_s)
+
+    def _write(self, proposal: Proposal, changes: list[tuple[Hop, PeerChange]]) -> None:
+        for hop, change in changes:
+            # Both times come from one clock at one moment. So their difference is a correct age, even if the clock is
+            # set later.
+            silence_ms = max(0, int((time.monotonic() - change.heard_s) * 1000))
+            link = facts_pb2.PeerLink(
+                state=facts_pb2.PeerLinkState.Name(change.state),
+                reason=change.reason,
+                evidence=change.evidence,
+                last_heard_time=timestamp(proposal.wall_ms - silence_ms),
+                time=timestamp(proposal.wall_ms),
+            )
+            proposal.write(*link_key(hop), link, principal=f"controller:{hop.near}")

@@ -1,0 +1,246 @@
+"""The federation work of a controller's master.
+
+It records conflicts, confirms writes that others made in its place, takes part in transfers of authority, and audits
+what it observed. What is due is decided in `federation/`, and follows from committed facts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+
+from controller.fleet import set_back
+from controller.fleet.pending_audit import PendingAudit
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from federation.events.identifiers import Identity, Key
+from federation.events.merge import WIN_EXPLANATIONS
+from federation.state.confirmations import confirm, confirmations_due
+from federation.state.conflicts import conflict_record, conflicts_due, win_reason_of
+from federation.state.deletions import lost_changes_due, show_lost_changes
+from federation.state.dropped_events import drops_due
+from federation.state.state import Applied
+from federation.state.timestamp_caps import admissions_due
+from federation.writes.proposal import Proposal
+from federation.writes.repair import reappend_overlooked
+from federation.writes.transfers import authority_key, claims_due, release_key, releases_due
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import audit_pb2, authority_pb2
+
+#: How often work that depends on clocks is checked, because no commit announces it. An idle peer reports its clock
+#: twice in this time.
+CLOCKS_S = 10.0
+
+#: Conflicts recorded in one commit, so that clients' writes can run in between.
+CONFLICTS_AT_ONCE = 64
+
+#: Audit entries of observed facts written at once, and the seconds between two such writes. So there are at most 20 per
+#: second. Each entry stands for all facts of its kind.
+OBSERVED_AT_ONCE = 20
+OBSERVED_INTERVAL_S = 1.0
+
+
+class FederationReconciler(Reconciler[str]):
+    """Each key is one kind of work.
+
+    Create it before the replica replays its log, so that facts without an audit entry are counted. `latest_ms` returns
+    the latest time that this controller's clock or a linked controller's clock shows, or None if none is linked.
+    """
+
+    def __init__(self, replica: Replica, latest_ms: Callable[[], int | None]) -> None:
+        super().__init__(replica)
+        self._latest_ms = latest_ms
+        self._own_domain = replica.config.controller.domain
+        self._pending_audit = PendingAudit(self.state)
+        replica.store.keep("untold", self._pending_audit)
+        self._next_observed_s = 0.0
+        #: `DroppedEvents.changes` when no record was due.
+        self._drops_told = 0
+        self._listening = contextlib.ExitStack()
+        self._listening.enter_context(replica.changes.listen(self._pending_audit.take_note))
+        self._work: dict[str, Callable[[], Outcome]] = {
+            "log set back": self._tell_set_back,
+            "dropped events": self._tell_drops,
+            "transfers": self._transfer,
+            "timestamp caps": self._cap_timestamps,
+            "overlooked writes": self._reappend_overlooked,
+            "conflicts": self._record_conflicts,
+            "lost changes": self._show_lost_changes,
+            "confirmations": self._confirm,
+            "observed facts": self._audit_observed,
+        }
+
+    def begin(self) -> None:
+        """Adds all kinds of work."""
+        for kind in self._work:
+            self.queue.add(kind)
+
+    def note(self, applied: Applied) -> None:
+        """Adds all kinds of work if a commit may have made one of them due."""
+        if (
+            applied.authority_changed
+            or self._pending_audit.untold
+            or self.state.conflicts.due
+            or self.state.lost_changes
+            or self.state.dropped.changes != self._drops_told
+            or self.state.confirmations.waiting
+            or self.state.reappending.overlooked
+            or admissions_due(self.state, self._own_domain)
+            or applied.of("authority_release")
+        ):
+            self.begin()
+
+    async def reconcile(self, key: str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        return self._work[key]()
+
+    # Transfers of authority.
+
+    def _transfer(self) -> Outcome:
+        is_due = releases_due(self.state, self.me) or claims_due(self.state, self.me)
+        return self._write_transfers if is_due else None
+
+    def _write_transfers(self, proposal: Proposal) -> None:
+        for release in releases_due(self.state, self.me):
+            proposal.write(*release_key(release.domain), release, principal=self.principal)
+            details = {"term": str(release.term)}
+            self._audit_transfer(proposal, "authority.released", release.domain, details)
+        for record in claims_due(self.state, self.me):
+            proposal.write(*authority_key(record.domain), record, principal=self.principal)
+            self._audit_transfer(proposal, "authority.transferred", record.domain, _named(record))
+
+    def _audit_transfer(
+        self, proposal: Proposal, action: str, domain: str, details: dict[str, str]
+    ) -> None:
+        record = audit_pb2.AuditRecord(action=action, resource=f"domains/{domain}", details=details)
+        self.audit(proposal, domain, record)
+
+    # Timestamps in the future.
+
+    def _caps_due(self) -> list[tuple[Key, facts_pb2.Admission]]:
+        return admissions_due(self.state, self._own_domain, self._latest_ms())
+
+    def _cap_timestamps(self) -> Outcome:
+        return self._write_caps if self._caps_due() else CLOCKS_S
+
+    def _write_caps(self, proposal: Proposal) -> None:
+        for key, record in self._caps_due():
+            proposal.write(*key, record, principal=self.principal)
+            if proposal.full:
+                return
+
+    # A log that was set back.
+
+    def _tell_set_back(self) -> Outcome:
+        me = Identity(self.me, self._own_domain, self.replica.incarnation)
+        return self._write_set_back if set_back.is_untold(self.state, me) else None
+
+    def _write_set_back(self, proposal: Proposal) -> None:
+        identity = proposal.identity
+        if not set_back.is_untold(self.state, identity):
+            return
+        key = set_back.key_of(identity.domain, identity.controller)
+        told = set_back.record_of(self.state, key, identity.incarnation, proposal.wall_ms)
+        proposal.write(*key, told, principal=self.principal)
+        record = audit_pb2.AuditRecord(
+            action="log.set_back",
+            resource=f"controllers/{self.me}",
+            message="the log was set back to an earlier copy, or exchanged; what peers hold of it comes back",
+            details={"incarnation": str(identity.incarnation)},
+        )
+        self.audit(proposal, identity.domain, record)
+
+    def _tell_drops(self) -> Outcome:
+        if any(drops_due(self.state, self._own_domain)):
+            return self._write_drops
+        self._drops_told = self.state.dropped.changes
+        return None
+
+    def _write_drops(self, proposal: Proposal) -> None:
+        for key, dropped in drops_due(self.state, self._own_domain):
+            proposal.write(*key, dropped, principal=self.principal)
+            self.audit(proposal, key.domain, _drops_audit(dropped))
+            if proposal.full:
+                return
+
+    def _reappend_overlooked(self) -> Outcome:
+        return reappend_overlooked if self.state.reappending.overlooked else None
+
+    # Conflicts.
+
+    def _record_conflicts(self) -> Outcome:
+        return self._write_conflicts if conflicts_due(self.state, self.me) else None
+
+    def _write_conflicts(self, proposal: Proposal) -> None:
+        for due in conflicts_due(self.state, self.me)[:CONFLICTS_AT_ONCE]:
+            stands = self.state.conflicts.open_keys.get(due.key) == due.conflict_id
+            record = conflict_record(due, self.state.rank, resolved=not stands)
+            subject = f"conflicts/{record.conflict_id}"
+            proposal.write(record.domain, subject, "conflict", record, principal=self.principal)
+            self.audit(proposal, record.domain, _conflict_audit(record))
+            if proposal.full:
+                return
+
+    # Confirmations of writes that were made in this controller's place.
+
+    def _show_lost_changes(self) -> Outcome:
+        return show_lost_changes if lost_changes_due(self.state, self.me) else None
+
+    def _confirm(self) -> Outcome:
+        return confirm if any(confirmations_due(self.state, self.me)) else None
+
+    # Observed facts.
+
+    def _audit_observed(self) -> Outcome:
+        if not self._pending_audit.untold:
+            return None
+        left_s = self._next_observed_s - time.monotonic()
+        if left_s > 0:
+            return left_s
+        self._next_observed_s = time.monotonic() + OBSERVED_INTERVAL_S
+        return self._write_observed
+
+    def _write_observed(self, proposal: Proposal) -> None:
+        for record in self._pending_audit.records(OBSERVED_AT_ONCE):
+            write_audit(proposal, record, domain=record.details["domain"])
+
+
+def _named(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
+    return {"master": record.master_of_record, "term": str(record.term), "reason": record.reason}
+
+
+def _drops_audit(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
+    resource = f"domains/{dropped.domain}"
+    if not dropped.count:
+        message = "all events that were dropped from the log have come back"
+        return audit_pb2.AuditRecord(action="events.returned", resource=resource, message=message)
+    named = {f"event.{n:02}": set_back.in_words(each) for n, each in enumerate(dropped.events, 1)}
+    return audit_pb2.AuditRecord(
+        action="events.dropped",
+        resource=resource,
+        reason="EVENTS_DROPPED",
+        message="events were dropped after a restore; they are lost unless their writer appends them again",
+        details={"count": set_back.count_in_words(dropped), **named},
+    )
+
+
+def _conflict_audit(record: facts_pb2.ConflictRecord) -> audit_pb2.AuditRecord:
+    winner = next((f"{s.controller}:{s.sequence}" for s in record.siblings if s.winner), "")
+    left_out = sum(1 for sibling in record.siblings if not sibling.event)
+    details = {
+        "conflict": record.conflict_id,
+        "aspect": record.aspect,
+        "siblings": str(len(record.siblings)),
+        "winner": winner,
+    }
+    if reason := win_reason_of(record.siblings):
+        details["why"] = WIN_EXPLANATIONS[reason]
+    if left_out:
+        details["values_left_out"] = str(left_out)
+    return audit_pb2.AuditRecord(
+        action="conflict.recorded",
+        resource=f"domains/{record.domain}/{record.subject}",
+        details=details,
+    )

@@ -1,0 +1,211 @@
+"""Signing keys: rotates this controller's key, revokes or grants keys of controllers below, and publishes successors of
+the root key. Root private keys are never needed here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from controller.auth.caller import Caller
+from controller.auth.methods import method_of
+from controller.auth.scope import NOT_KNOWN, root_of
+from controller.eventlog.errors import LogError
+from controller.features.peers.key_rotation import rotate
+from controller.fleet.facts import Facts
+from controller.fleet.twin.fields import check_id, check_text
+from controller.pki.root_of_trust import succession_key
+from controller.replica.writes import WriteContext
+from controller.rpc.services import Part
+from controller.rpc.writes import parent_of, write_as_parent
+from federation.errors import InvalidField, InvalidWrite, WrongState
+from federation.events.chain import key_id_of
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import StreamId
+from federation.rules.root_succession import Difference, RootChainRefused, check_chain
+from federation.writes.stream_revocation import (
+    Position,
+    domain_below,
+    new_key,
+    position_now,
+    seal_of,
+    streams_below,
+)
+from souverix.trust.errors import KeyUnreadable
+from souverix.v1 import signing_key_pb2
+
+
+class SigningKeyService(Part):
+    """The service of one replica."""
+
+    async def rotate_signing_key(
+        self, request: signing_key_pb2.RotateSigningKeyRequest, caller: Caller
+    ) -> signing_key_pb2.RotateSigningKeyResponse:
+        """Replaces this controller's signing key by the next one. Creates the next key if none is prepared."""
+        replica, keys = self._replica, self._replica.signer
+        journal = replica.journal()
+        me = replica.config.controller.id
+        reply = signing_key_pb2.RotateSigningKeyResponse(controller=me, old_key_id=keys.key_id)
+        if replica.barred:
+            raise WrongState(
+                f"{me} may sign nothing with the key it has ({replica.barred}), so it cannot name another; its parent "
+                "grants it one (souverixctl federation grant-key)",
+                why=replica.barred,
+            )
+        try:
+            if request.validate_only:
+                await asyncio.to_thread(keys.look)
+                if keys.next is not None:
+                    reply.key_id, reply.public_key = keys.next.key_id, keys.next.public_key
+                return reply
+            await asyncio.to_thread(keys.prepare)
+        except (OSError, KeyUnreadable) as error:
+            raise WrongState(f"the file of the next signing key cannot be used: {error}") from error
+        await rotate(replica, journal, caller.principal, caller.source)
+        reply.key_id, reply.public_key = keys.key_id, keys.public_key
+        return reply
+
+    async def revoke_controller(
+        self, request: signing_key_pb2.RevokeControllerRequest, caller: Caller
+    ) -> signing_key_pb2.RevokeControllerResponse:
+        """Revokes the streams of a controller below, and grants it a new key if the request has one."""
+        state, controller = self._state, request.controller
+        domain = self._domain_of(request, caller)
+        subject = f"controllers/{controller}"
+        positions = await self._positions(domain, request)
+
+        def decide(draft: WriteContext) -> None:
+            sealed = seal_of(state, controller, domain, positions, request.reason)
+            draft.write(domain, subject, "stream_sealed", sealed)
+            if request.public_key:
+                first = sealed.incarnation + 1
+                grant = new_key(state, controller, domain, request.public_key, first)
+                draft.write(domain, subject, "key_grant", grant)
+
+        received = sum(state.streams[stream].received for stream in positions)
+        voided = received - sum(last for last, _ in positions.values())
+
+        def show(_: Facts, reply: signing_key_pb2.RevokeControllerResponse) -> None:
+            reply.stream_count = sum(last > 0 for last, _ in positions.values())
+            reply.voided_event_count = voided
+
+        parent, resource = parent_of(state, domain), f"domains/{domain}/{subject}"
+        return await write_as_parent(self._replica, request, caller, parent, resource, decide, show)
+
+    async def grant_signing_key(
+        self, request: signing_key_pb2.GrantSigningKeyRequest, caller: Caller
+    ) -> signing_key_pb2.GrantSigningKeyResponse:
+        """Grants a key to a controller below."""
+        domain = self._domain_of(request, caller)
+        subject = f"controllers/{request.controller}"
+
+        def decide(draft: WriteContext) -> None:
+            grant = new_key(self._state, request.controller, domain, request.public_key)
+            draft.write(domain, subject, "key_grant", grant)
+
+        def show(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
+            reply.key_id = key_id_of(request.public_key)
+
+        parent, resource = parent_of(self._state, domain), f"domains/{domain}/{subject}"
+        return await write_as_parent(self._replica, request, caller, parent, resource, decide, show)
+
+    async def get_root_chain(
+        self, request: signing_key_pb2.GetRootChainRequest, caller: Caller
+    ) -> signing_key_pb2.GetRootChainResponse:
+        """Returns the root key configured at this replica, and its chain of successors."""
+        roots = self._state.keys.roots
+        return signing_key_pb2.GetRootChainResponse(
+            configured_public_key=roots.root_key,
+            current_public_key=roots.current,
+            chain=signing_key_pb2.RootChain(successions=roots.successions),
+            genesis_hash=roots.genesis_hash,
+        )
+
+    async def publish_root_chain(
+        self, request: signing_key_pb2.PublishRootChainRequest, caller: Caller
+    ) -> signing_key_pb2.PublishRootChainResponse:
+        """Publishes the successors in a chain that are not published yet."""
+        domain = root_of(self._state, self._replica.config.controller.domain)
+        published_count = 0
+
+        def decide(draft: WriteContext) -> None:
+            nonlocal published_count
+            self._check_chain(request.chain.successions)
+            key = succession_key(domain)
+            newest = draft.proposal.winner(key)
+            new = request.chain.successions[newest.body().number if newest is not None else 0 :]
+            for succession in new:
+                draft.write(*key, succession)
+            published_count = len(new)
+
+        def show(_: Facts, reply: signing_key_pb2.PublishRootChainResponse) -> None:
+            reply.published_count = published_count
+
+        return await write_as_parent(
+            self._replica, request, caller, domain, f"domains/{domain}", decide, show
+        )
+
+    def _check_chain(self, given: Sequence[signing_key_pb2.RootSuccession]) -> None:
+        """Refuses a chain that others would quarantine with all that follows. Raises `InvalidWrite`, `WrongState`."""
+        if not given:
+            raise InvalidField("chain", "is required: at least one succession")
+        roots = self._state.keys.roots
+        try:
+            check_chain(roots.verifier, given)
+        except RootChainRefused as error:
+            raise InvalidWrite(str(error), field="chain", why=error.objection.value) from error
+        difference = roots.difference(given)
+        if difference is Difference.FORKED:
+            raise WrongState(
+                "the chain names another root after one that is known here than the chain in force, which ends with "
+                f"root {key_id_of(roots.current)}; what was published is not taken back",
+                field="chain",
+            )
+        if difference is not None:
+            raise InvalidWrite(
+                "the chain is of another federation: its genesis or its roots are not those known here",
+                field="chain",
+            )
+
+    def _domain_of(
+        self,
+        request: signing_key_pb2.RevokeControllerRequest | signing_key_pb2.GrantSigningKeyRequest,
+        caller: Caller,
+    ) -> str:
+        """Returns the domain that the controller in a request serves. Raises core errors."""
+        check_id(request.controller, "controller")
+        check_text(request.reason, "reason")
+        state, controller = self._state, request.controller
+        served = state.authority.domain_served_by(controller) or state.keys.domain_of(controller)
+        self._replica.gate.check_domain(method_of(request), caller, served or NOT_KNOWN)
+        return domain_below(state, root_of(state, self._own_domain), controller)
+
+    async def _positions(
+        self, domain: str, request: signing_key_pb2.RevokeControllerRequest
+    ) -> dict[StreamId, Position]:
+        """Returns the last event of each stream that stays valid: the last valid one here, or before a given time."""
+        since_ms = request.void_since.ToMilliseconds() if request.HasField("void_since") else None
+        if since_ms is not None and since_ms <= 0:
+            raise InvalidWrite(
+                "void_since is before 1970; leave it out to void nothing that is in effect"
+            )
+        positions: dict[StreamId, Position] = {}
+        for stream in streams_below(self._state, request.controller, domain):
+            held = self._state.streams[stream]
+            positions[stream] = position_now(held)
+            if since_ms is not None:
+                before = held.index.last_before(since_ms)
+                if before < positions[stream][0]:
+                    positions[stream] = (before, await self._chain_hash(stream, before))
+        return positions
+
+    async def _chain_hash(self, stream: StreamId, last: int) -> bytes:
+        """Returns the chain hash after the last event of a run, read from the log. Raises `LogError`."""
+        if last == 0:
+            return b""
+        offset = self._state.streams[stream].index.offset_of(last)
+        commits = await self._replica.read_commits(offset, 1) if offset is not None else []
+        for run in commits[0].runs if commits else ():
+            if run.seal.sequence == last and stream_from_message(run.stream) == stream:
+                return run.seal.chain_hash
+        raise LogError(f"event {last} of {stream} is not where the index says")

@@ -1,0 +1,179 @@
+"""Events that were received but have no effect: lists them, and records a decision to accept or discard them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.auth.caller import Caller
+from controller.auth.methods import method_of
+from controller.fleet.facts import optional_timestamp, timestamp
+from controller.fleet.twin.fields import check_domain_filter, check_text
+from controller.replica.writes import WriteContext
+from controller.rpc.paging import listed
+from controller.rpc.services import Part
+from controller.rpc.writes import parent_of, write_as_parent
+from federation.errors import InvalidField, NotFound, WrongState
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import StreamId
+from federation.rules.bounds import CHAIN_CONTRADICTED, STREAM_SEALED
+from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
+from federation.rules.streams import StreamState
+from federation.state.state import State
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import controller_pb2
+
+#: Reasons for which an operator may accept the events. Only the signing key is in doubt, not the content.
+ACCEPTABLE = frozenset({KEY_UNKNOWN, KEY_NOT_VALID, KEY_SUPERSEDED})
+
+#: Reasons that are already a final decision.
+DECIDED = frozenset({STREAM_SEALED, CHAIN_CONTRADICTED})
+
+#: Hexadecimal digits of the chain hash in a name. Enough to tell apart two batches of one stream with the same end.
+NAME_DIGITS = 16
+
+
+class UnappliedBatchMethods(Part):
+    """The methods of one replica."""
+
+    async def list_unapplied_batches(
+        self, request: controller_pb2.ListUnappliedBatchesRequest, caller: Caller
+    ) -> controller_pb2.ListUnappliedBatchesResponse:
+        """Returns a page of unapplied batches."""
+        check_domain_filter(request.domain)
+        found = {
+            batch.name: batch
+            for batch in unapplied_batches(self._state)
+            if request.domain in ("", batch.stream.domain)
+        }
+        return listed(request, sorted(found), found.get)
+
+    async def decide_unapplied_batch(
+        self, request: controller_pb2.DecideUnappliedBatchRequest, caller: Caller
+    ) -> controller_pb2.DecideUnappliedBatchResponse:
+        """Accepts or discards the events, as the master-of-record of the parent domain."""
+        check_text(request.reason, "reason")
+        if not request.reason:
+            raise InvalidField("reason", "is required: it is what the audit log will say")
+        domain = _domain_in(request.name)
+        self._replica.gate.check_domain(method_of(request), caller, domain)
+
+        def decide(draft: WriteContext) -> None:
+            batch = _named(self._state, request.name)
+            _check_decision(batch, request.decision)
+            stream = batch.stream
+            decision = facts_pb2.UnappliedBatchDecision(
+                controller=stream.controller,
+                domain=domain,
+                incarnation=stream.incarnation,
+                lane=stream.lane,
+                first_sequence=batch.first_sequence,
+                last_sequence=batch.last_sequence,
+                chain_hash=bytes.fromhex(batch.chain_hash),
+                decision=request.decision,
+                reason=request.reason,
+            )
+            subject = batch.name.replace("unapplied/", "runs/", 1)
+            draft.write(domain, subject, "run_decision", decision)
+
+        parent, resource = parent_of(self._state, domain), f"domains/{domain}/{request.name}"
+        return await write_as_parent(self._replica, request, caller, parent, resource, decide)
+
+
+def unapplied_batches(state: State) -> Iterator[controller_pb2.UnappliedBatch]:
+    """Yields all unapplied batches. What waits in one stream is one batch: a decision applies to all of it."""
+    for stream, held in state.streams.items():
+        if held.applied < held.received:
+            yield _waiting(stream, held)
+    for stream, refused in state.evidence.items():
+        for chain_hash, run in refused.items():
+            if not run.discarded:
+                yield _batch(
+                    stream,
+                    run.first_sequence,
+                    run.last_sequence,
+                    chain_hash,
+                    state=controller_pb2.BATCH_STATE_REFUSED,
+                    reason=run.reason,
+                    size_bytes=run.size_bytes,
+                    peer=run.peer,
+                    receive_time=timestamp(run.time_ms),
+                    offset=run.offset,
+                )
+
+
+def _waiting(stream: StreamId, held: StreamState) -> controller_pb2.UnappliedBatch:
+    if not held.waiting:
+        state = controller_pb2.BATCH_STATE_VOID
+    elif held.quarantine_reason:
+        state = controller_pb2.BATCH_STATE_QUARANTINED
+    else:
+        state = controller_pb2.BATCH_STATE_PENDING
+    first = held.applied + 1
+    return _batch(
+        stream,
+        first,
+        held.received,
+        held.chain_hash,
+        state=state,
+        reason=held.quarantine_reason or held.waiting_reason,
+        size_bytes=held.waiting_bytes,
+        receive_time=optional_timestamp(held.index.time_ms_of(first)),
+        offset=held.index.offset_of(first) or 0,
+    )
+
+
+def _batch(
+    stream: StreamId, first: int, last: int, chain_hash: bytes, **fields: object
+) -> controller_pb2.UnappliedBatch:
+    origin, digits = stream.origin, chain_hash.hex()[:NAME_DIGITS]
+    return controller_pb2.UnappliedBatch(
+        name=f"unapplied/{stream.domain}/{origin.controller}/{origin.incarnation}/{stream.lane.name.lower()}/{last}/"
+        f"{digits}",
+        stream=stream_to_message(stream),
+        first_sequence=first,
+        last_sequence=last,
+        chain_hash=chain_hash.hex(),
+        **fields,  # type: ignore[arg-type]
+    )
+
+
+def _check_decision(batch: controller_pb2.UnappliedBatch, decision: int) -> None:
+    if decision not in (
+        controller_pb2.BATCH_DECISION_ACCEPT,
+        controller_pb2.BATCH_DECISION_DISCARD,
+    ):
+        raise InvalidField("decision", "is required: accept or discard")
+    if batch.reason in DECIDED:
+        raise WrongState(
+            f"{batch.name} is void since its stream was revoked ({batch.reason}); there is nothing left to decide",
+            name=batch.name,
+        )
+    if decision == controller_pb2.BATCH_DECISION_ACCEPT and (
+        batch.state == controller_pb2.BATCH_STATE_REFUSED or batch.reason not in ACCEPTABLE
+    ):
+        raise WrongState(
+            f"{batch.name} cannot be accepted, because its content is in doubt and not only its key ({batch.reason}); "
+            "it takes effect by itself once what it lacks arrives, or it can be discarded",
+            name=batch.name,
+        )
+
+
+def _named(state: State, name: str) -> controller_pb2.UnappliedBatch:
+    for batch in unapplied_batches(state):
+        if batch.name == name:
+            return batch
+    raise NotFound(
+        f"no unapplied batch is named {name[:200]!r}; it took effect, or more events came since: list again",
+        field="name",
+    )
+
+
+def _domain_in(name: str) -> str:
+    parts = name.split("/")
+    if len(parts) != 7 or parts[0] != "unapplied":
+        raise InvalidField(
+            "name",
+            "must be one that ListUnappliedBatches returned: "
+            "unapplied/DOMAIN/CONTROLLER/INCARNATION/LANE/LAST/HASH",
+        )
+    return parts[1]

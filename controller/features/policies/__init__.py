@@ -1,0 +1,1 @@
+"""Policies: desired state for groups of nodes."""

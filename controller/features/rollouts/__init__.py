@@ -1,0 +1,1 @@
+"""Rollouts: staged changes of many nodes."""

@@ -1,0 +1,178 @@
+"""The places of one domain in the budgets of a rollout: from whom it got them, and to whom it gave them.
+
+`budget.py` divides them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from controller.features.rollouts.budget import Account, Ledger, settle
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import rollout_pb2
+
+#: The budget if none is declared.
+DEFAULT_BUDGET: Final = rollout_pb2.RolloutTokens(unavailable=10, failures=10)
+
+#: The fields of `RolloutWaveCounts` that count nodes. Each node is in one of them.
+NODE_STATES: Final = (
+    "ready", "deferred", "updating", "soaking", "succeeded", "failed", "silent", "stuck",
+)  # fmt: skip
+
+_BUDGETS: Final = ("unavailable", "failures")
+
+
+@dataclass(frozen=True, slots=True)
+class Rollout:
+    """A rollout as one domain sees it."""
+
+    spec: rollout_pb2.RolloutSpec
+    order: facts_pb2.RolloutOrder
+    #: The record of the domain that declares it. None: there is none yet, or it is this domain.
+    top: facts_pb2.RolloutRun | None
+    #: The record of the domain above. None: this domain declares the rollout.
+    above: facts_pb2.RolloutRun | None
+    #: The records of the domains below.
+    below: Sequence[facts_pb2.RolloutRun]
+    #: Number of domains below, with or without a record.
+    domains_below: int
+    #: Why it must be approved before it goes on in this domain. Empty: it need not.
+    missing_approval: str = ""
+    #: Why nodes of a domain below wait for an approval. Empty: none do, or this domain does not declare the rollout.
+    missing_approval_below: str = ""
+
+
+def budget_of(spec: rollout_pb2.RolloutSpec) -> rollout_pb2.RolloutTokens:
+    """Returns the whole budget of a rollout."""
+    return rollout_pb2.RolloutTokens(
+        unavailable=spec.max_unavailable or DEFAULT_BUDGET.unavailable,
+        failures=spec.max_failures or DEFAULT_BUDGET.failures,
+    )
+
+
+def places_taken(waves: Iterable[rollout_pb2.RolloutWaveCounts]) -> rollout_pb2.RolloutTokens:
+    """Returns the places that the nodes of all waves take."""
+    taken = rollout_pb2.RolloutTokens()
+    for wave in waves:
+        unavailable = wave.updating + wave.soaking + wave.silent + wave.stuck
+        taken.unavailable += unavailable
+        taken.failures += unavailable + wave.failed
+    return taken
+
+
+def added(tokens: Iterable[rollout_pb2.RolloutTokens]) -> rollout_pb2.RolloutTokens:
+    """Adds up places, each budget by itself."""
+    total = rollout_pb2.RolloutTokens()
+    for each in tokens:
+        total.unavailable += each.unavailable
+        total.failures += each.failures
+    return total
+
+
+def settle_places(
+    run: facts_pb2.RolloutRun, rollout: Rollout, used: rollout_pb2.RolloutTokens, ready: int
+) -> int:
+    """Divides both budgets, and notes it in `run`. Returns the number of nodes that may begin."""
+    _hear(run, rollout)
+    budget, is_top = budget_of(rollout.spec), rollout.above is None
+    # A node needs a place in both budgets. Who has no place for an unavailable node needs none for a failed one: two
+    # domains would else wait for each other, each with one half.
+    wanted, given = ready, dict[str, int]()
+    for name in _BUDGETS:
+        in_use = getattr(used, name) + sum(getattr(b.uncovered, name) for b in rollout.below)
+        if is_top:
+            # Places that a former holder gave away are still in use, as far as this is known.
+            in_use += sum(
+                _account(account, name).held
+                for below in rollout.below
+                for holder, account in below.above.items()
+                if holder != run.holder
+            )
+        # Maps of messages have no fixed order, and the order decides who returns places first.
+        ledger = Ledger(
+            getattr(budget, name) if is_top else 0,
+            {holder: _account(each, name) for holder, each in sorted(run.above.items())},
+            {holder: _account(each, name) for holder, each in run.below.items()},
+        )
+        lacking = {
+            below.holder: _lacking(run, below, name) + given.get(below.holder, 0)
+            for below in rollout.below
+        }
+        settled = settle(ledger, in_use, wanted, lacking)
+        setattr(run.lacking, name, settled.lacking)
+        setattr(run.uncovered, name, settled.uncovered)
+        for accounts, changed in (
+            (run.above, settled.ledger.above),
+            (run.below, settled.ledger.below),
+        ):
+            for holder, account in changed.items():
+                setattr(accounts[holder].granted, name, account.granted)
+                setattr(accounts[holder].returned, name, account.returned)
+        wanted = settled.available
+        given = {
+            holder: account.granted - ledger.below.get(holder, Account()).granted
+            for holder, account in settled.ledger.below.items()
+        }
+    return wanted
+
+
+def _lacking(run: facts_pb2.RolloutRun, below: facts_pb2.RolloutRun, name: str) -> int:
+    """Returns the places that a domain below lacks, without those that were given and are not heard of there yet."""
+    given = _account(run.below[below.holder], name).granted
+    heard = _account(below.above[run.holder], name).granted if run.holder in below.above else 0
+    lacking: int = getattr(below.lacking, name)
+    return max(0, lacking - (given - heard))
+
+
+def _hear(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
+    """Takes over what the neighbours decide: the holder above gives places, those below return them."""
+    above = rollout.above
+    if above is not None and run.holder in above.below:
+        _raise(run.above[above.holder].granted, above.below[run.holder].granted)
+    for below in rollout.below:
+        if run.holder in below.above:
+            _raise(run.below[below.holder].returned, below.above[run.holder].returned)
+
+
+def _raise(total: rollout_pb2.RolloutTokens, told: rollout_pb2.RolloutTokens) -> None:
+    """Raises totals to those that were told. What was told may be old."""
+    for name in _BUDGETS:
+        setattr(total, name, max(getattr(total, name), getattr(told, name)))
+
+
+def _account(account: facts_pb2.RolloutAccount, name: str) -> Account:
+    return Account(getattr(account.granted, name), getattr(account.returned, name))
+
+
+def write_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
+    """Gives up the places of holders that no longer serve their domains. Only a person's action allows this."""
+    serving = {each.holder for each in rollout.below}
+    for holder in set(run.below) - serving:
+        run.below[holder].is_written_off = True
+    for holder in _former(run, rollout.above):
+        del run.above[holder]
+
+
+def free_written_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
+    """Frees written-off places when the domains below have given up theirs. Otherwise both could use them."""
+    order = run.followed_order
+    settled = {
+        each.holder.partition("/")[0]: each.settled_order == order and not _former(each, run)
+        for each in rollout.below
+    }
+    for holder, account in list(run.below.items()):
+        if account.is_written_off and settled.get(holder.partition("/")[0], True):
+            del run.below[holder]
+    is_settled = (
+        all(settled.values())
+        and not any(account.is_written_off for account in run.below.values())
+        and not _former(run, rollout.above)
+    )
+    run.settled_order = order if is_settled else 0
+
+
+def _former(run: facts_pb2.RolloutRun, above: facts_pb2.RolloutRun | None) -> set[str]:
+    """Returns the holders that gave places to a domain, and do not serve the domain above any more."""
+    return set(run.above) - {above.holder if above is not None else ""}

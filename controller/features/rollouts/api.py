@@ -1,0 +1,106 @@
+"""RolloutService: declares rollouts, and lets people steer them. `rollout_reports.py` plans and explains them.
+
+`controller/features/rollouts/reconciler.py` carries them out.
+"""
+
+from __future__ import annotations
+
+from controller.auth.caller import Caller
+from controller.features.rollouts.accounts import budget_of, places_taken
+from controller.features.rollouts.nodes import check_filters
+from controller.features.rollouts.run import Run
+from controller.fleet.command.issuing import check_action
+from controller.fleet.facts import Facts, body_of
+from controller.fleet.resource import ResourceKind
+from controller.fleet.rollout.demands import declaration_of, demands_along, missing_approval
+from controller.fleet.rollout.orders import approved, declared
+from controller.fleet.twin.fields import accept_desired_state, check_size, check_text
+from controller.replica.writes import WriteContext
+from controller.rpc.resources import ResourceMethods
+from federation.errors import InvalidField
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2, rollout_pb2
+
+#: Most waves of a rollout. People plan with fewer than ten.
+MAX_WAVES = 32
+
+
+class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
+    """The rollouts of one replica."""
+
+    kind = ResourceKind(rollout_pb2.Rollout, "rollouts", "rollout", "rollout_run")
+
+    def check(self, spec: rollout_pb2.RolloutSpec) -> None:
+        """Checks a rollout, and sets the hash of its configuration. Raises `InvalidWrite`, which names the field."""
+        check_size(spec, "spec")
+        check_text(spec.display_name, "spec.display_name")
+        check_text(spec.override_constraints, "spec.override_constraints")
+        what = spec.target != node_pb2.DesiredState(), bool(spec.undoes), spec.HasField("action")
+        if sum(what) != 1:
+            raise InvalidField(
+                "spec.target", "or spec.undoes or spec.action is required, and only one"
+            )
+        if spec.HasField("action"):
+            check_action(spec.action)
+        if spec.undoes:
+            self.kind.named(spec.undoes)
+        accept_desired_state(spec.target, "spec.target")
+        if spec.target.HasField("constraints"):
+            raise InvalidField("spec.target.constraints", "cannot be rolled out")
+        if len(spec.waves) > MAX_WAVES:
+            raise InvalidField("spec.waves", f"holds more than {MAX_WAVES} waves")
+        if any(wave.percent > 100 for wave in spec.waves):
+            raise InvalidField("spec.waves.percent", "must be at most 100")
+        for name in ("soak_time", "node_timeout"):
+            if getattr(spec, name).ToNanoseconds() < 0:
+                raise InvalidField(f"spec.{name}", "must not be negative")
+        check_filters(spec)
+
+    def complete(self, resource: rollout_pb2.Rollout, facts: Facts, subject: str) -> None:
+        """Fills in how far the rollout is."""
+        resource.budget.CopyFrom(budget_of(resource.spec))
+        run = body_of(facts, Run(resource.domain, resource.domain, subject).key_in(resource.domain))
+        rollout = declaration_of(facts, resource.domain, subject)
+        resource.approver = rollout.revision.approver
+        resource.awaits_approval = any(
+            missing_approval(facts, rollout, domain)
+            for domain in (rollout.owner, *demands_along(facts, rollout.owner, rollout.spec))
+        )
+        if run is None or run.target != declared(resource.spec, rollout.order):
+            return
+        resource.state, resource.reason = run.state, run.reason
+        resource.released_waves = run.released_waves
+        resource.state_time.CopyFrom(run.state_time)
+        resource.waves.extend(run.waves)
+        resource.used.CopyFrom(places_taken(run.waves))
+
+    async def control_rollout(
+        self, request: rollout_pb2.ControlRolloutRequest, caller: Caller
+    ) -> rollout_pb2.ControlRolloutResponse:
+        """Notes what a person wants. The reconciler of the domain follows it."""
+        domain, subject = self.kind.named(request.name)
+        check_text(request.reason, "reason")
+        if not request.action:
+            raise InvalidField("action", "is required")
+
+        def decide(draft: WriteContext) -> None:
+            self._present(draft.proposal, domain, subject, request.etag)
+            held = declaration_of(draft.proposal, domain, subject)
+            order = facts_pb2.RolloutOrder(
+                action=held.order.action,
+                reason=held.order.reason,
+                number=held.order.number,
+                target_time=held.order.target_time,
+                revision=held.revision,
+            )
+            if request.action == rollout_pb2.ROLLOUT_ACTION_APPROVE:
+                order.revision.CopyFrom(approved(held.revision, caller.principal))
+            else:
+                order.action, order.reason = request.action, request.reason
+                order.number += 1
+            draft.write(domain, subject, "rollout_order", order)
+
+        reply: rollout_pb2.ControlRolloutResponse = await self.write(
+            request, caller, domain, subject, decide
+        )
+        return reply

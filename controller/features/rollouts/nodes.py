@@ -1,0 +1,249 @@
+"""Sorts the nodes of one domain into the waves of a rollout, by what has become of them."""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from controller.features.rollouts.run import Own
+from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.lifecycle.stages import LEFT_AS_IT_IS
+from controller.fleet.rollout.attempts import HELD, IN_PROGRESS, MAY_FAIL, UNAVAILABLE, State
+from controller.fleet.rollout.orders import target_of
+from controller.fleet.twin.change_rules import Level, allowed_span, judge_levels, least_battery_pct
+from controller.readmodel.filter import Filter, all_of, compile_filter
+from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2, rollout_pb2
+
+#: The field of `RolloutWaveCounts` for each state of an attempt.
+_COUNTED_AS: Final[Mapping[int, str]] = {
+    State.UPDATING: "updating",
+    State.SOAKING: "soaking",
+    State.SUCCEEDED: "succeeded",
+    State.FAILED: "failed",
+    State.SILENT: "silent",
+    State.STUCK: "stuck",
+}
+
+#: Nodes whose updates are decided together. With fewer, each costs more time.
+MAX_BEGUN: Final = 128
+
+#: Modes in which a node is linked.
+_LINKED: Final = (Mode.LIVE, Mode.DELAYED)
+
+
+class RolloutNodes:
+    """The nodes of one domain, as one rollout sees them. Raises `InvalidWrite` for a filter that cannot be read."""
+
+    def __init__(self, domain: str, name: str, spec: rollout_pb2.RolloutSpec, target: str) -> None:
+        #: From `declared`.
+        self.target = target
+        self._digest = target_of(spec)
+        self._domain = domain
+        self._name = name
+        self.spec = spec
+        self._fits = _filter_of(spec.node_filter)
+        self._condition = _filter_of(spec.condition)
+        self._waves = [_filter_of(wave.node_filter) for wave in spec.waves]
+        #: The attempts of this rollout, whatever their target: wave, state, and whether it is the present target.
+        self._attempts: dict[str, tuple[int, int, bool]] = {}
+        #: How many of them are equal. A large domain is counted twice a second, and must not be read for it.
+        self._counts: Counter[tuple[int, int, bool]] = Counter()
+        #: Nodes that do not begin again: they got this target or a later one, or refuse it.
+        self._settled: set[str] = set()
+        #: Nodes that an earlier target of this rollout left unhealthy or silent.
+        self._held: set[str] = set()
+        #: Nodes whose last update is the one that this rollout undoes, or was made by it.
+        self._undone: set[str] = set()
+        #: Nodes that another rollout is updating.
+        self._busy: set[str] = set()
+        #: The last rows of `_shares`, and their numbers.
+        self._shared = np.empty(0, np.int64), np.empty(0, np.int64)
+
+    def note(self, node_id: str, attempt: facts_pb2.RolloutAttempt) -> None:
+        """Notes the last attempt of a node, which may belong to another rollout."""
+        self.forget(node_id)
+        state, is_own = int(attempt.state), attempt.rollout == self._name
+        is_current = is_own and attempt.target == self.target
+        if is_own:
+            # There may be fewer waves now.
+            wave = min(attempt.wave, len(self._waves))
+            known = self._attempts[node_id] = (wave, state, is_current)
+            self._counts[known] += 1
+            if not is_current and state in HELD:
+                self._held.add(node_id)
+        elif state in IN_PROGRESS:
+            self._busy.add(node_id)
+        if is_own or attempt.rollout == self.spec.undoes:
+            self._undone.add(node_id)
+        # The last declaration wins, or two rollouts would update the same nodes for ever.
+        is_alike = bool(attempt.command_id) == self.spec.HasField("action")
+        latest = attempt.target if is_alike else attempt.other_target
+        has_place = is_own and state in UNAVAILABLE
+        if latest >= self.target or has_place or self._digest in attempt.refused_targets:
+            self._settled.add(node_id)
+
+    def forget(self, node_id: str) -> None:
+        """Notes that a node has left the domain. It takes no place any more."""
+        self._settled.discard(node_id)
+        self._undone.discard(node_id)
+        self._busy.discard(node_id)
+        self._held.discard(node_id)
+        known = self._attempts.pop(node_id, None)
+        if known is not None:
+            self._counts[known] -= 1
+
+    def count(self, at: Snapshot, above: Sequence[Level], others: Iterable[str] = ()) -> Own:
+        """Returns how far the nodes are, and the first `MAX_BEGUN` that can begin now. `above` is from
+        `levels_for`. Nodes that match a filter in `others` are left out.
+        """
+        rows, waves = self._sorted(at, others)
+        is_able = self._can_begin(at, rows, above)
+        is_open = ~self._rows_of(at, self._settled)[rows]
+        is_held = self._rows_of(at, self._held)[rows]
+        size = len(self.spec.waves) + 1
+        ready, deferred, again = (
+            np.bincount(waves[mask], minlength=size)
+            for mask in (is_open & is_able, (is_open | is_held) & ~is_able, is_held & is_able)
+        )
+        states: Counter[tuple[int, int]] = Counter()
+        for (wave, state, is_current), number in self._counts.items():
+            if is_current or state in IN_PROGRESS:
+                states[wave, state if is_current else State.UPDATING] += number
+        counts = []
+        for wave in range(size):
+            found = {field: states[wave, state] for state, field in _COUNTED_AS.items()}
+            found["updating"] += int(again[wave])
+            counts.append(
+                rollout_pb2.RolloutWaveCounts(
+                    ready=int(ready[wave]),
+                    deferred=int(deferred[wave]),
+                    succeeded_domains=int(found["succeeded"] > 0),
+                    **found,
+                )
+            )
+        used = rollout_pb2.RolloutTokens(
+            unavailable=sum(
+                number for (_, state, _), number in self._counts.items() if state in UNAVAILABLE
+            ),
+            failures=sum(
+                number
+                for (_, state, is_current), number in self._counts.items()
+                if state in (MAY_FAIL if is_current else UNAVAILABLE)
+            ),
+        )
+        first = np.flatnonzero(is_open & is_able)
+        first = first[np.argsort(waves[first], kind="stable")]
+        able, held = (
+            [
+                (at.columns.ids.id_of(row), wave)
+                for row, wave in zip(rows[which].tolist(), waves[which].tolist(), strict=True)
+            ]
+            for which in (first[:MAX_BEGUN], np.flatnonzero(is_held & is_able)[:MAX_BEGUN])
+        )
+        return Own(counts, used, able, held)
+
+    def update_s(self, at: Snapshot) -> list[float]:
+        """Returns for each wave how long the updates of its nodes take, one after the other."""
+        rows, waves = self._sorted(at)
+        usual_s = at.column("usual_update_s", rows)
+        added: list[float] = np.bincount(
+            waves, weights=usual_s, minlength=len(self.spec.waves) + 1
+        ).tolist()
+        return added
+
+    def not_updated(self, at: Snapshot, above: Sequence[Level]) -> Iterator[tuple[str, int, str]]:
+        """Yields the nodes without an update that has ended well: id, wave and a field of `RolloutWaveCounts`.
+
+        `above` is as for `count`.
+        """
+        for node_id, (wave, state, is_current) in self._attempts.items():
+            if is_current and state != State.SUCCEEDED:
+                yield node_id, wave, _COUNTED_AS[state]
+        rows, waves = self._sorted(at)
+        is_open = ~self._rows_of(at, self._settled)[rows]
+        is_ready = self._can_begin(at, rows, above)
+        for row, wave, ready in zip(
+            rows[is_open].tolist(), waves[is_open].tolist(), is_ready[is_open].tolist(), strict=True
+        ):
+            yield at.columns.ids.id_of(row), wave, "ready" if ready else "deferred"
+
+    def _sorted(
+        self, at: Snapshot, others: Iterable[str] = ()
+    ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+        """Returns the rows of the rollout's nodes, and the wave of each."""
+        mask = at.columns.in_domains({self._domain}) & self._fits(at, ALL_ROWS)
+        for text in others:
+            mask &= ~_filter_of(text)(at, ALL_ROWS)
+        if self.spec.undoes:
+            mask &= self._rows_of(at, self._undone)
+        rows = np.flatnonzero(mask)
+        waves = np.full(len(rows), len(self._waves))
+        for number in reversed(range(len(self._waves))):
+            fits = self._waves[number](at, rows)
+            percent = self.spec.waves[number].percent
+            if percent:
+                fits &= self._shares(at, rows) < percent
+            waves[fits] = number
+        return rows, waves
+
+    def _rows_of(self, at: Snapshot, nodes: set[str]) -> npt.NDArray[np.bool_]:
+        """Returns a mask of all rows that is true for some nodes."""
+        mask = np.zeros(len(at.columns), np.bool_)
+        mask[at.columns.ids.rows_of(nodes)] = True
+        return mask
+
+    def _shares(self, at: Snapshot, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+        """Returns a number from 0 to 99 for each node. It stays the same for the whole rollout, at every controller."""
+        if not np.array_equal(rows, self._shared[0]):
+            ids, name = at.columns.ids.column(rows).tolist(), zlib.crc32(self._name.encode())
+            self._shared = rows, np.array([zlib.crc32(node_id, name) % 100 for node_id in ids])
+        return self._shared[1]
+
+    def _can_begin(
+        self, at: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
+    ) -> npt.NDArray[np.bool_]:
+        able: npt.NDArray[np.bool_] = np.isin(at.column("mode", rows), _LINKED)
+        able &= ~at.in_stages(LEFT_AS_IT_IS, rows) & self._condition(at, rows)
+        able &= ~self._rows_of(at, self._busy)[rows]
+        if self.spec.override_constraints:
+            able &= not judge_levels(above, at.now_ms).reasons
+        else:
+            able &= may_be_updated(at, rows, above)
+        return able
+
+
+def may_be_updated(
+    at: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
+) -> npt.NDArray[np.bool_]:
+    """Tells for each node whether its constraints, and its domains, allow that an update begins now."""
+    codes, which = np.unique(at.column("constraints", rows), return_inverse=True)
+    left_s, least_pct = np.zeros(len(codes)), np.zeros(len(codes))
+    needs_live = np.zeros(len(codes), np.bool_)
+    for number, code in enumerate(codes.tolist()):
+        own = at.columns.values["constraints"].values[code]
+        levels = [*above, Level("", node_pb2.Constraints.FromString(own))]
+        span = allowed_span(levels, at.now_ms)
+        if span is not None and span.begin_ms <= at.now_ms:
+            left_s[number] = (span.end_ms - at.now_ms) / 1000
+        least_pct[number] = least_battery_pct(levels)
+        needs_live[number] = any(level.constraints.requires_online for level in levels)
+    allowed: npt.NDArray[np.bool_] = at.column("usual_update_s", rows) <= left_s[which]
+    allowed &= at.column("battery_pct", rows) >= least_pct[which]
+    allowed &= (at.column("mode", rows) == Mode.LIVE) | ~needs_live[which]
+    return allowed
+
+
+def check_filters(spec: rollout_pb2.RolloutSpec) -> None:
+    """Raises `InvalidWrite` for a filter that cannot be read."""
+    RolloutNodes("", "", spec, "")
+
+
+def _filter_of(text: str) -> Filter:
+    return compile_filter(text) if text else all_of(())

@@ -1,0 +1,274 @@
+"""Carries out rollouts in the domains of which this controller is master-of-record.
+
+Each domain updates its own nodes. It needs no other controller for this, as long as it has places in the budget.
+`controller/features/rollouts/run.py` decides what a domain does next, `attempts.py` when a node is updated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
+
+from controller.features.rollouts.course import State as CourseState
+from controller.features.rollouts.nodes import MAX_BEGUN, RolloutNodes
+from controller.features.rollouts.run import Next, Run, holder_of, next_run, seen_from
+from controller.features.rollouts.updates import begin_updates, lives_in, why_overruled
+from controller.fleet.command.delivery import Target
+from controller.fleet.command.messages import delivery_to
+from controller.fleet.facts import Facts, body_of, exists, set_time
+from controller.fleet.rollout.attempts import (
+    MAX_REFUSED,
+    TRANSITIONS,
+    UNAVAILABLE,
+    Seen,
+    attempt_key,
+    is_well,
+    limits_of,
+    observe,
+    observe_command,
+    spec_of,
+    why,
+)
+from controller.fleet.rollout.attempts import State as AttemptState
+from controller.fleet.rollout.demands import Declaration, declaration_of, levels_for
+from controller.fleet.rollout.orders import declared
+from controller.fleet.twin.effective import effective_state
+from controller.fleet.twin.node import find_node
+from controller.readmodel.snapshot import Snapshot
+from controller.replica.node_rules import freshness_of
+from controller.replica.reconciler import Draft, Outcome, Reconciler
+from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.identifiers import Key, Origin
+from federation.state.state import Applied, State
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import audit_pb2, connectivity_pb2, node_pb2, rollout_pb2
+
+#: Seconds between two looks at a rollout: nodes come and go without any other event.
+LOOK_S = 2.0
+
+#: States for which the node's own words are added to the reason.
+_NOT_WELL = (AttemptState.FAILED, AttemptState.STUCK)
+
+#: States in which a rollout leaves its nodes to others.
+_NOT_ON = (CourseState.WAITING, CourseState.ABORTED)
+
+#: Modes in which what a node reports is current.
+_LINKED = (
+    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
+    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
+)
+
+
+class RolloutReconciler(Reconciler[Run | str]):
+    """The keys are runs, and nodes ("nodes/{id}") with an attempt that has not ended."""
+
+    pause_s = 0.5
+    needs_past = True
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._nodes: dict[Run, RolloutNodes] = {}
+
+    def begin(self) -> None:
+        """Adds all rollouts that affect the domains of this controller."""
+        self._nodes.clear()
+        self.queue.scan(self._runs)
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        if applied.authority_changed or applied.of("rollout", "rollout_order", "rollout_run"):
+            self.queue.scan(self._runs)
+        for key in applied.of("rollout_attempt"):
+            attempt = body_of(self.state, key)
+            for run, nodes in self._nodes.items():
+                if run.domain == key.domain:
+                    nodes.note(key.subject.partition("/")[2], attempt)
+                    self.queue.add(run)
+            self.queue.add(f"nodes/{key.subject.partition('/')[2]}")
+        for key in applied.of("existence", "placement"):
+            for run, nodes in self._nodes.items():
+                if key.subject.startswith("nodes/") and not lives_in(self.state, *key[:2]):
+                    nodes.forget(key.subject.partition("/")[2])
+                    self.queue.add(run)
+        for key in applied.of("delivery"):
+            self.queue.add(f"nodes/{key.subject.rpartition('/')[2]}")
+        kinds = self.state.table.subjects
+        for domain, subject, _ in applied.of("actual_state", "link_state"):
+            if (domain, "attempts") in kinds and self.state.siblings(attempt_key(domain, subject)):
+                self.queue.add(subject)
+
+    def _runs(self) -> Iterator[Run]:
+        """Yields all rollouts that affect a domain of this controller."""
+        for domain in filter(self.decides, self.state.authority.records):
+            for owner in self.state.authority.path_of(domain) or ():
+                for subject in self.state.subjects_of(owner, "rollouts"):
+                    yield Run(domain, owner, subject)
+
+    async def reconcile(self, key: Run | str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        if isinstance(key, str):
+            return self._look_at_node(key)
+        rollout = seen_from(self.state, key, self._cut_off(key.domain))
+        if rollout is None or not self.decides(key.domain):
+            self._nodes.pop(key, None)
+            return None
+        nodes = self._nodes_of(key, rollout.spec, declared(rollout.spec, rollout.order))
+        at = Snapshot(self.replica.nodes.columns, wall_clock_ms(), {})
+        declaration = Declaration(key.owner, key.subject, rollout.spec, rollout.order)
+        levels = levels_for(self.state, declaration, key.domain)
+        own = nodes.count(at, levels, self._newer(key, nodes))
+        before = body_of(self.state, key.key_in(key.domain)) or facts_pb2.RolloutRun()
+        me = Origin(self.me, self.replica.incarnation)
+        holder = holder_of(before, self.state, key.domain, me)
+        due = next_run(before, holder, rollout, own)
+        begun = [*(own.held if due.is_on else ()), *own.able[: due.may_begin]][:MAX_BEGUN]
+        if due.run == before and not begun:
+            return LOOK_S
+        return partial(self._write, run=key, rollout=declaration, due=due, begun=begun)
+
+    def _newer(self, run: Run, nodes: RolloutNodes) -> list[str]:
+        """Returns the filters of the rollouts whose targets were declared later. A late node gets only the newest."""
+        if nodes.spec.HasField("action"):
+            return []
+        return [
+            other.spec.node_filter
+            for at, other in self._nodes.items()
+            if at.domain == run.domain and other.target > nodes.target and self._competes(at, other)
+        ]
+
+    def _competes(self, run: Run, nodes: RolloutNodes) -> bool:
+        top = body_of(self.state, run.key_in(run.owner))
+        is_on = top is not None and CourseState(top.state) not in _NOT_ON
+        return is_on and not (nodes.spec.HasField("action") or nodes.spec.undoes)
+
+    def _cut_off(self, domain: str) -> Collection[str]:
+        """Returns the domains directly below whose controllers cannot be reached."""
+        return freshness_of(self.replica).cut_off(self.state.authority.children_of(domain))
+
+    def _write(
+        self,
+        proposal: Proposal,
+        run: Run,
+        rollout: Declaration,
+        due: Next,
+        begun: Sequence[tuple[str, int]],
+    ) -> Draft | None:
+        """Writes the record of a domain, and begins the updates of some nodes. Returns the draft for the others."""
+        # A draft can wait, as for a full disk. After a transfer, it would replace the record of the new master.
+        if not self.decides(run.domain):
+            return None
+        is_same = declaration_of(self.state, run.owner, run.subject) == rollout
+        if not is_same or not exists(self.state, run.owner, run.subject):
+            return None
+        if due.run.state and not due.run.HasField("state_time"):
+            set_time(due.run.state_time, proposal.wall_ms)
+        self._audit(proposal, run, due.run)
+        if body_of(proposal, run.key_in(run.domain)) != due.run:
+            proposal.write(*run.key_in(run.domain), due.run, principal=self.principal)
+        left = begin_updates(proposal, run, rollout, due.run.target, begun, self.me)
+        return partial(self._write, run=run, rollout=rollout, due=due, begun=left) if left else None
+
+    def _audit(self, proposal: Proposal, run: Run, now: facts_pb2.RolloutRun) -> None:
+        """Records that a rollout has entered another state, or that its next wave begins."""
+        before = body_of(proposal, run.key_in(run.domain)) or facts_pb2.RolloutRun()
+        if (now.state, now.released_waves) == (before.state, before.released_waves):
+            return
+        record = audit_pb2.AuditRecord(
+            action="rollout.progressed",
+            resource=run.name,
+            reason=rollout_pb2.RolloutState.Name(now.state),
+            message=now.reason,
+            details={"released_waves": str(now.released_waves)},
+        )
+        self.audit(proposal, run.domain, record)
+
+    def _look_at_node(self, subject: str) -> Outcome:
+        due = self._next_attempt(self.state, subject)
+        return partial(self._move_on, subject=subject) if due is not None else self._soon(subject)
+
+    def _soon(self, subject: str) -> float | None:
+        """Returns when to look at a node again: time alone can end its attempt."""
+        held = self._attempt_of(self.state, subject)
+        return LOOK_S if held is not None and AttemptState(held[1].state) in UNAVAILABLE else None
+
+    def _move_on(self, proposal: Proposal, subject: str) -> None:
+        """Writes the next state of a node's attempt. A node that fell back gets its earlier desired state."""
+        due = self._next_attempt(proposal, subject)
+        if due is None:
+            return
+        domain, attempt = due
+        set_time(attempt.update_time, proposal.wall_ms)
+        if attempt.reason == Seen.FELL_BACK.value:
+            failed = attempt.target.partition("-")[2]
+            refused = [failed, *attempt.refused_targets][:MAX_REFUSED]
+            del attempt.refused_targets[:]
+            attempt.refused_targets.extend(refused)
+            proposal.write(
+                domain, subject, "desired_state", attempt.before, principal=attempt.rollout
+            )
+        if AttemptState(attempt.state) in _NOT_WELL:
+            report = body_of(proposal, Key(domain, subject, "actual_state"))
+            details = why(report or node_pb2.ActualState(), attempt)
+            attempt.reason += f": {details}" if details else ""
+        proposal.write(*attempt_key(domain, subject), attempt, principal=self.principal)
+
+    def _attempt_of(
+        self, facts: Facts, subject: str
+    ) -> tuple[str, facts_pb2.RolloutAttempt] | None:
+        at = find_node(facts, subject)
+        if at is None or not self.decides(at.home.domain):
+            return None
+        attempt = body_of(facts, attempt_key(at.home.domain, subject))
+        return (at.home.domain, attempt) if attempt is not None else None
+
+    def _next_attempt(
+        self, facts: Facts, subject: str
+    ) -> tuple[str, facts_pb2.RolloutAttempt] | None:
+        """Returns a node's domain and its attempt in the next state, or None if nothing has changed."""
+        held = self._attempt_of(facts, subject)
+        if held is None:
+            return None
+        domain, attempt = held
+        report = body_of(facts, Key(domain, subject, "actual_state")) or node_pb2.ActualState()
+        link = body_of(facts, Key(domain, subject, "link_state"))
+        is_live = link is not None and link.mode in _LINKED
+        live_since_ms = link.since.ToMilliseconds() if is_live else None
+        now_ms = wall_clock_ms()
+        limits = limits_of(spec_of(facts, attempt))
+        seen = observe(attempt, report, limits, now_ms, live_since_ms)
+        if attempt.command_id:
+            target = Target(domain, attempt.command_id, subject.partition("/")[2])
+            seen = observe_command(attempt, delivery_to(facts, target), seen, is_live=is_live)
+        elif (
+            seen in (None, Seen.OVERDUE, Seen.FELL_BACK)
+            and is_live
+            and is_well(report, attempt, now_ms, live_since_ms)
+            and why_overruled(effective_state(facts, domain, subject), attempt.wanted)
+        ):
+            seen = Seen.OVERRULED
+        edge = TRANSITIONS.get((AttemptState(attempt.state), seen)) if seen is not None else None
+        if edge is None or seen is None:
+            return None
+        attempt.state = edge.to.value  # type: ignore[assignment]
+        attempt.reason = seen.value
+        return domain, attempt
+
+    def _nodes_of(self, run: Run, spec: rollout_pb2.RolloutSpec, target: str) -> RolloutNodes:
+        """Returns the nodes of a run. Reads their attempts if the rollout has changed."""
+        nodes = self._nodes.get(run)
+        if nodes is None or (nodes.spec, nodes.target) != (spec, target):
+            nodes = self._nodes[run] = read_nodes(self.state, run, spec, target)
+        return nodes
+
+
+def read_nodes(state: State, run: Run, spec: rollout_pb2.RolloutSpec, target: str) -> RolloutNodes:
+    """Returns the nodes of a run, with their attempts so far. `target` is from `declared`."""
+    nodes = RolloutNodes(run.domain, run.name, spec, target)
+    for subject in state.subjects_of(run.domain, "attempts"):
+        node_id = subject.partition("/")[2]
+        attempt = body_of(state, Key(run.domain, subject, "rollout_attempt"))
+        if attempt is not None and lives_in(state, run.domain, f"nodes/{node_id}"):
+            nodes.note(node_id, attempt)
+    return nodes

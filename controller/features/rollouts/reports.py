@@ -1,0 +1,160 @@
+"""RolloutService: says what a rollout would do, and how far it is at each domain and node. It writes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from controller.auth.caller import Caller
+from controller.features.nodes.reads import snapshot_of
+from controller.features.rollouts.accounts import added, budget_of, places_taken
+from controller.features.rollouts.api import RolloutMethods
+from controller.features.rollouts.course import advise
+from controller.features.rollouts.plan import obstacles, shortest_time_s
+from controller.features.rollouts.reconciler import read_nodes
+from controller.features.rollouts.run import Run, added_up
+from controller.fleet.command.desired_state import DesiredStates
+from controller.fleet.facts import body_of, timestamp
+from controller.fleet.rollout.attempts import attempt_key
+from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
+from controller.fleet.rollout.orders import declared
+from controller.fleet.twin.change_rules import judge_levels
+from controller.fleet.twin.domain import check_domain, is_known
+from controller.fleet.twin.fields import check_id
+from controller.readmodel.snapshot import Snapshot
+from controller.replica.node_rules import freshness_of
+from controller.replica.replica import Replica
+from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
+from controller.rpc.paging import size_of
+from controller.rpc.services import Part
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import rollout_pb2
+
+#: The nodes of `ExplainRollout` are in this order.
+_PROBLEMS_FIRST = ("stuck", "failed", "silent", "updating", "soaking", "ready", "deferred")
+
+
+class RolloutReports(Part):
+    """What this replica knows about the progress of rollouts."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(replica)
+        self._rollouts = RolloutMethods(replica)
+
+    async def plan_rollout(
+        self, request: rollout_pb2.PlanRolloutRequest, caller: Caller
+    ) -> rollout_pb2.PlanRolloutResponse:
+        """Says which nodes a rollout would update."""
+        owner, spec = check_id(request.domain, "domain"), request.spec
+        check_domain(self._state, owner)
+        self._rollouts.check(spec)
+        subject = self._rollouts.kind.subject(check_id(request.rollout_id or "new", "rollout_id"))
+        below = self._state.authority.subtree_of(owner)
+        await self._replica.nodes.caught_up()
+        freshness = freshness_of(self._replica)
+        # The plan is for the time after the approval.
+        revision = facts_pb2.RolloutRevision(
+            is_approved=True,
+            override_domain=self._replica.gate.topmost(OVERRIDING_ROLE, caller, owner),
+        )
+        now = facts_pb2.RolloutOrder(target_time=timestamp(freshness.now_ms), revision=revision)
+        planned = Declaration(owner, subject, spec, now)
+        target = declared(spec, now)
+        at = snapshot_of(self._replica, freshness, below)
+        reply = rollout_pb2.PlanRolloutResponse()
+        counted: list[Sequence[rollout_pb2.RolloutWaveCounts]] = []
+        update_s: list[list[float]] = []
+        for domain in below:
+            nodes = read_nodes(self._state, Run(domain, owner, subject), spec, target)
+            waves = nodes.count(at, levels_for(self._state, planned, domain)).waves
+            ready, deferred = (
+                sum(getattr(w, name) for w in waves) for name in ("ready", "deferred")
+            )
+            if ready or deferred:
+                reply.domains.add(domain=domain, ready=ready, deferred=deferred)
+            counted.append(waves)
+            update_s.append(nodes.update_s(at))
+        reply.waves.extend(added_up(counted))
+        reply.obstacles.extend(obstacles(spec, counted))
+        reply.obstacles.extend(
+            f"domains/{each} demands that another person approves it"
+            for each in demands_along(self._state, owner, spec)
+        )
+        reply.shortest_time.FromSeconds(
+            shortest_time_s(spec, reply.waves, [sum(each) for each in zip(*update_s, strict=True)])
+        )
+        return reply
+
+    async def explain_rollout(
+        self, request: rollout_pb2.ExplainRolloutRequest, caller: Caller
+    ) -> rollout_pb2.ExplainRolloutResponse:
+        """Says whether the next wave may begin, and which nodes are not updated."""
+        rollout = self._rollouts.required(request.name)
+        owner, subject = self._rollouts.kind.named(request.name)
+        run = body_of(self._state, Run(owner, owner, subject).key_in(owner))
+        reply = rollout_pb2.ExplainRolloutResponse()
+        if run is None:
+            return reply
+        below = self._state.authority.subtree_of(owner)
+        await self._replica.nodes.caught_up()
+        freshness = freshness_of(self._replica)
+        cut_off = freshness.cut_off(below)
+        advice, reasons = advise(run, rollout.spec, list(cut_off))
+        reply.advice = advice
+        reply.reasons.extend(reasons)
+        at = snapshot_of(self._replica, freshness, below)
+        found: list[rollout_pb2.RolloutNode] = []
+        for domain in below:
+            part = Run(domain, owner, subject)
+            reply.domains.extend(self._domain(part, rollout.spec, unreachable=domain in cut_off))
+            found.extend(self._not_updated(part, rollout.spec, at))
+        found.sort(key=lambda node: (_PROBLEMS_FIRST.index(node.state), node.wave, node.node))
+        size = size_of(request)
+        reply.node_count = len(found)
+        desired = DesiredStates(self._state)
+        declaration = declaration_of(self._state, owner, subject)
+        for node in found[:size]:
+            attempt = body_of(self._state, attempt_key(node.domain, f"nodes/{node.node}"))
+            if node.state == "deferred":
+                levels = levels_for(self._state, declaration, node.domain)
+                held = judge_levels(levels, freshness.now_ms).reasons
+                if not (rollout.spec.override_constraints or any(e.obstacle for e in levels)):
+                    held = desired.judge(node.domain, node.node, freshness.now_ms).reasons
+                node.reason = "; ".join(held) or (
+                    "it is not connected, does not match the condition, or is being worked on"
+                )
+            elif attempt is not None and node.state != "ready":
+                node.reason = attempt.reason
+            reply.nodes.append(node)
+        return reply
+
+    def _not_updated(
+        self, run: Run, spec: rollout_pb2.RolloutSpec, at: Snapshot
+    ) -> Iterator[rollout_pb2.RolloutNode]:
+        """Yields the nodes of one domain that are not updated."""
+        rollout = declaration_of(self._state, run.owner, run.subject)
+        nodes = read_nodes(self._state, run, spec, declared(spec, rollout.order))
+        for node_id, wave, state in nodes.not_updated(
+            at, levels_for(self._state, rollout, run.domain)
+        ):
+            yield rollout_pb2.RolloutNode(
+                node=node_id, domain=run.domain, wave=wave + 1, state=state
+            )
+
+    def _domain(
+        self, run: Run, spec: rollout_pb2.RolloutSpec, *, unreachable: bool
+    ) -> Iterator[rollout_pb2.RolloutDomain]:
+        """Yields the places of a domain, if it takes part."""
+        told: facts_pb2.RolloutRun | None = body_of(self._state, run.key_in(run.domain))
+        if told is None or not is_known(self._state, run.domain):
+            return
+        is_top, accounts = run.domain == run.owner, told.above.values()
+        yield rollout_pb2.RolloutDomain(
+            domain=run.domain,
+            parent="" if is_top else self._state.authority.records[run.domain].parent,
+            granted=budget_of(spec) if is_top else added(each.granted for each in accounts),
+            returned=added(each.returned for each in accounts),
+            used=places_taken(told.waves),
+            lacking=told.lacking,
+            silent=sum(wave.silent for wave in told.waves),
+            unreachable=unreachable,
+        )

@@ -1,0 +1,218 @@
+"""What one domain does next about a rollout: how it divides the budget, how many nodes it may begin, and how far it is.
+
+`RolloutRun` is the domain's record. The domain reads the record of the domain above, and those of the domains below.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from controller.features.rollouts.accounts import (
+    Rollout,
+    budget_of,
+    free_written_off,
+    settle_places,
+    write_off,
+)
+from controller.features.rollouts.course import (
+    UPDATING,
+    Course,
+    act,
+    advance,
+    follow_approval,
+    pause_after_change,
+)
+from controller.features.rollouts.course import State as CourseState
+from controller.fleet.facts import body_of, exists
+from controller.fleet.rollout.demands import (
+    Declaration,
+    declaration_of,
+    demands_along,
+    missing_approval,
+)
+from controller.fleet.rollout.orders import declared
+from federation.events.identifiers import Key, Origin
+from federation.state.state import State
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import rollout_pb2
+
+
+class Run(NamedTuple):
+    """What one domain does about a rollout."""
+
+    domain: str
+    #: The domain that declares the rollout.
+    owner: str
+    #: The rollout in that domain, as "rollouts/{id}".
+    subject: str
+
+    @property
+    def name(self) -> str:
+        """The name of the rollout."""
+        return f"domains/{self.owner}/{self.subject}"
+
+    def key_in(self, domain: str) -> Key:
+        """Returns the key of a domain's record. That of the owner belongs to the rollout, so that watches show it."""
+        rollout_id = self.subject.partition("/")[2]
+        is_owner = domain == self.owner
+        subject = self.subject if is_owner else f"runs/{self.owner}.{rollout_id}"
+        return Key(domain, subject, "rollout_run")
+
+
+class Own(NamedTuple):
+    """The nodes of the own domain."""
+
+    waves: Sequence[rollout_pb2.RolloutWaveCounts]
+    #: Places that they take.
+    used: rollout_pb2.RolloutTokens
+    #: The nodes that can begin now, each with its wave, in order of the waves.
+    able: Sequence[tuple[str, int]] = ()
+    #: Nodes that are held by an earlier target, each with its wave. They can begin without another place.
+    held: Sequence[tuple[str, int]] = ()
+
+
+class Next(NamedTuple):
+    """What to do."""
+
+    run: facts_pb2.RolloutRun
+    #: Number of nodes that may begin now, and whether any may.
+    may_begin: int
+    is_on: bool
+
+
+def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: Origin) -> str:
+    """Returns who holds the places of a domain: the controller that decides there, with the incarnation of its log. One
+    controller can decide in several domains.
+
+    The last part is the term in which it began. If it comes back after another controller, it is another holder: it
+    may have returned places of which the domain above has not heard yet.
+    """
+    controller = f"{domain}/{origin.controller}/{origin.incarnation}/"
+    if before.holder.startswith(controller):
+        return before.holder
+    return f"{controller}{state.authority.records[domain].term}"
+
+
+def seen_from(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout | None:
+    """Returns a rollout as one domain sees it, or None if it does not exist. `cut_off` names the domains directly below
+    that cannot be reached.
+    """
+    record = state.authority.records.get(run.domain)
+    written = state.winner(Key(run.owner, run.subject, "rollout"))
+    if written is None or record is None or not exists(state, run.owner, run.subject):
+        return None
+    rollout = declaration_of(state, run.owner, run.subject)
+    below = state.authority.children_of(run.domain)
+    told = {child: body_of(state, run.key_in(child)) for child in below}
+    is_top = run.domain == run.owner
+    above = None if is_top else body_of(state, run.key_in(record.parent))
+    return Rollout(
+        rollout.spec,
+        rollout.order,
+        top=None if is_top else body_of(state, run.key_in(run.owner)),
+        above=None if is_top else above or facts_pb2.RolloutRun(),
+        below=[
+            _as_away(record) if child in cut_off else record
+            for child, record in told.items()
+            if record is not None
+        ],
+        domains_below=len(below),
+        missing_approval=missing_approval(state, rollout, run.domain),
+        missing_approval_below=_missing_approval_below(state, run, rollout) if is_top else "",
+    )
+
+
+def _missing_approval_below(state: State, run: Run, rollout: Declaration) -> str:
+    """Returns why the nodes of a domain that demands approval wait; empty if no such domain has nodes that wait."""
+    for domain in (
+        () if rollout.revision.is_approved else demands_along(state, run.owner, rollout.spec)
+    ):
+        told = body_of(state, run.key_in(domain))
+        if told is not None and any(wave.deferred for wave in told.waves):
+            return missing_approval(state, rollout, domain)
+    return ""
+
+
+def _as_away(record: facts_pb2.RolloutRun) -> facts_pb2.RolloutRun:
+    """Returns the record of a domain that is cut off: its nodes are away, so that no wave waits for them."""
+    for wave in record.waves:
+        wave.deferred += wave.ready + wave.updating + wave.soaking
+        wave.ready = wave.updating = wave.soaking = 0
+    return record
+
+
+def next_run(before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, own: Own) -> Next:
+    """Returns the next record of a domain. `holder` is from `holder_of`."""
+    target, above = declared(rollout.spec, rollout.order), rollout.above
+    heard = [run for run in rollout.below if run.target == target]
+    run = facts_pb2.RolloutRun(holder=holder, target=target)
+    if before.holder == holder:
+        # Another holder begins without places: it may not know which ones are in use.
+        for name in ("above", "below"):
+            getattr(run, name).MergeFrom(getattr(before, name))
+    run.waves.extend(added_up([own.waves, *(each.waves for each in heard)]))
+    run.silent_domains = rollout.domains_below - len(heard) + sum(r.silent_domains for r in heard)
+    if above is None:
+        course = _course(before, holder, rollout, run)
+        run.state, run.reason = int(course.state), course.reason  # type: ignore[assignment]
+        run.released_waves = course.released_waves
+        run.followed_order = rollout.order.number
+        if run.state == before.state:
+            run.state_time.CopyFrom(before.state_time)
+        top = run
+    else:
+        top = rollout.top or facts_pb2.RolloutRun()
+        run.followed_order = top.followed_order
+    if run.followed_order != before.followed_order:
+        write_off(run, rollout)
+    free_written_off(run, rollout)
+    # An edit can arrive before the record that says that the rollout waits for its approval.
+    is_on = (
+        top.target == target and CourseState(top.state) in UPDATING and not rollout.missing_approval
+    )
+    # After the budget was reduced, the domains below give back what they have, and get less.
+    is_reduced = above is not None and top.uncovered.unavailable > 0
+    released = own.waves[: top.released_waves] if is_on and not is_reduced else ()
+    ready = sum(wave.ready for wave in released)
+    return Next(run, settle_places(run, rollout, own.used, ready), is_on)
+
+
+def _course(
+    before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, run: facts_pb2.RolloutRun
+) -> Course:
+    """Returns the course of a rollout in the domain that declares it."""
+    spec, order = rollout.spec, rollout.order
+    if before.target == run.target:
+        course = Course(CourseState(before.state), before.released_waves, before.reason)
+    else:
+        course = Course(CourseState.WAITING)
+    course = follow_approval(course, rollout.missing_approval)
+    if before.holder not in ("", holder):
+        course = pause_after_change(course)
+    if order.number != before.followed_order:
+        course = act(course, order.action, order.reason)
+    course = advance(course, spec, run.waves, budget_of(spec).failures, run.silent_domains)
+    if course.state is CourseState.TAIL or (
+        course.state is CourseState.RUNNING and rollout.missing_approval_below
+    ):
+        course = replace(course, reason=rollout.missing_approval_below)
+    # It may have been resumed, or have found further nodes.
+    return follow_approval(course, rollout.missing_approval)
+
+
+def added_up(
+    domains: Sequence[Sequence[rollout_pb2.RolloutWaveCounts]],
+) -> list[rollout_pb2.RolloutWaveCounts]:
+    """Adds up the counts of several domains by wave. The first one says how many waves there are."""
+    fields = [field.name for field in rollout_pb2.RolloutWaveCounts.DESCRIPTOR.fields]
+    added = []
+    for number in range(len(domains[0])):
+        parts = [waves[number] for waves in domains if number < len(waves)]
+        added.append(
+            rollout_pb2.RolloutWaveCounts(
+                **{name: sum(getattr(part, name) for part in parts) for name in fields}
+            )
+        )
+    return added

@@ -1,0 +1,1 @@
+"""The supply chain: artifacts, their payloads and verification, and the index of SBOMs."""

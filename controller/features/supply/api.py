@@ -1,0 +1,275 @@
+"""ArtifactService: artifacts, and which nodes run a component or unverified software, and which SBOMs they had."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from itertools import islice, takewhile
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from controller.auth.caller import Caller
+from controller.features.supply.exposure import INVALID, NEVER, Judged
+from controller.features.supply.purls import (
+    MAX_RANGE_BYTES,
+    Package,
+    Purl,
+    missing_namespace,
+    named_range,
+    read_purl,
+    read_range,
+)
+from controller.features.supply.sbom import Named, Reference, Sbom
+from controller.features.supply.sbom_index import LiveSboms
+from controller.features.supply.sbom_store import Found
+from controller.features.supply.version_ranges import BadRange, VersionRange
+from controller.fleet.facts import body_of, optional_timestamp, timestamp
+from controller.fleet.supply.admission_policy import AdmissionPolicy, Standing
+from controller.fleet.twin.fields import check_id, check_text
+from controller.fleet.twin.node import NodeAt
+from controller.replica.node_rules import freshness_of, required_node
+from controller.replica.replica import Replica
+from controller.rpc.blobs import check_digest
+from controller.rpc.paging import Room, page_of
+from controller.rpc.scopes import Scope
+from controller.rpc.services import Part
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidField, InvalidWrite
+from federation.events.identifiers import Key
+from souverix.v1 import artifact_pb2
+
+#: Maximum number of package URLs shown per node. They are versions of one package; a host rarely has more
+#: than two.
+MAX_PURLS: Final = 16
+
+#: Maximum number of differences shown between two SBOMs.
+MAX_CHANGES: Final = 1000
+
+
+class SupplyQueries(Part):
+    """Answers from the SBOMs and the admission policies that one replica has."""
+
+    def __init__(self, replica: Replica, sboms: LiveSboms) -> None:
+        super().__init__(replica)
+        self._sboms = sboms
+
+    async def find_affected_nodes(
+        self, request: artifact_pb2.FindAffectedNodesRequest, caller: Caller
+    ) -> artifact_pb2.FindAffectedNodesResponse:
+        """Finds the nodes that run a component."""
+        purl, range_ = _asked_for(request)
+        page = page_of(request)
+        domains = Scope(self._replica, request).domains()
+        await self._replica.nodes.caught_up()
+        found = await asyncio.to_thread(
+            self._sboms.store.find, purl.package, range_, maybe=purl.maybe, by_source=purl.is_source
+        )
+        judged = self._sboms.nodes.judge(found, set(domains))
+        fitting = judged.affected | judged.unknown if request.include_unknown else judged.affected
+        rows = self._sboms.nodes.next_rows(fitting, page.after, page.size + 1).tolist()
+        reply = artifact_pb2.FindAffectedNodesResponse(
+            counts=_counts(judged),
+            version_scheme=range_.scheme,
+            oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(judged)),
+            as_of_time=freshness_of(self._replica).oldest(domains),
+        )
+        exposures = (_exposure(self._replica, self._sboms, found, judged, row) for row in rows)
+        reply.nodes.extend(takewhile(Room().takes, islice(exposures, page.size)))
+        if len(rows) > len(reply.nodes):
+            reply.next_page_token = page.token(reply.nodes[-1].node)
+        return reply
+
+    async def list_unverified_nodes(
+        self, request: artifact_pb2.ListUnverifiedNodesRequest, caller: Caller
+    ) -> artifact_pb2.ListUnverifiedNodesResponse:
+        """Lists the nodes that run unverified software."""
+        page = page_of(request)
+        domains = Scope(self._replica, request).domains()
+        await self._replica.nodes.caught_up()
+        columns = self._replica.nodes.columns
+        asked = columns.in_domains(set(domains))
+        standings, of_row = _standings(self._replica, asked)
+        known = np.array([each is not None for each in standings] or [False])
+        verified = np.array(
+            [each is not None and each.is_verified for each in standings] or [False]
+        )
+        unverified = asked & known[of_row] & ~verified[of_row]
+        reply = artifact_pb2.ListUnverifiedNodesResponse(
+            node_count=int(np.count_nonzero(asked)),
+            verified_count=int(np.count_nonzero(asked & verified[of_row])),
+            unverified_count=int(np.count_nonzero(unverified)),
+            unknown_count=int(np.count_nonzero(asked & ~known[of_row])),
+            as_of_time=freshness_of(self._replica).oldest(domains),
+        )
+        rows = self._sboms.nodes.next_rows(unverified, page.after, page.size + 1).tolist()
+        if len(rows) > page.size:
+            rows.pop()
+            reply.next_page_token = page.token(columns.ids.id_of(rows[-1]))
+        for row in rows:
+            summary, standing = columns.summary(row), standings[of_row[row]]
+            if summary is not None and standing is not None:
+                reply.nodes.add(
+                    node=columns.ids.id_of(row),
+                    domain=summary.domain,
+                    version=summary.release[0],
+                    artifact=standing.artifact,
+                    state=standing.state,
+                    reason=standing.words,
+                )
+        return reply
+
+    async def get_sbom_lineage(
+        self, request: artifact_pb2.GetSbomLineageRequest, caller: Caller
+    ) -> artifact_pb2.GetSbomLineageResponse:
+        """Returns the SBOMs that a node had."""
+        subject = f"nodes/{check_id(request.node, 'node')}"
+        if request.compare_with:
+            check_digest(request.compare_with, "compare_with")
+        at = required_node(self._state, subject)
+        held = body_of(self._state, Key(at.home.domain, subject, "node_sbom"))
+        versions = list(held.versions) if held is not None else []
+        reply = artifact_pb2.GetSbomLineageResponse(versions=versions)
+        digest = request.compare_with or (versions[1].digest if len(versions) > 1 else "")
+        if not digest:
+            return reply
+        if digest not in [version.digest for version in versions]:
+            raise InvalidWrite(
+                f"{digest} is not in the lineage of {subject}",
+                field="compare_with",
+                subject=subject,
+            )
+        new = await _document(self._sboms, at, versions[0].digest)
+        old = await _document(self._sboms, at, digest)
+        if new is not None and old is not None:
+            reply.compared = True
+            reply.changes.extend(_changes(old, new))
+        return reply
+
+
+def _standings(replica: Replica, asked: Any) -> tuple[list[Standing | None], npt.NDArray[np.int64]]:
+    """Returns the verification state of each combination of domain, component and release among the
+    selected rows, and the combination of each row. The state is None if no version was reported.
+    """
+    columns = replica.nodes.columns
+    gate = AdmissionPolicy(replica.state, wall_clock_ms())
+    codes = np.stack(
+        [columns.column(name)[asked] for name in ("domain", "main_component", "release")], axis=1
+    )
+    of_row = np.zeros(len(asked), np.int64)
+    if not len(codes):
+        return [], of_row
+    combinations, inverse = np.unique(codes, axis=0, return_inverse=True)
+    of_row[asked] = inverse.reshape(-1)
+    values = columns.values
+    found: list[Standing | None] = []
+    for domain, component, release in combinations.tolist():
+        version = values["release"].values[release][0]
+        found.append(
+            gate.standing(
+                values["domain"].values[domain], version, values["main_component"].values[component]
+            )
+            if version
+            else None
+        )
+    return found, of_row
+
+
+def _asked_for(request: Any) -> tuple[Purl, VersionRange]:
+    purl = read_purl(request.purl)
+    if purl is None:
+        raise InvalidField(
+            "purl", f"{request.purl[:80]!r} is no package URL, such as pkg:deb/debian/openssl"
+        )
+    missing = missing_namespace(purl.package)
+    if missing:
+        raise InvalidField(
+            "purl",
+            f"{request.purl[:80]!r} names no {missing}; "
+            f"write pkg:{purl.package.type}/{missing.upper()}/{purl.package.name}",
+        )
+    check_text(request.version_range, "version_range", MAX_RANGE_BYTES)
+    try:
+        text = request.version_range.strip()
+        return purl, read_range(text, purl.package) if text else named_range(purl)
+    except BadRange as error:
+        raise InvalidWrite(f"version_range: {error}", field="version_range") from error
+
+
+def _counts(judged: Judged) -> artifact_pb2.ExposureCounts:
+    def count(mask: Any) -> int:
+        return int(np.count_nonzero(mask))
+
+    not_affected = judged.asked & ~judged.affected & ~judged.unknown
+    return artifact_pb2.ExposureCounts(
+        nodes=count(judged.asked),
+        affected=count(judged.affected),
+        not_affected=count(not_affected),
+        unknown_no_sbom=count(judged.no_sbom),
+        unknown_not_read=count(judged.not_read),
+        unknown_invalid_sbom=count(judged.invalid),
+        unknown_version=count(judged.unknown_version),
+        unknown_not_covered=count(judged.not_covered),
+    )
+
+
+def _exposure(
+    replica: Replica, sboms: LiveSboms, found: Found, judged: Judged, row: int
+) -> artifact_pb2.NodeExposure:
+    columns = replica.nodes.columns
+    node = columns.ids.id_of(row)
+    domain = columns.values["domain"].values[int(columns.column("domain")[row])]
+    shown = artifact_pb2.NodeExposure(node=node, domain=domain, exposure=_word(judged, row))
+    document = sboms.nodes.document_of(row)
+    if 0 <= document < found.documents:
+        purls = {held.purl for held in found.held if held.is_in(document)}
+        shown.purls.extend(sorted(purls)[:MAX_PURLS])
+    named = sboms.sbom_of(f"nodes/{node}") if document >= INVALID else None
+    if named is not None:
+        shown.sbom_digest = named.digest
+        if named.observed_ms != NEVER:
+            shown.sbom_time.CopyFrom(timestamp(named.observed_ms))
+    return shown
+
+
+def _word(judged: Judged, row: int) -> artifact_pb2.Exposure:
+    for mask, exposure in (
+        (judged.affected, artifact_pb2.EXPOSURE_AFFECTED),
+        (judged.no_sbom, artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM),
+        (judged.not_read, artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ),
+        (judged.invalid, artifact_pb2.EXPOSURE_UNKNOWN_INVALID_SBOM),
+        (judged.unknown_version, artifact_pb2.EXPOSURE_UNKNOWN_VERSION),
+        (judged.not_covered, artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED),
+    ):
+        if mask[row]:
+            return exposure
+    return artifact_pb2.EXPOSURE_NOT_AFFECTED
+
+
+async def _document(sboms: LiveSboms, at: NodeAt, digest: str) -> Sbom | None:
+    """Returns a document of a node's lineage, or None. An older one is found only if it is a single chunk."""
+    named = sboms.sbom_of(at.subject)
+    if named is None or named.digest != digest:
+        named = Named(Reference(digest, (digest,)), NEVER)
+    return await sboms.document(at.home.domain, named)
+
+
+def _changes(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:
+    before, after = _versions(old), _versions(new)
+    changed = sorted(p for p in {*before, *after} if before.get(p) != after.get(p))
+    for package in changed[:MAX_CHANGES]:
+        yield artifact_pb2.ComponentChange(
+            purl=package.purl(),
+            versions_before=before.get(package, []),
+            versions_after=after.get(package, []),
+        )
+
+
+def _versions(sbom: Sbom) -> Mapping[Package, list[str]]:
+    found: dict[Package, list[str]] = defaultdict(list)
+    for component in sbom.components:
+        if component.version not in found[component.package]:
+            found[component.package].append(component.version)
+    return found

@@ -1,0 +1,289 @@
+"""Artifacts, supply policies, and uploads of SBOMs. `controller/features/supply/verifier.py` verifies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+import grpc
+
+from controller.auth.caller import Caller
+from controller.auth.methods import method_of
+from controller.auth.roles import Role
+from controller.errors.exceptions import ServiceError
+from controller.features.supply.documents import BadDocument
+from controller.features.supply.fields import (
+    check_artifact_spec,
+    check_envelope,
+    check_envelopes,
+    check_supply_policy,
+)
+from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
+from controller.features.supply.uploads import give, owner_of_upload
+from controller.features.supply.verifier import ArtifactVerifier
+from controller.fleet.command.targets import delivering_controller
+from controller.fleet.facts import Facts, body_of
+from controller.fleet.resource import ResourceKind, SingletonKind
+from controller.fleet.supply.admission_policy import is_stale, standing_verdict
+from controller.fleet.supply.content_rights import digests_in
+from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.fleet.twin.domain import check_domain
+from controller.fleet.twin.fields import check_id
+from controller.replica.blobs import MAX_CHUNK_BYTES, StoreFull, ValueStore
+from controller.replica.owners import Owners
+from controller.replica.replica import Replica
+from controller.replica.writes import WriteContext
+from controller.rpc.resources import ResourceMethods
+from controller.rpc.services import Part
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import AlreadyExists, InvalidWrite
+from federation.events.identifiers import Key
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, observation_pb2
+
+#: Maximum number of uploads in progress. Each holds one document in memory.
+MAX_UPLOADS: Final = 8
+
+#: Maximum duration of an upload, in seconds: about twice the time for 8 MiB over a satellite link of 1
+#: Mbit/s.
+UPLOAD_TIMEOUT_S: Final = 120.0
+
+#: Size of the chunks in which a document is stored, in bytes.
+CHUNK_BYTES: Final = 128 * 1024
+
+_UPLOAD: Final = method_of(artifact_pb2.UploadSbomRequest())
+
+
+class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
+    """The artifacts of one replica. Each write is followed by a verdict."""
+
+    kind = ResourceKind(
+        artifact_pb2.Artifact, "artifacts", "artifact", verdict_aspect="artifact_verdict"
+    )
+    check = staticmethod(check_artifact_spec)
+
+    def __init__(self, replica: Replica, judge: ArtifactVerifier, owners: Owners) -> None:
+        super().__init__(replica)
+        self._judge = judge
+        self._owners = owners
+
+    def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
+        """Adds the verdict."""
+        domain = resource.domain
+        verdict = standing_verdict(facts, domain, subject, resource.spec)
+        if verdict is not None:
+            resource.verdict.CopyFrom(verdict)
+            resource.verdict_stale = is_stale(facts, domain, verdict, wall_clock_ms())
+
+    def matches(self, request: Any, resource: artifact_pb2.Artifact) -> bool:
+        """Tells whether a list or a watch shows an artifact."""
+        return (
+            request.component in ("", resource.spec.component)
+            and request.version in ("", resource.spec.version)
+            and (not request.states or resource.verdict.state in request.states)
+        )
+
+    async def create(self, request: Any, caller: Caller) -> Any:
+        """Declares an artifact, and verifies it."""
+        await self._hand_down(request, caller, request.domain, digests_in(request.spec))
+        return await self._verified(await super().create(request, caller))
+
+    async def update(self, request: Any, caller: Caller) -> Any:
+        """Changes an artifact, and verifies it."""
+        domain, subject = self.kind.named(request.artifact.name)
+        held = body_of(self._state, Key(domain, subject, self.kind.aspect))
+        if held is not None:
+            # Somebody else may have named the digests that stay. Changing a label must not give their content away.
+            fresh = digests_in(request.artifact.spec) - digests_in(held)
+            await self._hand_down(request, caller, domain, fresh)
+        return await self._verified(await super().update(request, caller))
+
+    async def attach_envelope(
+        self, request: artifact_pb2.AttachEnvelopeRequest, caller: Caller
+    ) -> artifact_pb2.AttachEnvelopeResponse:
+        """Adds a signed envelope to an artifact, and verifies it."""
+        check_envelope(request.envelope, "envelope")
+
+        def attach(draft: WriteContext, held: artifact_pb2.ArtifactSpec) -> Any:
+            spec = artifact_pb2.ArtifactSpec()
+            spec.CopyFrom(held)
+            _attach(spec, request.envelope, request.name)
+            check_envelopes(spec)
+            return spec
+
+        return await self._verified(await self.replace(request, caller, request, attach))
+
+    async def verify_artifact(
+        self, request: artifact_pb2.VerifyArtifactRequest, caller: Caller
+    ) -> artifact_pb2.VerifyArtifactResponse:
+        """Verifies an artifact now. Writes nothing."""
+        artifact, state = self.required(request.name), self._state
+        believer = domain = artifact.domain
+        if request.for_domain:
+            believer = check_id(request.for_domain, "for_domain")
+            if self._replica.gate.sees(caller)(believer):
+                check_domain(state, believer)
+            if not state.authority.is_within(believer, domain):
+                raise InvalidWrite(
+                    f"domain {believer} is not below {domain}: the artifact is not there for its nodes",
+                    field="for_domain",
+                )
+        verdict = await self._judge.judged(domain, artifact.spec, wall_clock_ms(), believer)
+        standing = artifact.verdict if artifact.HasField("verdict") else None
+        return artifact_pb2.VerifyArtifactResponse(verdict=verdict, standing=standing)
+
+    async def _hand_down(
+        self, request: Any, caller: Caller, domain: str, digests: set[str]
+    ) -> None:
+        """Gives content to a domain below, if the caller who declares it there has all that this controller holds.
+
+        This comes before the write, because nodes and the verifier follow the write at once. Raises `ServiceError`.
+        """
+        own = self._own_domain
+        is_below = domain != own and self._state.authority.is_within(domain, own)
+        has_it = self._replica.gate.allows(Role.OPERATOR, caller, own)
+        if is_below and has_it and not request.validate_only:
+            await give(self._owners, domain, digests)
+
+    async def _verified(self, reply: Any) -> Any:
+        """Adds the verdict to the response of a write. The master-of-record has done so for a forwarded write."""
+        artifact = reply.artifact
+        if not artifact.name or artifact.HasField("verdict"):
+            return reply
+        domain, subject = self.kind.named(artifact.name)
+        if not reply.HasField("receipt"):  # The write was only validated.
+            verdict = await self._judge.judged(domain, artifact.spec, wall_clock_ms())
+            artifact.verdict.CopyFrom(verdict)
+            return reply
+        await self._judge.judge_now(domain, subject)
+        artifact.CopyFrom(self.read(self._state, domain, subject) or artifact)
+        return reply
+
+
+class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
+    """The supply policies of one replica."""
+
+    kind = SingletonKind(artifact_pb2.SupplyPolicy, "supply-policy", "supply_policy")
+    check = staticmethod(check_supply_policy)
+
+    def complete(self, resource: artifact_pb2.SupplyPolicy, facts: Facts, subject: str) -> None:
+        """Adds what is in force in the domain."""
+        resource.effective.CopyFrom(effective_policy(facts, resource.domain))
+        resource.trust_digest = trust_digest(resource.effective)
+
+
+class SbomUploads(Part):
+    """Receives uploads of SBOMs and stores the documents."""
+
+    def __init__(self, replica: Replica, values: ValueStore) -> None:
+        super().__init__(replica)
+        self._values = values
+        self._in_progress = 0
+
+    async def upload_sbom(
+        self, requests: AsyncIterator[Any], caller: Caller
+    ) -> artifact_pb2.UploadSbomResponse:
+        """Stores an SBOM. Raises `AccessDenied`, `InvalidWrite`, `NotFound`, `ServiceError`."""
+        if self._in_progress >= MAX_UPLOADS:
+            raise ServiceError(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "OVERLOADED",
+                f"{MAX_UPLOADS} uploads are in progress, as many as are taken at once; retry later",
+            )
+        self._in_progress += 1
+        try:
+            async with asyncio.timeout(UPLOAD_TIMEOUT_S):
+                return await self._take(requests, caller)
+        except TimeoutError as error:
+            raise ServiceError(
+                grpc.StatusCode.DEADLINE_EXCEEDED,
+                "UPLOAD_TOO_SLOW",
+                f"the document did not arrive within {UPLOAD_TIMEOUT_S:g} s; nothing of it is kept",
+            ) from error
+        finally:
+            self._in_progress -= 1
+
+    async def _take(
+        self, requests: AsyncIterator[Any], caller: Caller
+    ) -> artifact_pb2.UploadSbomResponse:
+        document, owner = bytearray(), ""
+        async for request in requests:
+            owner = owner or self._owner(request.domain, caller)
+            if len(request.data) > MAX_CHUNK_BYTES:
+                raise InvalidWrite(
+                    f"a piece is {len(request.data)} bytes; at most {MAX_CHUNK_BYTES} are allowed",
+                    field="data",
+                )
+            document += request.data
+            if len(document) > MAX_SBOM_BYTES:
+                raise InvalidWrite(f"the SBOM is larger than {MAX_SBOM_BYTES} bytes", field="data")
+        content = bytes(document)
+        try:
+            sbom = await asyncio.to_thread(read_sbom, content)
+        except BadDocument as error:
+            raise InvalidWrite(
+                f"the SBOM is refused: {error}", field="data", document_reason=error.reason
+            ) from error
+        reference = await self._keep(content)
+        await give(self._values.owners.uploaded, owner, [reference.digest])
+        return artifact_pb2.UploadSbomResponse(
+            sbom=reference,
+            spec_version=sbom.spec_version,
+            component_count=sbom.component_count,
+            unidentified_count=sbom.unidentified_count,
+        )
+
+    def _owner(self, domain: str, caller: Caller) -> str:
+        """Returns the domain that will own a document. Raises `AccessDenied`, `InvalidWrite`, `NotFound`.
+
+        Operators of a domain below may store here only if this controller needs the document to verify their artifacts.
+        """
+        table, me = self._state.authority, self._replica.config.controller.id
+        record = table.records.get(domain)
+        is_needed = record is not None and (
+            me in (record.master_of_record, delivering_controller(table, domain))
+        )
+        gate = self._replica.gate
+        if not (is_needed and gate.allows(Role.OPERATOR, caller, domain)):
+            action = (
+                "storing an SBOM here, and not at the master-of-record of the artifact's domain,"
+            )
+            gate.require(Role.OPERATOR, f"{_UPLOAD} for {action}", caller, self._own_domain)
+        return owner_of_upload(self._replica, domain)
+
+    async def _keep(self, content: bytes) -> observation_pb2.BlobRef:
+        pieces = [content[at : at + CHUNK_BYTES] for at in range(0, len(content), CHUNK_BYTES)]
+        reference = observation_pb2.BlobRef(
+            name="sbom",
+            media_type=MEDIA_TYPE,
+            digest=sha256_digest(content),
+            size_bytes=len(content),
+        )
+        for piece in pieces:
+            digest = sha256_digest(piece)
+            if len(pieces) > 1:
+                reference.chunks.add(digest=digest, size_bytes=len(piece))
+            try:
+                await self._values.put(digest, piece)
+            except StoreFull as error:
+                raise ServiceError(
+                    grpc.StatusCode.RESOURCE_EXHAUSTED, "VALUES_FULL", str(error)
+                ) from error
+        return reference
+
+
+def _attach(
+    spec: artifact_pb2.ArtifactSpec, envelope: artifact_pb2.SignedEnvelope, name: str
+) -> None:
+    """Adds an envelope, or replaces the certificates of an existing one. Raises `AlreadyExists` if nothing changes."""
+    held = next((each for each in spec.envelopes if each.document == envelope.document), None)
+    if held is None:
+        spec.envelopes.append(envelope)
+    elif envelope.certificates and held.certificates != envelope.certificates:
+        held.CopyFrom(envelope)
+    else:
+        raise AlreadyExists(
+            f"{name} has this envelope already; given with other certificates it takes these",
+            subject=name,
+        )

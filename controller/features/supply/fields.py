@@ -1,0 +1,198 @@
+"""Checks the fields of supply-chain requests. It looks at the request only, not at the state."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from controller.features.attestation.api import check_register
+from controller.features.supply.documents import BadDocument
+from controller.features.supply.envelopes import MAX_ENVELOPE_BYTES, read_envelope
+from controller.features.supply.purls import MAX_PURL_BYTES, read_purl
+from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE
+from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
+from controller.fleet.supply.certificates import MAX_CHAIN
+from controller.fleet.supply.trust import BadAnchor, read_signer
+from controller.fleet.twin.fields import MAX_WORD_BYTES, check_size, check_text
+from controller.rpc.blobs import check_digest
+from federation.errors import InvalidField, InvalidWrite
+from souverix.trust.certificates import MAX_CERTIFICATE_BYTES
+from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
+
+#: Maximum number of envelopes per artifact: build, SBOM, tests and reviews of one version, with room for
+#: summaries.
+MAX_ENVELOPES: Final = 16
+
+#: Maximum bytes of signed evidence per artifact. It is stored in the log with the artifact, where a value
+#: may have 64 KiB.
+MAX_EVIDENCE_BYTES: Final = 48 * 1024
+
+#: Maximum bytes of the measurements that an artifact states: some 60 files. Each node's baseline holds them, too.
+MAX_MEASUREMENTS_BYTES: Final = 8 * 1024
+
+#: Maximum signature size in bytes: RSA with 8192 bits, the largest accepted key.
+MAX_SIGNATURE_BYTES: Final = 1024
+
+#: Maximum number of signers in one policy.
+MAX_SIGNERS: Final = 64
+MAX_WORDS_OF_SIGNER: Final = 64
+
+#: The highest build level in SLSA v1.0.
+MAX_BUILD_LEVEL: Final = 3
+
+
+def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
+    """Raises `InvalidWrite`, which names the field."""
+    kinds = supply_chain_pb2.ArtifactKind
+    if not spec.kind or spec.kind not in kinds.values():
+        known = ", ".join(name for name in kinds.keys()[1:])
+        raise InvalidField("spec.kind", f"is required: one of {known}")
+    for field in ("component", "version"):
+        if not getattr(spec, field).strip():
+            raise InvalidField(f"spec.{field}", "is required")
+        check_text(getattr(spec, field), f"spec.{field}", MAX_WORD_BYTES)
+    check_digest(spec.digest, "spec.digest")
+    check_text(spec.payload_uri, "spec.payload_uri")
+    check_text(spec.purl, "spec.purl", MAX_PURL_BYTES)
+    if spec.purl and read_purl(spec.purl) is None:
+        raise InvalidField(
+            "spec.purl",
+            f"{spec.purl[:80]!r} is no package URL, such as pkg:deb/debian/openssl@3.0.11-1",
+        )
+    if spec.HasField("sbom"):
+        _check_sbom(spec)
+    if spec.HasField("payload_signature"):
+        signature = spec.payload_signature
+        if not 1 <= len(signature.signature) <= MAX_SIGNATURE_BYTES:
+            raise InvalidField(
+                "spec.payload_signature.signature", f"is 1 to {MAX_SIGNATURE_BYTES} bytes"
+            )
+        _check_chain(signature, "spec.payload_signature")
+    if spec.HasField("measurements"):
+        _check_measurements(spec.measurements)
+    check_envelopes(spec)
+
+
+def check_envelopes(spec: artifact_pb2.ArtifactSpec) -> None:
+    """Raises `InvalidWrite`, which names the field."""
+    if len(spec.envelopes) > MAX_ENVELOPES:
+        raise InvalidField("spec.envelopes", f"holds more than {MAX_ENVELOPES} envelopes")
+    size = sum(each.ByteSize() for each in spec.envelopes) + spec.payload_signature.ByteSize()
+    if size > MAX_EVIDENCE_BYTES:
+        raise InvalidWrite(
+            f"envelopes and signature are {size} bytes; at most {MAX_EVIDENCE_BYTES} are kept with an artifact: leave "
+            "out what no policy asks for",
+            field="spec.envelopes",
+        )
+    for number, envelope in enumerate(spec.envelopes):
+        check_envelope(envelope, f"spec.envelopes[{number}]")
+
+
+def check_envelope(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
+    """Raises `InvalidWrite`, which names the field."""
+    if len(envelope.document) > MAX_ENVELOPE_BYTES:
+        raise InvalidField(
+            f"{field}.document",
+            f"is {len(envelope.document)} bytes; at most {MAX_ENVELOPE_BYTES} are allowed",
+        )
+    try:
+        read_envelope(envelope.document)
+    except BadDocument as error:
+        raise InvalidField(
+            f"{field}.document",
+            f"is no DSSE envelope in JSON: {error}",
+            document_reason=error.reason,
+        ) from error
+    _check_chain(envelope, field)
+
+
+def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
+    """Raises `InvalidWrite`, which names the field."""
+    check_size(spec, "spec")
+    known = artifact_pb2.Requirement.values()[1:]
+    for number, requirement in enumerate(spec.requirements):
+        if requirement not in known:
+            field = f"spec.requirements[{number}]"
+            raise InvalidField(field, "is none that this version knows")
+    if spec.min_slsa_build_level > MAX_BUILD_LEVEL:
+        raise InvalidField("spec.min_slsa_build_level", f"is 0 to {MAX_BUILD_LEVEL}")
+    if len(spec.signers) > MAX_SIGNERS:
+        raise InvalidField("spec.signers", f"holds more than {MAX_SIGNERS} signers")
+    names = [signer.name for signer in spec.signers]
+    for number, signer in enumerate(spec.signers):
+        field = f"spec.signers[{number}]"
+        if not signer.name or names.index(signer.name) != number:
+            raise InvalidField(f"{field}.name", "is empty, or another signer's too")
+        _check_signer(signer, field)
+
+
+def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:
+    check_text(signer.name, f"{field}.name", MAX_WORD_BYTES)
+    uses = artifact_pb2.SignerUse.values()[1:]
+    if not signer.uses or any(use not in uses for use in signer.uses):
+        names = ", ".join(name for name in artifact_pb2.SignerUse.keys()[1:])
+        raise InvalidField(f"{field}.uses", f"says what it is believed about: some of {names}")
+    for words in ("components", "builder_ids"):
+        given = getattr(signer, words)
+        if len(given) > MAX_WORDS_OF_SIGNER:
+            raise InvalidField(f"{field}.{words}", f"holds more than {MAX_WORDS_OF_SIGNER}")
+        for number, word in enumerate(given):
+            check_text(word, f"{field}.{words}[{number}]")
+    if signer.slsa_build_level > MAX_BUILD_LEVEL:
+        raise InvalidField(f"{field}.slsa_build_level", f"is 0 to {MAX_BUILD_LEVEL}")
+    try:
+        read_signer(signer)
+    except BadAnchor as error:
+        raise InvalidField(field, f"cannot be believed: {error}") from error
+
+
+def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> None:
+    field = "spec.measurements"
+    size = measurements.ByteSize()
+    if len(measurements.files) > MAX_FILES or size > MAX_MEASUREMENTS_BYTES:
+        raise InvalidField(
+            field,
+            f"holds {len(measurements.files)} files and {size} bytes; at most {MAX_FILES} and {MAX_MEASUREMENTS_BYTES} "
+            "are allowed",
+        )
+    for number, file in enumerate(measurements.files):
+        if not file.name.startswith("/"):
+            told = f"{file.name[:80]!r} is not an absolute path on the node"
+            raise InvalidField(f"{field}.files[{number}].name", told)
+        check_digest(file.digest, f"{field}.files[{number}].digest")
+    for number, register in enumerate(measurements.registers):
+        check_register(register.register, f"{field}.registers[{number}].register")
+        if register.register in (FILES, CONFIGURATION):
+            told = "does not belong here: files are stated one by one, and the controller knows the configuration"
+            raise InvalidField(f"{field}.registers[{number}].register", told)
+        check_digest(register.value, f"{field}.registers[{number}].value")
+    for names in (
+        [e.name for e in measurements.files],
+        [e.register for e in measurements.registers],
+    ):
+        if len(set(names)) < len(names):
+            raise InvalidField(field, "names a file or a register twice")
+
+
+def _check_sbom(spec: artifact_pb2.ArtifactSpec) -> None:
+    sbom = spec.sbom
+    check_digest(sbom.digest, "spec.sbom.digest")
+    if not 0 < sbom.size_bytes <= MAX_SBOM_BYTES:
+        raise InvalidField(
+            "spec.sbom.size_bytes", f"is {sbom.size_bytes}; an SBOM has 1 to {MAX_SBOM_BYTES} bytes"
+        )
+    if sbom.media_type != MEDIA_TYPE:
+        raise InvalidField("spec.sbom.media_type", f"is not {MEDIA_TYPE}")
+    for number, chunk in enumerate(sbom.chunks):
+        check_digest(chunk.digest, f"spec.sbom.chunks[{number}].digest")
+
+
+def _check_chain(
+    signed: artifact_pb2.SignedEnvelope | artifact_pb2.PayloadSignature, field: str
+) -> None:
+    if len(signed.certificates) > MAX_CHAIN or any(
+        len(each) > MAX_CERTIFICATE_BYTES for each in signed.certificates
+    ):
+        raise InvalidField(
+            f"{field}.certificates",
+            f"holds more than {MAX_CHAIN}, or one larger than {MAX_CERTIFICATE_BYTES} bytes",
+        )

@@ -1,0 +1,172 @@
+"""PayloadService: the content of artifacts, for users, and for the machines of the subtree."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from functools import lru_cache
+
+import grpc
+
+from controller.auth.caller import Caller
+from controller.auth.methods import METHODS, method_of
+from controller.errors.exceptions import AccessDenied, ServiceError
+from controller.features.supply.uploads import give, owner_of_upload
+from controller.fleet.command.targets import delivered_domains, delivering_controller
+from controller.fleet.facts import home_of
+from controller.replica.replica import Replica
+from controller.rpc.blobs import check_digest
+from controller.rpc.kept_data import check_reader
+from controller.rpc.services import Part
+from controller.sync.payload_rights import PayloadRights
+from federation.errors import InvalidField, NotFound
+from federation.state.data_policy import PAYLOADS
+from souverix.payloads.download import Piece, Pieces
+from souverix.payloads.errors import PayloadError
+from souverix.payloads.files import PIECE_BYTES
+from souverix.payloads.transfers import MAX_RECENT, Payloads
+from souverix.v1 import payload_pb2
+
+#: Time in seconds after which a silent upload ends. Its user may begin again, and would be refused until then.
+UPLOAD_SILENCE_S = 30.0
+
+_MACHINES = METHODS[method_of(payload_pb2.DownloadPayloadRequest())].machines
+
+
+class PayloadMethods(Part):
+    """The payloads of one replica."""
+
+    def __init__(self, replica: Replica, payloads: Payloads, rights: PayloadRights) -> None:
+        super().__init__(replica)
+        self._payloads = payloads
+        self._rights = rights
+
+    async def upload_payload(
+        self, requests: AsyncIterator[payload_pb2.UploadPayloadRequest], caller: Caller
+    ) -> payload_pb2.UploadPayloadResponse:
+        """Takes a payload, from the position on at which an earlier upload ended.
+
+        What is here already need not be sent. The caller may download it: its role is in this controller's domain.
+        """
+        first = await _next(requests)
+        if first is None:
+            raise InvalidField("digest", "is missing: the stream is empty")
+        check_digest(first.digest, "digest")
+        owner = owner_of_upload(self._replica, first.domain)
+
+        async def pieces(digest: str, held_bytes: int) -> Pieces:
+            if first.offset != held_bytes:
+                raise ServiceError(
+                    grpc.StatusCode.ABORTED,
+                    "UPLOAD_OFFSET",
+                    f"{held_bytes} bytes of {digest} are here: continue there, not at {first.offset}",
+                )
+            request: payload_pb2.UploadPayloadRequest | None = first
+            while request is not None:
+                if len(request.data) > PIECE_BYTES:
+                    raise InvalidField("data", f"has more than {PIECE_BYTES} bytes")
+                yield Piece(0, request.data, first.size_bytes)
+                request = await _next(requests)
+
+        await self._payloads.take(first.digest, pieces)
+        await give(self._rights.owners, owner, [first.digest])
+        return payload_pb2.UploadPayloadResponse(payload=await self._payloads.look(first.digest))
+
+    async def download_payload(
+        self, request: payload_pb2.DownloadPayloadRequest, caller: Caller
+    ) -> AsyncGenerator[bytes]:
+        """Yields a payload in encoded pieces. It may be arriving from the parent at the same time."""
+        check_digest(request.digest, "digest")
+        readers = self._readers(caller)
+        check_reader(self._replica, caller, PAYLOADS)
+        if readers:
+            try:
+                await self._rights.check(readers, request.digest)
+            except PayloadError as error:
+                self._payloads.remember(request.digest, error)
+                raise
+        asked = (request.digest, request.offset, request.piece_bytes)
+        async with aclosing(self._payloads.read(*asked)) as pieces:
+            async for piece in pieces:
+                yield _encoded(piece)
+
+    async def get_payload_owners(
+        self, request: payload_pb2.GetPayloadOwnersRequest, caller: Caller
+    ) -> payload_pb2.GetPayloadOwnersResponse:
+        """Tells a child controller which domains of its subtree own a payload."""
+        check_digest(request.digest, "digest")
+        self._check_below(caller)
+        problem = await self._rights.learn(request.digest)
+        below = caller.issued_by or self._own_domain
+        return payload_pb2.GetPayloadOwnersResponse(
+            domains=await self._rights.owners_within(below, request.digest), problem=problem
+        )
+
+    def _readers(self, caller: Caller) -> set[str]:
+        """Returns the domains for which a machine downloads. Raises `AccessDenied`.
+
+        Empty for users, who have a role in this controller's domain, and without TLS, where nobody is identified.
+        """
+        table, domain = self._state.authority, caller.issued_by
+        kind, _, name = caller.principal.partition(":")
+        if not domain or kind not in _MACHINES:
+            return set()
+        self._check_below(caller)
+        if kind == "controller":
+            return {domain, *table.subtree_of(domain)}
+        # The certificates of a domain without a controller are those of the domain above.
+        if kind == "relay":
+            served = set(delivered_domains(table, delivering_controller(table, domain) or ""))
+        else:
+            home = home_of(self._state, f"nodes/{name}")
+            served = {home.domain} if home is not None else set()
+        return {domain, *(each for each in served if table.is_within(each, domain))}
+
+    def _check_below(self, caller: Caller) -> None:
+        """Raises `AccessDenied` for a machine of another part of the tree."""
+        domain = caller.issued_by
+        if domain and not self._state.authority.is_within(domain, self._own_domain):
+            raise AccessDenied(
+                f"{caller.principal} belongs to {domain}, which is not below {self._own_domain}: it gets payloads from "
+                "the controller of its own domain",
+                principal=caller.principal,
+            )
+
+    async def get_payload(
+        self, request: payload_pb2.GetPayloadRequest, caller: Caller
+    ) -> payload_pb2.GetPayloadResponse:
+        """Returns how much of a payload is here."""
+        check_digest(request.digest, "digest")
+        return payload_pb2.GetPayloadResponse(payload=await self._payloads.look(request.digest))
+
+    async def delete_payload(
+        self, request: payload_pb2.DeletePayloadRequest, caller: Caller
+    ) -> payload_pb2.DeletePayloadResponse:
+        """Deletes what is here of a payload."""
+        check_digest(request.digest, "digest")
+        if not (await self._payloads.look(request.digest)).held_bytes:
+            raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)
+        await self._payloads.delete(request.digest)
+        return payload_pb2.DeletePayloadResponse()
+
+
+@lru_cache(MAX_RECENT)
+def _encoded(piece: Piece) -> bytes:
+    """Returns a piece in its wire form, once for all who download it at the same time."""
+    return payload_pb2.DownloadPayloadResponse(**piece._asdict()).SerializeToString()
+
+
+async def _next(
+    requests: AsyncIterator[payload_pb2.UploadPayloadRequest],
+) -> payload_pb2.UploadPayloadRequest | None:
+    """Returns the next message of an upload, or None at its end. Raises `ServiceError` if it is silent."""
+    try:
+        async with asyncio.timeout(UPLOAD_SILENCE_S):
+            return await anext(requests, None)
+    except TimeoutError as error:
+        raise ServiceError(
+            grpc.StatusCode.DEADLINE_EXCEEDED,
+            "UPLOAD_SILENT",
+            f"nothing arrived for {UPLOAD_SILENCE_S:g} s; what is here is kept, so continue the upload",
+        ) from error

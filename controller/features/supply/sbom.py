@@ -1,0 +1,333 @@
+"""Validates and reads software bills of materials in CycloneDX JSON (ECMA-424).
+
+A document is first validated against the strict schema of its version, from the CycloneDX project's own library. There
+are two differences: the formats of texts are not checked, because nothing uses them, and duplicate list items are found
+in linear instead of quadratic time.
+
+Tools name a source package in different ways: by the purl qualifier `upstream` (syft), by properties (trivy, our
+agents), or by a component of its own (cdxgen, debsbom). An SBOM states what it covers by our agents' property, or by a
+composition about the whole. Without a statement, it covers the package types that it contains.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from controller.features.supply.documents import BadDocument, read_json
+from controller.features.supply.purls import (
+    DISTRIBUTION_TYPES,
+    Package,
+    Purl,
+    read_purl,
+    unidentified,
+    with_epoch,
+)
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import observation_pb2
+
+MEDIA_TYPE: Final = "application/vnd.cyclonedx+json"
+
+#: The SBOM of a complete desktop distribution, without its files, has 3 MiB.
+MAX_SBOM_BYTES: Final = 8 * 1024 * 1024
+
+#: Most values in one document: fifty for each component of the largest.
+MAX_VALUES: Final = 1_000_000
+
+#: Most components in one document. All packages in a distribution's archive are four times as many.
+MAX_COMPONENTS: Final = 20_000
+
+#: Most items of any list in a document. The root may depend on every component.
+MAX_INNER_ITEMS: Final = MAX_COMPONENTS
+
+#: CycloneDX versions that are in use, and for which the validator has a strict JSON schema.
+SPEC_VERSIONS: Final = ("1.4", "1.5", "1.6", "1.7")
+
+#: Longest name or version that is stored. Real components have no longer ones.
+MAX_NAME_BYTES: Final = 256
+
+#: Stands for all package types in the coverage of an SBOM.
+EVERY_KIND: Final = "*"
+
+#: Property in the SBOMs of our agents (`souverix/node/host/sbom.py`): a package type that is covered, with its source
+#: packages.
+COVERS: Final = "souverix:covers"
+_OWN_SOURCE: Final = ("souverix:debian:source", "souverix:debian:source-version")
+
+_TRIVY: Final = "aquasecurity:trivy:Src"
+
+#: Component types that are not packages.
+_NO_PACKAGES: Final = frozenset(
+    {"cryptographic-asset", "data", "device", "file", "machine-learning-model", "operating-system"}
+)
+
+
+class Component(NamedTuple):
+    """A component that queries can find: its package, and its version as text."""
+
+    package: Package
+    version: str
+    #: Name and version of the source package. Empty: unknown.
+    source: str = ""
+    source_version: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Sbom:
+    """The content of a valid document."""
+
+    spec_version: str
+    #: Sorted, without duplicates.
+    components: tuple[Component, ...]
+    #: Number of all components, including nested ones.
+    component_count: int
+    #: Number of components without a package URL or a version. Queries by version range do not find them.
+    unidentified_count: int
+    #: Components without a package URL (only a name) or without a version, sorted.
+    doubtful: tuple[Component, ...] = ()
+    #: Package types that the SBOM lists completely. `EVERY_KIND` stands for all.
+    covers: frozenset[str] = frozenset()
+    #: Package types for which the SBOM does not name source packages.
+    without_sources: frozenset[str] = frozenset()
+
+
+def read_contents(document: Mapping[str, Any], items: Sequence[Mapping[str, Any]]) -> Sbom:
+    """Reads a valid document. `items` are its components, including nested ones."""
+    component_count = len(items)
+    components: dict[Component, None] = {}
+    doubtful: dict[Component, None] = {}
+    with_sources: set[str] = set()
+    unidentified_count = 0
+    root = document.get("metadata", {}).get("component", {})
+    if root.get("purl"):
+        # The component that the document describes is installed, too.
+        items = [*items, root]
+    for item in items:
+        component = _component(item)
+        if component is not None and component.version and component.package.type:
+            components[component] = None
+        else:
+            unidentified_count += 1
+            if component is not None:
+                doubtful[component] = None
+        if component is not None and component.source:
+            with_sources.add(component.package.type)
+    types = frozenset(each.package.type for each in (*components, *doubtful)) - {""}
+    stated = _properties(document.get("metadata", {})).get(COVERS)
+    if stated is not None:
+        with_sources.update(stated)
+    without_sources = (types & DISTRIBUTION_TYPES) - with_sources
+    # If source packages are listed as components, a component without a named source may still have another one.
+    purls = filter(None, (read_purl(item.get("purl", "")) for item in items))
+    listed = {purl.package.type for purl in purls if purl.is_source}
+    return Sbom(
+        document.get("specVersion", ""),
+        _sourced(components, with_sources - listed),
+        component_count,
+        unidentified_count,
+        tuple(sorted(doubtful)),
+        frozenset(stated) - {""} if stated is not None else _composed(document, types),
+        without_sources,
+    )
+
+
+def _component(item: Mapping[str, Any]) -> Component | None:
+    """Returns a component, or None if it names no package."""
+    purl = read_purl(item.get("purl", ""))
+    if purl is None:
+        if item.get("type") in _NO_PACKAGES:
+            return None
+        package = unidentified(item.get("group", ""), item.get("name", ""))
+        found = Component(package, item.get("version", ""))
+    else:
+        found = Component(purl.package, purl.version or item.get("version", ""))
+        if purl.package.type in DISTRIBUTION_TYPES:
+            found = Component(*found[:2], *_source(item, purl, found.version))
+    if not found.package.name or not _is_short(*found.package, found.source):
+        return None
+    return found if _is_short(found.version, found.source_version) else found._replace(version="")
+
+
+def _is_short(*texts: str) -> bool:
+    return all(len(text.encode()) <= MAX_NAME_BYTES for text in texts)
+
+
+def _source(item: Mapping[str, Any], purl: Purl, version: str) -> tuple[str, str]:
+    """Returns the name and version of a component's source package, as far as known."""
+    name, told_version = "", ""
+    properties = _properties(item)
+
+    def told(of: str) -> str:
+        return next(iter(properties.get(of, ())), "")
+
+    if purl.is_source or "source" in item.get("tags", ()):
+        name = purl.package.name
+    elif purl.upstream:
+        name, told_version = _upstream(purl, version)
+    elif told(_OWN_SOURCE[0]):
+        name, told_version = map(told, _OWN_SOURCE)
+    elif told(_TRIVY + "Name"):
+        name = told(_TRIVY + "Name")
+        parts = (told(_TRIVY + "Version"), told(_TRIVY + "Release"))
+        told_version = with_epoch("-".join(filter(None, parts)), told(_TRIVY + "Epoch"))
+    return name.lower(), (told_version or version) if name else ""
+
+
+def _upstream(purl: Purl, version: str) -> tuple[str, str]:
+    """Reads the qualifier `upstream`: "gcc-12@12.2.0-14", "openssl", or "dbus-1.12.20-8.el9.src.rpm"."""
+    if purl.package.type != "rpm":
+        name, _, source_version = purl.upstream.partition("@")
+        return name, source_version
+    parts = purl.upstream.removesuffix(".rpm").rpartition(".")[0].rsplit("-", 2)
+    if len(parts) < 3:
+        return purl.upstream, ""
+    # The file name has no epoch. Packages from one source have the same epoch.
+    epoch = version.partition(":")[0] if ":" in version else ""
+    return parts[0], with_epoch(f"{parts[1]}-{parts[2]}", epoch)
+
+
+def _sourced(components: Iterable[Component], with_sources: set[str]) -> tuple[Component, ...]:
+    """Adds missing source packages. Tools name a source only if its name differs, so all others have their own name."""
+    return tuple(
+        sorted(
+            {
+                each._replace(source=each.package.name, source_version=each.version)
+                if not each.source and each.package.type in with_sources & DISTRIBUTION_TYPES
+                else each
+                for each in components
+            }
+        )
+    )
+
+
+def _composed(document: Mapping[str, Any], types: frozenset[str]) -> frozenset[str]:
+    """Returns the package types covered by the compositions about the whole document. Without any, `types`."""
+    root = document.get("metadata", {}).get("component", {}).get("bom-ref")
+    covers = types
+    for composition in document.get("compositions", ()):
+        parts = [composition.get(name, ()) for name in ("assemblies", "dependencies")]
+        is_about_all = not any(parts) and not composition.get("vulnerabilities")
+        if composition["aggregate"] == "complete":
+            if is_about_all or root in parts[0]:
+                covers = frozenset({EVERY_KIND})
+        elif composition["aggregate"] != "not_specified" and (
+            is_about_all or any(root in part for part in parts)
+        ):
+            return frozenset()
+    return covers
+
+
+def _properties(item: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Returns the property values by name. A name may occur several times."""
+    found: dict[str, list[str]] = {}
+    for each in item.get("properties", ()):
+        found.setdefault(each.get("name", ""), []).append(each.get("value", ""))
+    return found
+
+
+def read_sbom(data: bytes) -> Sbom:
+    """Validates and reads a document, in about 0.1 ms per component. Raises `BadDocument`."""
+    document = read_json(data, max_bytes=MAX_SBOM_BYTES, max_values=MAX_VALUES)
+    if not isinstance(document, dict) or document.get("bomFormat") != "CycloneDX":
+        raise BadDocument(
+            "SBOM_NO_CYCLONEDX", 'no CycloneDX document: bomFormat is not "CycloneDX"'
+        )
+    spec_version = document.get("specVersion")
+    if not isinstance(spec_version, str) or spec_version not in SPEC_VERSIONS:
+        raise BadDocument(
+            "SBOM_VERSION_UNKNOWN",
+            f"specVersion {str(spec_version)[:20]!r} is none of {', '.join(SPEC_VERSIONS)}",
+        )
+    _check_lists(document)
+    _validate(document, spec_version)
+    items: list[dict[str, Any]] = []
+    rest = list(document.get("components", ()))
+    while rest:
+        items.append(item := rest.pop())
+        if len(items) > MAX_COMPONENTS:
+            raise BadDocument("SBOM_TOO_LARGE", f"more than {MAX_COMPONENTS} components")
+        rest.extend(item.get("components", ()))
+    return read_contents(document, items)
+
+
+def _check_lists(document: dict[str, Any]) -> None:
+    rest: list[Any] = [document]
+    while rest:
+        value = rest.pop()
+        if len(value) > MAX_INNER_ITEMS:
+            raise BadDocument("SBOM_TOO_LARGE", f"a list holds more than {MAX_INNER_ITEMS} items")
+        items = value.values() if isinstance(value, dict) else value
+        rest.extend(item for item in items if isinstance(item, dict | list))
+
+
+def _validate(document: dict[str, Any], spec_version: str) -> None:
+    error = next(_validator(spec_version).iter_errors(document), None)
+    if error is not None:
+        place = "/".join(str(part) for part in error.absolute_path)
+        message = str(error.message)[:200]
+        raise BadDocument("SBOM_INVALID", f"not valid at {place[:120] or 'the top'}: {message}")
+
+
+@functools.cache
+def _validator(spec_version: str) -> Any:
+    # Imported on first use, because validator and schemas would slow down every start.
+    from cyclonedx.schema import SchemaVersion
+    from cyclonedx.validation.json import JsonStrictValidator
+    from jsonschema.exceptions import ValidationError
+    from jsonschema.validators import Draft7Validator, extend
+
+    def unique_items(validator: Any, wanted: bool, items: Any, schema: Any) -> Iterator[Any]:
+        if wanted and validator.is_type(items, "array"):
+            seen = {json.dumps(item, sort_keys=True) for item in items}
+            if len(seen) < len(items):
+                yield ValidationError("an item stands twice in the list")
+
+    strict = JsonStrictValidator(SchemaVersion.from_version(spec_version))._validator
+    kind = extend(Draft7Validator, {"uniqueItems": unique_items})
+    return kind(strict.schema, registry=strict._registry)
+
+
+#: The name that agents give to the value.
+VALUE_NAME: Final = "sbom"
+
+
+class Reference(NamedTuple):
+    """A document's digest, and the chunks that are claimed to form it. The claim may be wrong."""
+
+    digest: str
+    chunks: tuple[str, ...]
+
+
+class Named(NamedTuple):
+    """The SBOM that an inventory names."""
+
+    reference: Reference
+    observed_ms: int
+
+    @property
+    def digest(self) -> str:
+        """The document's digest."""
+        return self.reference.digest
+
+
+def named_by(inventory: observation_pb2.Inventory) -> Named | None:
+    """Returns the SBOM that an inventory names, or None."""
+    observed = inventory.observe_time.ToMilliseconds() if inventory.HasField("observe_time") else 0
+    for value in inventory.blobs:
+        if value.name == VALUE_NAME:
+            chunks = tuple(chunk.digest for chunk in value.chunks) or (value.digest,)
+            return Named(Reference(value.digest, chunks), observed)
+    return None
+
+
+def read_named(content: bytes, digest: str) -> Sbom | str | None:
+    """Returns a document's contents, or the reason why it is invalid. Returns None if its digest differs."""
+    if sha256_digest(content) != digest:
+        return None
+    try:
+        return read_sbom(content)
+    except BadDocument as error:
+        return error.reason

@@ -1,0 +1,88 @@
+"""Records the SBOM history of each node as one fact, newest version first."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from controller.features.supply.sbom_store import Document
+from controller.fleet.facts import Facts, body_of, exists, home_of, timestamp
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.replica import Replica
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import artifact_pb2
+
+#: Versions kept of one node: enough for a patch every two weeks for a year. Each needs about 150 bytes.
+MAX_VERSIONS: Final = 32
+
+#: Nodes that may wait to be written.
+MAX_SEEN: Final = 100_000
+
+
+class _Seen(NamedTuple):
+    digest: str
+    observed_ms: int
+    document: Document
+
+
+class Lineage(Reconciler[str]):
+    """The SBOM histories of the nodes ("nodes/{id}") that this controller decides about. `see_all` has `saw` called."""
+
+    def __init__(self, replica: Replica, see_all: Callable[[], None]) -> None:
+        super().__init__(replica)
+        self._see_all = see_all
+        self._seen: dict[str, _Seen] = {}
+
+    def begin(self) -> None:
+        """Has all nodes looked at, to write histories that no master has written."""
+        self._seen.clear()
+        self._see_all()
+
+    def saw(self, subject: str, digest: str, observed_ms: int, document: Document) -> None:
+        """Takes the current document of a node. It is written if the recorded one differs."""
+        if self.replica.is_master and len(self._seen) < MAX_SEEN:
+            self._seen[subject] = _Seen(digest, observed_ms, document)
+            self.queue.add(subject)
+
+    async def reconcile(self, key: str) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        seen = self._seen.get(key)
+        if seen is not None and self._due_in(self.state, key, seen) is not None:
+            return partial(self._write, subject=key, seen=seen)
+        self._seen.pop(key, None)
+        return None
+
+    def _due_in(self, facts: Facts, subject: str, seen: _Seen) -> str | None:
+        """Returns the node's domain if this controller must write the document into its history there, else None."""
+        home = home_of(facts, subject)
+        if home is None or not self.decides(home.domain) or not exists(facts, home.domain, subject):
+            return None
+        held = body_of(facts, Key(home.domain, subject, "node_sbom"))
+        is_latest = held is not None and held.versions and held.versions[0].digest == seen.digest
+        return None if is_latest else home.domain
+
+    def _write(self, proposal: Proposal, subject: str, seen: _Seen) -> None:
+        domain = self._due_in(proposal, subject, seen)
+        if domain is None:
+            return
+        held = body_of(proposal, Key(domain, subject, "node_sbom")) or facts_pb2.NodeSbom()
+        actual = body_of(proposal, Key(domain, subject, "actual_state"))
+        document = seen.document
+        version = artifact_pb2.SbomVersion(
+            digest=seen.digest,
+            state=artifact_pb2.SBOM_STATE_INVALID
+            if document.reason
+            else artifact_pb2.SBOM_STATE_VALID,
+            reason=document.reason,
+            component_count=document.component_count,
+            unidentified_count=document.unidentified_count,
+            software_version=actual.reported_version if actual is not None else "",
+            record_time=timestamp(proposal.wall_ms),
+        )
+        if seen.observed_ms:
+            version.observe_time.CopyFrom(timestamp(seen.observed_ms))
+        lineage = facts_pb2.NodeSbom(versions=[version, *held.versions[: MAX_VERSIONS - 1]])
+        proposal.write(domain, subject, "node_sbom", lineage, principal=self.principal)

@@ -1,0 +1,423 @@
+"""Indexes SBOM documents by component, in SQLite.
+
+Documents are immutable and named by their digest, so an entry of the index can never be wrong. The file is a cache and
+may be deleted at any time.
+
+For each version of a component (and the source it was built from), the index stores the numbers of the documents that
+contain it. They are stored in segments of 8192 documents. A segment is a bitmap, or a list of 16-bit numbers if there
+are only a few (Chambi, Lemire et al., "Better bitmap performance with Roaring bitmaps", 2016). So 30 million pairs of
+component and document take about ten megabytes, and a query reads a few hundred short rows. The types of packages that
+a document covers are stored in the same way as components. Documents are added in batches. The segment that is being
+filled stays in memory until its batch is written.
+"""
+
+from __future__ import annotations
+
+import functools
+import sqlite3
+import threading
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from controller.eventlog.disk import closed_on_error, refusal_at
+from controller.features.supply.purls import Package
+from controller.features.supply.sbom import EVERY_KIND, Component, Sbom
+from controller.features.supply.version_ranges import InRange, VersionRange
+
+Bits = npt.NDArray[np.bool_]
+
+#: Version of the tables. A file with another version is replaced by an empty one.
+LAYOUT: Final = 2
+
+#: Documents in one segment. Its bitmap takes one KiB.
+SEGMENT: Final = 8192
+MAP_BYTES: Final = SEGMENT // 8
+
+#: Largest number of members for which a list is shorter than a bitmap.
+LIST_MEMBERS: Final = MAP_BYTES // 2 - 1
+
+#: Largest file. Above this no documents are added, and their nodes count as not read.
+MAX_FILE_BYTES: Final = 1024 * 1024 * 1024
+
+#: SQLite's page cache.
+CACHE_KIB: Final = 32 * 1024
+
+#: Values in one query. SQLite's own limit is much higher.
+ASKED_AT_ONCE: Final = 500
+
+_TABLES: Final = """
+CREATE TABLE package (
+    id INTEGER PRIMARY KEY, type TEXT NOT NULL, namespace TEXT NOT NULL, name TEXT NOT NULL,
+    UNIQUE (name, type, namespace));
+CREATE TABLE component (
+    id INTEGER PRIMARY KEY, package INTEGER NOT NULL, version TEXT NOT NULL,
+    source INTEGER NOT NULL, source_version TEXT NOT NULL, UNIQUE (package, version, source, source_version));
+CREATE INDEX component_source ON component (source);
+CREATE TABLE document (
+    id INTEGER PRIMARY KEY, digest TEXT NOT NULL UNIQUE, reason TEXT NOT NULL,
+    components INTEGER NOT NULL, unidentified INTEGER NOT NULL);
+CREATE TABLE posting (
+    component INTEGER NOT NULL, segment INTEGER NOT NULL, members BLOB NOT NULL,
+    PRIMARY KEY (component, segment)) WITHOUT ROWID;
+"""
+
+
+#: The source of a component if it is unknown what the component was built from.
+NO_SOURCE: Final = 0
+
+#: Notes about a type of packages, stored as versions. The first: the document covers this type. The second: it does not
+#: name the sources of such packages.
+_COVERED: Final = "covered"
+_SOURCELESS: Final = "sourceless"
+
+
+class _Row(NamedTuple):
+    """A component with its package."""
+
+    type: str
+    namespace: str
+    name: str
+    version: str
+    id: int
+    source: int
+    source_version: str
+
+
+class Document(NamedTuple):
+    """The index entry of a document."""
+
+    number: int
+    #: Why the document is invalid. Empty if it is valid.
+    reason: str
+    component_count: int
+    unidentified_count: int
+
+
+class Held(NamedTuple):
+    """A version that is in the range, or may be, and the documents that contain it."""
+
+    purl: str
+    #: The stored members, by segment.
+    members: Mapping[int, bytes]
+
+    def is_in(self, document: int) -> bool:
+        """Returns whether a document contains this version."""
+        segment, place = divmod(document, SEGMENT)
+        members = self.members.get(segment, b"")
+        if len(members) == MAP_BYTES:
+            return bool(members[place >> 3] >> (place & 7) & 1)
+        numbers = memoryview(members).cast("H")
+        at = bisect_left(numbers, place)
+        return at < len(numbers) and numbers[at] == place
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """The result of a query for a package and a range of versions. The arrays are indexed by document number."""
+
+    affected: Bits
+    #: Documents with a version that cannot be compared with the range.
+    unknown: Bits
+    #: Documents that do not cover this type of package, so they would not list it.
+    uncovered: Bits
+    held: Sequence[Held]
+    documents: int
+
+
+class SbomStore:
+    """The index in one file. All calls block on disk I/O. Calls from several threads run one after the other."""
+
+    def __init__(self, path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
+        self._path = path
+        self._max_bytes = max_bytes
+        self._turn = threading.Lock()
+        self._db = self._open()
+        self._packages: dict[Package, int] = {}
+        self._components: dict[tuple[int, str, int, str], int] = {}
+
+    def close(self) -> None:
+        """Closes the file."""
+        with self._turn:
+            self._db.close()
+
+    @property
+    def size_bytes(self) -> int:
+        """Size of the file's pages in bytes."""
+        with self._turn:
+            return self._size_bytes()
+
+    def known(self, digests: Iterable[str]) -> dict[str, Document]:
+        """Returns the entries of those digests that are in the index."""
+        wanted = list(dict.fromkeys(digests))
+        found: dict[str, Document] = {}
+        with self._turn:
+            for at in range(0, len(wanted), ASKED_AT_ONCE):
+                some = wanted[at : at + ASKED_AT_ONCE]
+                marks = ",".join("?" * len(some))
+                rows = self._db.execute(
+                    f"SELECT digest, id, reason, components, unidentified FROM document WHERE digest IN ({marks})",  # noqa: S608 marks only
+                    some,
+                )
+                found.update((row[0], Document(*row[1:])) for row in rows)
+        return found
+
+    def add(self, documents: Sequence[tuple[str, Sbom | str]]) -> dict[str, Document]:
+        """Adds documents by digest, each with its contents or the reason why it is invalid. Uses one transaction.
+
+        Adds nothing if the file has reached its largest size. Returns the entries of all documents that are now in the
+        index. Raises `sqlite3.Error`.
+        """
+        added: dict[str, Document] = {}
+        held = self.known(digest for digest, _ in documents)
+        with self._turn, self._db:
+            if self._size_bytes() >= self._max_bytes:
+                return held
+            number = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
+            filling: dict[int, bytearray] = {}
+            for digest, read in documents:
+                if digest in held or digest in added:
+                    continue
+                if number % SEGMENT == 0:
+                    self._write(number - 1, filling)
+                    filling = {}
+                added[digest] = self._insert(number, digest, read)
+                if isinstance(read, Sbom):
+                    self._note(number, _notes(read), filling)
+                number += 1
+            self._write(number - 1, filling)
+        return held | added
+
+    def find(
+        self,
+        package: Package,
+        range_: VersionRange,
+        *,
+        maybe: Iterable[Package] = (),
+        by_source: bool = False,
+    ) -> Found:
+        """Returns the documents that contain a package in a range of versions.
+
+        A package also matches if it was built from a source of that name. `maybe` are packages that may be the
+        same. With `by_source`, only the name of the source is compared.
+        """
+        affected: dict[int, Held] = {}
+        unknown: dict[int, Held] = {}
+        with self._turn:
+            count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
+            judge = functools.cache(range_.judge)
+            for row, version, is_certain in self._candidates(package, tuple(maybe), by_source):
+                judged = judge(version)
+                if judged is not InRange.NO and row.id not in affected:
+                    into = affected if judged is InRange.YES and is_certain else unknown
+                    into[row.id] = Held(Package(*row[:3]).purl(row.version), self._members(row.id))
+            covered = [self._noted(type_, _COVERED, count) for type_ in (package.type, EVERY_KIND)]
+            uncovered = ~(covered[0] | covered[1])
+            if by_source:
+                uncovered |= self._noted(package.type, _SOURCELESS, count)
+        certain = _documents((each.members for each in affected.values()), count)
+        doubtful = _documents((each.members for each in unknown.values()), count)
+        held = (*affected.values(), *unknown.values())
+        return Found(certain, doubtful & ~certain, uncovered, held, count)
+
+    def _candidates(
+        self, package: Package, maybe: tuple[Package, ...], by_source: bool
+    ) -> Iterator[tuple[_Row, str, bool]]:
+        """Yields matching components, each with the version to compare and whether the match is certain."""
+        for row in self._rows(package, "package", anywhere=package.is_anywhere):
+            if not by_source or row.source == NO_SOURCE:
+                yield row, row.version, not by_source
+        for row in self._rows(package, "source", anywhere=package.is_anywhere):
+            yield row, row.source_version, True
+        for other in maybe:
+            for row in self._rows(other, "package"):
+                yield row, row.version, False
+
+    def components(self) -> int:
+        """Returns the number of component versions in the index."""
+        with self._turn:
+            count: int = self._db.execute("SELECT count(*) FROM component").fetchone()[0]
+        return count
+
+    def _open(self) -> sqlite3.Connection:
+        """Opens the file. Replaces it by an empty one if it is unreadable or has another version. If the disk accepts
+        no writes, the index is in memory until the next start.
+        """
+        if refusal_at(self._path.parent):
+            return self._made(":memory:")
+        with suppress(sqlite3.DatabaseError), closed_on_error(self._connect(self._path)) as db:
+            if db.execute("PRAGMA user_version").fetchone()[0] == LAYOUT:
+                db.execute("SELECT count(*) FROM package").fetchone()
+                return db
+            db.close()
+        with suppress(OSError, sqlite3.OperationalError):
+            for suffix in ("", "-wal", "-shm"):
+                self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
+            return self._made(self._path)
+        return self._made(":memory:")
+
+    def _made(self, where: Path | str) -> sqlite3.Connection:
+        with closed_on_error(self._connect(where)) as db:
+            db.executescript(f"{_TABLES} PRAGMA user_version = {LAYOUT};")
+        return db
+
+    def _connect(self, where: Path | str) -> sqlite3.Connection:
+        with closed_on_error(sqlite3.connect(where, check_same_thread=False)) as db:
+            # After a power failure, a cache may lose its last batch, but it must not be corrupt.
+            db.execute("PRAGMA journal_mode = WAL")
+            db.execute("PRAGMA synchronous = NORMAL")
+            db.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
+        return db
+
+    def _size_bytes(self) -> int:
+        pages: int = self._db.execute("PRAGMA page_count").fetchone()[0]
+        size: int = self._db.execute("PRAGMA page_size").fetchone()[0]
+        return pages * size
+
+    def _insert(self, number: int, digest: str, read: Sbom | str) -> Document:
+        document = (
+            Document(number, "", read.component_count, read.unidentified_count)
+            if isinstance(read, Sbom)
+            else Document(number, read, 0, 0)
+        )
+        self._db.execute(
+            "INSERT INTO document VALUES (?, ?, ?, ?, ?)", (number, digest, *document[1:])
+        )
+        return document
+
+    def _note(
+        self, number: int, components: Iterable[Component], filling: dict[int, bytearray]
+    ) -> None:
+        """Adds a document to the bitmaps of its components, in its segment."""
+        segment, place = divmod(number, SEGMENT)
+        byte, bit = place >> 3, 1 << (place & 7)
+        for component in components:
+            id_ = self._component_id(component)
+            bits = filling.get(id_)
+            if bits is None:
+                bits = filling[id_] = self._map_of(id_, segment)
+            bits[byte] |= bit
+
+    def _component_id(self, component: Component) -> int:
+        package = self._package_id(component.package)
+        source = (
+            self._package_id(component.package._replace(name=component.source))
+            if component.source
+            else NO_SOURCE
+        )
+        key = (package, component.version, source, component.source_version)
+        id_ = self._components.get(key)
+        if id_ is None:
+            id_ = self._components[key] = self._id(
+                "component (package, version, source, source_version)",
+                "package = ? AND version = ? AND source = ? AND source_version = ?",
+                key,
+            )
+        return id_
+
+    def _package_id(self, package: Package) -> int:
+        id_ = self._packages.get(package)
+        if id_ is None:
+            id_ = self._packages[package] = self._id(
+                "package (type, namespace, name)",
+                "type = ? AND namespace = ? AND name = ?",
+                package,
+            )
+        return id_
+
+    def _rows(self, package: Package, by: str, *, anywhere: bool = False) -> list[_Row]:
+        """Returns the components that belong to a package, or with `by` "source", those built from it. `anywhere`
+        ignores the namespace.
+        """
+        condition = "" if anywhere else " AND named.namespace = ?"
+        rows = self._db.execute(
+            "SELECT own.type, own.namespace, own.name, version, component.id, source, source_version"  # noqa: S608 own words
+            f" FROM package AS named JOIN component ON {by} = named.id JOIN package AS own ON own.id = package"
+            f" WHERE named.name = ? AND named.type = ?{condition}",
+            (package.name, package.type, package.namespace)[: 2 + bool(condition)],
+        )
+        return [_Row(*row) for row in rows]
+
+    def _id(self, table: str, condition: str, values: Sequence[object]) -> int:
+        """Returns the id of a row, which may be new. `table` and `condition` must be constants of this module."""
+        name = table.partition(" ")[0]
+        found = self._db.execute(f"SELECT id FROM {name} WHERE {condition}", values).fetchone()  # noqa: S608
+        if found is not None:
+            return int(found[0])
+        marks = ", ".join("?" * len(values))
+        made = self._db.execute(f"INSERT INTO {table} VALUES ({marks})", values)  # noqa: S608
+        return int(made.lastrowid or 0)
+
+    def _map_of(self, component: int, segment: int) -> bytearray:
+        held = self._db.execute(
+            "SELECT members FROM posting WHERE component = ? AND segment = ?", (component, segment)
+        ).fetchone()
+        if held is None:
+            return bytearray(MAP_BYTES)
+        return bytearray(np.packbits(_bits(held[0]), bitorder="little").tobytes())
+
+    def _write(self, last: int, filling: Mapping[int, bytearray]) -> None:
+        """Writes the bitmaps of the segment that contains the document `last`."""
+        segment = last // SEGMENT
+        self._db.executemany(
+            "INSERT OR REPLACE INTO posting VALUES (?, ?, ?)",
+            ((component, segment, _packed(bits)) for component, bits in filling.items()),
+        )
+
+    def _members(self, component: int) -> dict[int, bytes]:
+        """Returns the stored members of a component, by segment."""
+        rows = self._db.execute(
+            "SELECT segment, members FROM posting WHERE component = ?", (component,)
+        )
+        return dict(rows.fetchall())
+
+    def _noted(self, type_: str, note: str, count: int) -> Bits:
+        """Returns the documents with a note about a type of packages."""
+        rows = self._rows(Package(type_, "", ""), "package")
+        return _documents((self._members(row.id) for row in rows if row.version == note), count)
+
+
+def _notes(read: Sbom) -> Iterator[Component]:
+    """Yields the components of a document, and its notes in the form of components without a name."""
+    yield from read.components
+    yield from read.doubtful
+    for type_ in read.covers:
+        yield Component(Package(type_, "", ""), _COVERED)
+    for type_ in read.without_sources:
+        yield Component(Package(type_, "", ""), _SOURCELESS)
+
+
+def _bits(members: bytes) -> Bits:
+    """Returns the bitmap for stored members of a segment."""
+    if len(members) == MAP_BYTES:
+        return np.unpackbits(np.frombuffer(members, np.uint8), bitorder="little").view(np.bool_)
+    bits = np.zeros(SEGMENT, np.bool_)
+    bits[np.frombuffer(members, np.uint16)] = True
+    return bits
+
+
+def _documents(stored: Iterable[Mapping[int, bytes]], count: int) -> Bits:
+    """Returns the documents that contain at least one of some components."""
+    found = np.zeros(count + SEGMENT, np.bool_)
+    for members in stored:
+        for segment, some in members.items():
+            at = segment * SEGMENT
+            if len(some) == MAP_BYTES:
+                found[at : at + SEGMENT] |= _bits(some)
+            else:
+                found[at + np.frombuffer(some, np.uint16).astype(np.int64)] = True
+    return found[:count]
+
+
+def _packed(bits: bytearray) -> bytes:
+    """Returns the stored form of a bitmap: a list of its members if they are few, else the bitmap."""
+    if int.from_bytes(bits, "little").bit_count() > LIST_MEMBERS:
+        return bytes(bits)
+    members = np.flatnonzero(np.unpackbits(np.frombuffer(bits, np.uint8), bitorder="little"))
+    return members.astype(np.uint16).tobytes()

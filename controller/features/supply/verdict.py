@@ -1,0 +1,408 @@
+"""Judges an artifact by its evidence, such as signatures, provenance and SBOM.
+
+Evidence counts if it was signed by a signer whom the domain trusts for this purpose, and if it names this payload by
+its SHA-256. If one piece of evidence contradicts the artifact, the artifact fails, because somebody made a mistake or
+cheated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from types import MappingProxyType
+from typing import Any, Final
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
+
+from controller.features.supply.documents import BadDocument, read_json
+from controller.features.supply.envelopes import (
+    SUMMARY_TYPE,
+    Statement,
+    SummaryKey,
+    read_envelope,
+    read_statement,
+    read_summary,
+    sha256_in,
+    signed_by,
+    verifies,
+)
+from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
+from controller.features.supply.sbom import MAX_VALUES as MAX_SBOM_VALUES
+from controller.fleet.supply.certificates import BadChain, PublicKey, verify_chain
+from controller.fleet.supply.trust import Signer, Trust
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2
+
+PROVENANCE_TYPES: Final = ("https://slsa.dev/provenance/v1", "https://slsa.dev/provenance/v0.2")
+REFERENCE_TYPE: Final = "https://in-toto.io/attestation/reference/v0.1"
+BOM_TYPE: Final = "https://cyclonedx.org/bom"
+
+#: Reasons that mean a contradiction, not only a missing proof.
+CONTRADICTIONS: Final = frozenset(
+    {"SIGNATURE_BROKEN", "SUBJECT_MISMATCH", "SUMMARY_FAILED", "SBOM_MISMATCH"}
+)
+
+_SIGNATURE: Final = artifact_pb2.REQUIREMENT_SIGNATURE
+_PROVENANCE: Final = artifact_pb2.REQUIREMENT_PROVENANCE
+_SBOM: Final = artifact_pb2.REQUIREMENT_SBOM
+
+
+@dataclass(frozen=True, slots=True)
+class Judgement:
+    """The result, and what it is based on."""
+
+    state: int
+    findings: tuple[artifact_pb2.Finding, ...]
+    fulfilled: frozenset[int]
+    slsa_build_level: int
+    #: When the first piece of the accepted evidence expires. None: never.
+    expire_ms: int | None
+
+
+@dataclass(slots=True)
+class _Signed:
+    """A trusted signer of an envelope, and when the trust expires."""
+
+    signer: Signer
+    expire_ms: int | None
+
+
+@dataclass(slots=True)
+class _Proved:
+    requirements: frozenset[int] = frozenset()
+    level: int = 0
+
+
+@dataclass(slots=True)
+class _Case:
+    """The state of one evaluation."""
+
+    spec: artifact_pb2.ArtifactSpec
+    trust: Trust
+    #: The SBOM's bytes. None: the artifact has no SBOM, or it is not stored here.
+    sbom: bytes | None
+    now_ms: int
+    summary_keys: Sequence[SummaryKey]
+    policies: Mapping[str, str]
+    sbom_is_valid: bool = False
+    findings: list[artifact_pb2.Finding] = field(default_factory=list)
+    fulfilled: set[int] = field(default_factory=set)
+    level: int = 0
+    ends: list[int] = field(default_factory=list)
+
+    def reject(self, evidence: str, reason: str, message: str, signer: str = "") -> None:
+        self.findings.append(
+            artifact_pb2.Finding(evidence=evidence, reason=reason, message=message, signer=signer)
+        )
+
+    def accept(
+        self, evidence: str, signed: str, proved: _Proved, ends: Sequence[int | None]
+    ) -> None:
+        self.findings.append(
+            artifact_pb2.Finding(
+                evidence=evidence,
+                holds=True,
+                reason="HOLDS",
+                message=f"signed by {signed}" if signed else "valid",
+                signer=signed,
+                proves=sorted(proved.requirements),  # type: ignore[arg-type]
+            )
+        )
+        self.fulfilled |= proved.requirements
+        self.level = max(self.level, proved.level)
+        self.ends.extend(end for end in ends if end is not None)
+
+    @property
+    def digest(self) -> str:
+        """SHA-256 of the payload, in hexadecimal."""
+        return self.spec.digest.partition(":")[2]
+
+    @property
+    def usable_signers(self) -> list[Signer]:
+        """The signers that are trusted for the component now."""
+        return [s for s in self.trust.signers if s.speaks_for(self.spec.component, self.now_ms)]
+
+
+def judge(
+    spec: artifact_pb2.ArtifactSpec,
+    trust: Trust,
+    sbom: bytes | None,
+    now_ms: int,
+    summary_keys: Sequence[SummaryKey] = (),
+    policies: Mapping[str, str] = MappingProxyType({}),
+) -> Judgement:
+    """Judges an artifact.
+
+    `sbom` is the SBOM named in the spec, if it is stored here. `summary_keys` are the keys of the controllers of this
+    domain and those above: their verification summaries count like their own verdicts. `policies` maps the policy URIs
+    of these domains to trust digests, as far as known: a summary made under another digest is outdated.
+    """
+    case = _Case(spec, trust, sbom, now_ms, summary_keys, policies)
+    _judge_sbom(case)
+    for number, signed in enumerate(spec.envelopes):
+        _judge_envelope(case, f"envelopes[{number}]", signed)
+    if spec.HasField("payload_signature"):
+        _judge_payload_signature(case, spec.payload_signature)
+    return _conclude(case)
+
+
+def _conclude(case: _Case) -> Judgement:
+    trust, spec = case.trust, case.spec
+    missing = sorted(trust.requirements - case.fulfilled)
+    if missing:
+        words = ", ".join(
+            artifact_pb2.Requirement.Name(m).removeprefix("REQUIREMENT_") for m in missing
+        )
+        # The text is also shown where nothing is enforced.
+        told = f"it is not VERIFIED in domain {trust.domain} without {words}"
+        case.reject("policy", "REQUIREMENT_MISSING", told)
+    if case.level < trust.min_slsa_build_level:
+        case.reject(
+            "policy",
+            "LEVEL_TOO_LOW",
+            f"SLSA build level {case.level} is proved, VERIFIED needs {trust.min_slsa_build_level}",
+        )
+    if any(finding.reason in CONTRADICTIONS for finding in case.findings):
+        state = artifact_pb2.VERIFICATION_STATE_FAILED
+    elif not missing and case.level >= trust.min_slsa_build_level:
+        state = artifact_pb2.VERIFICATION_STATE_VERIFIED
+    elif not spec.envelopes and not spec.HasField("payload_signature"):
+        state = artifact_pb2.VERIFICATION_STATE_UNSIGNED
+    else:
+        state = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
+    return Judgement(
+        state,
+        tuple(case.findings),
+        frozenset(case.fulfilled),
+        case.level,
+        min(case.ends, default=None),
+    )
+
+
+def _judge_sbom(case: _Case) -> None:
+    """Checks that the SBOM is valid and matches its digest. The envelopes show who signed it."""
+    if not case.spec.HasField("sbom"):
+        return
+    if case.sbom is None:
+        case.reject("sbom", "SBOM_NOT_HELD", "the document is not held by this controller")
+    elif sha256_digest(case.sbom) != case.spec.sbom.digest:
+        case.reject("sbom", "SBOM_MISMATCH", "the document has another digest")
+    else:
+        try:
+            read_sbom(case.sbom)
+        except BadDocument as error:
+            case.reject("sbom", error.reason, str(error))
+            return
+        case.sbom_is_valid = True
+        case.accept("sbom", "", _Proved(), ())
+
+
+def _judge_envelope(case: _Case, evidence: str, signed: artifact_pb2.SignedEnvelope) -> None:
+    try:
+        envelope = read_envelope(signed.document)
+        certificates = signed.certificates or envelope.certificates
+        usable = case.usable_signers
+        signers = _signers_of(case, usable, certificates, partial(signed_by, envelope))
+        controllers = [key for key in case.summary_keys if signed_by(envelope, key.key)]
+        if not signers and not controllers:
+            message = f"signed by nobody whom domain {case.trust.domain} believes"
+            if not certificates and any(signer.roots for signer in case.trust.signers):
+                message += "; if certificates vouch for its signer, attach it again with them"
+            case.reject(evidence, "SIGNER_UNKNOWN", message)
+            return
+        statement = read_statement(envelope)
+    except BadDocument as error:
+        case.reject(evidence, error.reason, str(error))
+        return
+    name = signers[0].signer.name if signers else controllers[0].controller
+    if case.digest not in statement.subjects and statement.is_vague:
+        told = (
+            "it does not tell the SHA-256 of all that it is about: it may be this payload, or not"
+        )
+        case.reject(evidence, "SUBJECT_NOT_COMPARABLE", told, name)
+    elif case.digest not in statement.subjects:
+        case.reject(evidence, "SUBJECT_MISMATCH", "it is about another payload", name)
+    elif statement.predicate_type == SUMMARY_TYPE:
+        _judge_summary(case, evidence, statement, signers, controllers)
+    else:
+        _judge_statement(case, evidence, statement, signers, name)
+
+
+def _signers_of(
+    case: _Case,
+    usable: Sequence[Signer],
+    certificates: Sequence[bytes],
+    signed: Callable[[PublicKey], bool],
+) -> list[_Signed]:
+    """Returns the signers among `usable` whose keys signed. `signed` tells whether a key did.
+
+    If no trusted key signed directly, raises `BadDocument` if the certificates lead to no trusted root, or if they do,
+    but their key did not sign.
+    """
+    found = [_Signed(s, s.expire_ms) for s in usable if any(map(signed, s.keys))]
+    if not certificates:
+        return found
+    try:
+        led, key = _led_to(case, usable, certificates)
+        if led and not signed(key):
+            message = "its certificates lead to a root that is believed, and its signature is not their key's"
+            raise BadDocument("SIGNATURE_BROKEN", message)
+    except BadDocument:
+        # Certificates can only add trust. Bad ones do not spoil a signature by a trusted key.
+        if found:
+            return found
+        raise
+    return found + led
+
+
+def _led_to(
+    case: _Case, usable: Sequence[Signer], certificates: Sequence[bytes]
+) -> tuple[list[_Signed], Any]:
+    """Returns the signers whose roots issued the certificates, and the certified key. Raises `BadChain`."""
+    found: list[_Signed] = []
+    key: PublicKey | None = None
+    broken: BadChain | None = None
+    for signer in usable:
+        for root in signer.roots:
+            try:
+                chain = verify_chain(certificates, root, case.now_ms)
+            except BadChain as error:
+                broken = error
+                continue
+            key = chain.key
+            ends = [end for end in (chain.expire_ms, signer.expire_ms) if end is not None]
+            found.append(_Signed(signer, min(ends)))
+    if not found and broken is not None:
+        raise BadDocument("CHAIN_BROKEN", str(broken)) from broken
+    return found, key
+
+
+def _judge_statement(
+    case: _Case, evidence: str, statement: Statement, signers: Sequence[_Signed], name: str
+) -> None:
+    use, prove = _reading(statement)
+    told: list[tuple[str, str]] = []
+    for signed in signers:
+        if use not in signed.signer.uses:
+            told.append(("USE_NOT_ALLOWED", f"{signed.signer.name} is not believed about that"))
+            continue
+        try:
+            proved = prove(case, statement, signed.signer)
+        except BadDocument as error:
+            told.append((error.reason, str(error)))
+            continue
+        case.accept(evidence, signed.signer.name, proved, (signed.expire_ms,))
+        return
+    reason, message = told[0] if told else ("SIGNER_UNKNOWN", "a controller signs summaries only")
+    case.reject(evidence, reason, message, name)
+
+
+_Proof = Callable[[_Case, Statement, Signer], _Proved]
+
+
+def _reading(statement: Statement) -> tuple[int, _Proof]:
+    """Returns the use for which the signer of a statement must be trusted, and how to interpret it."""
+    if statement.predicate_type in PROVENANCE_TYPES:
+        return artifact_pb2.SIGNER_USE_PROVENANCE, _provenance
+    if statement.predicate_type in (REFERENCE_TYPE, BOM_TYPE):
+        return artifact_pb2.SIGNER_USE_SBOM, _bom
+    return artifact_pb2.SIGNER_USE_PAYLOAD, _other
+
+
+def _provenance(case: _Case, statement: Statement, signer: Signer) -> _Proved:
+    predicate = statement.predicate
+    run = predicate.get("runDetails")
+    builder = (run if isinstance(run, dict) else predicate).get("builder")
+    builder_id = builder.get("id") if isinstance(builder, dict) else None
+    if not isinstance(builder_id, str) or not builder_id:
+        raise BadDocument("STATEMENT_MALFORMED", "the provenance names no builder")
+    if signer.builder_ids and builder_id not in signer.builder_ids:
+        told = f"{signer.name} may not speak for builder {builder_id[:120]}"
+        raise BadDocument("BUILDER_UNKNOWN", told)
+    proved = {_SIGNATURE, _PROVENANCE}
+    sbom = case.spec.sbom.digest.partition(":")[2]
+    if case.sbom_is_valid and sbom in statement.subjects:
+        proved.add(_SBOM)
+    return _Proved(frozenset(proved), signer.slsa_build_level)
+
+
+def _bom(case: _Case, statement: Statement, signer: Signer) -> _Proved:
+    if not case.sbom_is_valid or case.sbom is None:
+        raise BadDocument("SBOM_NOT_HELD", "it is about an SBOM that the artifact does not have")
+    if statement.predicate_type == BOM_TYPE:
+        document = read_json(case.sbom, max_bytes=MAX_SBOM_BYTES, max_values=MAX_SBOM_VALUES)
+        if statement.predicate != document:
+            raise BadDocument("SBOM_MISMATCH", "it holds another SBOM than the artifact has")
+        return _Proved(frozenset({_SBOM}))
+    told = statement.predicate.get("references")
+    references = [each for each in told if isinstance(each, dict)] if isinstance(told, list) else []
+    digests = [sha256_in(each.get("digest")) for each in references]
+    if case.spec.sbom.digest.partition(":")[2] in digests:
+        return _Proved(frozenset({_SBOM}))
+    kinds = {str(each.get("mediaType", MEDIA_TYPE)).partition(";")[0] for each in references}
+    if None in digests or kinds != {MEDIA_TYPE}:
+        message = "it tells no SHA-256 of a CycloneDX document alone: it may mean this SBOM, or not"
+        raise BadDocument("SBOM_NOT_COMPARABLE", message)
+    raise BadDocument("SBOM_MISMATCH", "it refers to another SBOM than the artifact has")
+
+
+def _other(case: _Case, statement: Statement, signer: Signer) -> _Proved:
+    return _Proved(frozenset({_SIGNATURE}))
+
+
+def _judge_summary(
+    case: _Case,
+    evidence: str,
+    statement: Statement,
+    signers: Sequence[_Signed],
+    controllers: Sequence[SummaryKey],
+) -> None:
+    believed = [s for s in signers if artifact_pb2.SIGNER_USE_SUMMARY in s.signer.uses]
+    if controllers:
+        name, end = controllers[0].controller, None
+    elif believed:
+        name, end = believed[0].signer.name, believed[0].expire_ms
+    else:
+        told = f"{signers[0].signer.name} is not believed about that"
+        case.reject(evidence, "USE_NOT_ALLOWED", told, signers[0].signer.name)
+        return
+    try:
+        summary = read_summary(statement, case.spec)
+    except BadDocument as error:
+        case.reject(evidence, error.reason, str(error), name)
+        return
+    if not summary.passed:
+        case.reject(evidence, "SUMMARY_FAILED", f"{name} has verified it, and it failed", name)
+        return
+    known = case.policies.get(summary.policy_uri)
+    if controllers and known is not None and known != f"sha256:{summary.policy_digest}":
+        told = f"{name} believed and demanded other things when it verified it"
+        case.reject(evidence, "SUMMARY_OUTDATED", told, name)
+        return
+    if summary.expire_ms is not None and case.now_ms >= summary.expire_ms:
+        case.reject(evidence, "SUMMARY_OUTDATED", "it has ended", name)
+        return
+    proved = _Proved(summary.fulfilled, summary.slsa_build_level)
+    case.accept(evidence, name, proved, (end, summary.expire_ms))
+
+
+def _judge_payload_signature(case: _Case, signature: artifact_pb2.PayloadSignature) -> None:
+    evidence, digest = "payload_signature", bytes.fromhex(case.digest)
+    usable = [s for s in case.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
+
+    def signed(key: PublicKey) -> bool:
+        return verifies(key, signature.signature, digest, Prehashed(hashes.SHA256()))
+
+    try:
+        signers = _signers_of(case, usable, signature.certificates, signed)
+    except BadDocument as error:
+        case.reject(evidence, error.reason, str(error))
+        return
+    if signers:
+        proved = _Proved(frozenset({_SIGNATURE}))
+        case.accept(evidence, signers[0].signer.name, proved, (signers[0].expire_ms,))
+    else:
+        message = f"signed by nobody whom domain {case.trust.domain} believes"
+        case.reject(evidence, "SIGNER_UNKNOWN", message)

@@ -1,0 +1,137 @@
+"""Verifies artifacts and writes the verdicts.
+
+The evidence is evaluated in `controller/features/supply/verdict.py`.
+
+The master-of-record of a domain verifies the domain's artifacts: when one is written, when the trust settings of the
+domain change, and when a verdict expires. The verdicts are replicated with the log, so a zone that is cut off has them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from functools import partial
+
+from controller.features.supply.envelopes import sign_summary
+from controller.features.supply.sbom import MAX_SBOM_BYTES
+from controller.features.supply.verdict import judge
+from controller.fleet.facts import Facts, body_of, exists
+from controller.fleet.supply.admission_policy import (
+    is_same_verdict,
+    is_stale,
+    policy_name,
+    spec_digest,
+    standing_verdict,
+    trust_above,
+    verdict_of,
+)
+from controller.fleet.supply.content_rights import may_have
+from controller.fleet.supply.trust import trust_of
+from controller.replica.blobs import ValueStore, ValueStoreError, chunks_in
+from controller.replica.reconciler import Outcome, Reconciler
+from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.identifiers import Key
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
+from souverix.v1 import artifact_pb2, observation_pb2
+
+#: Longest time between two looks at a verdict that expires, in seconds: the clock may be set.
+LONGEST_WAIT_S = 30.0
+
+
+class ArtifactVerifier(Reconciler[tuple[str, str]]):
+    """The artifact verifier of one replica. A key is the domain and the subject of an artifact."""
+
+    def __init__(self, replica: Replica, values: ValueStore) -> None:
+        super().__init__(replica)
+        self._values = values
+
+    def begin(self) -> None:
+        """Adds all artifacts."""
+        self.queue.scan(self._artifacts)
+
+    def _artifacts(self) -> Iterator[tuple[str, str]]:
+        return self.state.subjects_everywhere("artifacts")
+
+    def note(self, applied: Applied) -> None:
+        """See `Reconciler.note`."""
+        for key in applied.of("artifact"):
+            self.queue.add((key.domain, key.subject))
+        if applied.of("supply_policy", "authority"):
+            self.begin()
+
+    async def reconcile(self, key: tuple[str, str]) -> Outcome:
+        """See `Reconciler.reconcile`."""
+        domain, subject = key
+        spec = _artifact(self.state, domain, subject)
+        verdict = standing_verdict(self.state, domain, subject, spec) if spec is not None else None
+        now_ms = wall_clock_ms()
+        if verdict is None or is_stale(self.state, domain, verdict, now_ms):
+            return await self._verify(domain, subject)
+        if not verdict.HasField("expire_time"):
+            return None
+        return min(LONGEST_WAIT_S, (verdict.expire_time.ToMilliseconds() - now_ms) / 1000)
+
+    async def judge_now(self, domain: str, subject: str) -> None:
+        """Verifies an artifact, and writes a changed verdict. Only for the master. Raises journal errors."""
+        outcome: Outcome = None
+        with self.queue.attempt((domain, subject)):
+            outcome = await self._verify(domain, subject)
+        if callable(outcome):
+            await self.replica.journal().submit(outcome)
+
+    async def judged(
+        self, domain: str, spec: artifact_pb2.ArtifactSpec, now_ms: int, of_domain: str = ""
+    ) -> artifact_pb2.ArtifactVerdict:
+        """Returns the unsigned verdict by the trust settings of `domain`, or of `of_domain`, which is below it."""
+        believer = of_domain or domain
+        trust = trust_of(self.state, believer)
+        sbom = await self._document(domain, spec.sbom) if spec.HasField("sbom") else None
+        above = trust_above(self.state, believer)
+        found = await asyncio.to_thread(judge, spec, trust, sbom, now_ms, *above)
+        return verdict_of(found, spec, trust.digest, self.me, now_ms)
+
+    async def _verify(self, domain: str, subject: str) -> Outcome:
+        """Verifies an artifact. Returns what to write, if the verdict changed."""
+        spec = _artifact(self.state, domain, subject)
+        if spec is None or not self.decides(domain):
+            return None
+        verdict = await self.judged(domain, spec, wall_clock_ms())
+        standing = standing_verdict(self.state, domain, subject, spec)
+        if standing is not None and is_same_verdict(standing, verdict):
+            return LONGEST_WAIT_S
+        if verdict.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
+            uri = f"souverix:{policy_name(domain)}"
+            verdict.summary = sign_summary(spec, verdict, uri, self.replica.signer)
+        return partial(self._write, domain=domain, subject=subject, verdict=verdict)
+
+    def _write(
+        self, proposal: Proposal, domain: str, subject: str, verdict: artifact_pb2.ArtifactVerdict
+    ) -> None:
+        present = _artifact(proposal, domain, subject)
+        if present is None or spec_digest(present) != verdict.spec_digest:
+            return
+        standing = standing_verdict(proposal, domain, subject, present)
+        if standing is None or not is_same_verdict(standing, verdict):
+            key = Key(domain, subject, "artifact_verdict")
+            proposal.write(*key, verdict, principal=self.principal)
+
+    async def _document(self, domain: str, reference: observation_pb2.BlobRef) -> bytes | None:
+        """Returns the SBOM that an artifact names, or None if it is not stored here for the artifact's domain."""
+        table, own = self.state.authority, self.replica.config.controller.domain
+        if not table.is_within(own, domain):
+            owners = await self._values.owners.uploaded.of(reference.digest)
+            if not may_have(self.state, own, table.subtree_of(domain), reference.digest, owners):
+                return None
+        with contextlib.suppress(ValueStoreError):
+            return await self._values.whole(chunks_in(reference), MAX_SBOM_BYTES)
+        return None
+
+
+def _artifact(facts: Facts, domain: str, subject: str) -> artifact_pb2.ArtifactSpec | None:
+    if not exists(facts, domain, subject):
+        return None
+    spec: artifact_pb2.ArtifactSpec | None = body_of(facts, Key(domain, subject, "artifact"))
+    return spec

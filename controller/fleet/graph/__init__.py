@@ -1,1 +1,0 @@
-"""The fleet graph: vertices, edges, paths, and the impact of failures. Does no I/O."""

@@ -1,0 +1,221 @@
+"""The gRPC service `RelayLinkService`: runs the relays' streams. `NodeLinkService` serves the nodes behind them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from datetime import timedelta
+from typing import Any
+
+from controller.auth.client_identity import check_client
+from controller.fleet.facts import body_of
+from controller.nodelink.handshake import (
+    UNWELCOME_RETRY_S,
+    ConnectionRejected,
+    check_names,
+    find_home,
+    next_frame,
+)
+from controller.nodelink.link import NOT_MASTER_MESSAGE, goodbye
+from controller.nodelink.link_manager import LinkManager
+from controller.nodelink.relay.deposits import Deposits
+from controller.nodelink.relay.stream import MAX_NODES_A_RELAY, RelayStream
+from controller.nodelink.reports import ProtocolBroken
+from controller.replica.journal import Journal
+from federation.events.identifiers import Key
+from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
+from souverix.trust.identity import Kind
+from souverix.v1 import node_pb2
+
+_log = logging.getLogger(__name__)
+
+Request = relay_pb2.RelayLinkServiceConnectRequest
+Response = relay_pb2.RelayLinkServiceConnectResponse
+
+#: Relays that may be connected at once. Each may carry thousands of nodes.
+MAX_RELAYS = 1_000
+
+#: Deposits of one relay that may be committed at once.
+MAX_DEPOSITS_AT_ONCE = 4
+
+#: Heartbeats that a relay may miss before another relay with the same name may replace it.
+MISSED_HEARTBEATS = 3
+
+#: Retry delay for a relay that is rejected for no fault of its own.
+BUSY_RETRY_S = 5.0
+
+
+class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
+    """Serves relays. Registers `duty` with the replica."""
+
+    def __init__(self, desk: LinkManager) -> None:
+        self._desk = desk
+        self._replica = replica = desk.replica
+        self._deposits = Deposits(desk)
+        self._heartbeat_s = replica.config.agents.heartbeat_interval_s
+        #: The streams of the connected relays, by the relay's id.
+        self.streams: dict[str, RelayStream] = {}
+        replica.add_duty(self.duty)
+
+    async def duty(self, journal: Journal) -> None:
+        """Ends the streams of relays that are silent for too long. Ends all streams when the mastership ends."""
+        try:
+            while True:
+                await asyncio.sleep(self._heartbeat_s)
+                now_s = time.monotonic()
+                for stream in list(self.streams.values()):
+                    if now_s - stream.heard_s > MISSED_HEARTBEATS * self._heartbeat_s:
+                        stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, "no heartbeat came in time")
+        finally:
+            for stream in list(self.streams.values()):
+                stream.end(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
+
+    def stop(self) -> None:
+        """Ends the streams of all relays because the process stops."""
+        for stream in list(self.streams.values()):
+            stream.end(nodelink_pb2.LINK_END_SHUTDOWN, "the controller's process stops")
+
+    async def Connect(  # noqa: N802 the method's name in the contract
+        self, request_iterator: AsyncIterator[Request], context: Any
+    ) -> AsyncGenerator[Response, None]:
+        """Serves one relay's stream."""
+        try:
+            journal = await self._desk.serving_journal()
+            stream = self._open(await next_frame(request_iterator, "hello"), context.peer())
+        except ConnectionRejected as refusal:
+            said = goodbye(refusal.reason, str(refusal), refusal.retry_after_s).goodbye
+            yield Response(goodbye=said)
+            return
+        reader = asyncio.create_task(self._read(stream, journal, request_iterator))
+        _log.info("relay linked", extra={"relay": stream.relay})
+        try:
+            async for message in stream.frames():
+                yield message
+        finally:
+            reader.cancel()
+            if self.streams.get(stream.relay) is stream:
+                del self.streams[stream.relay]
+            nodes = len(stream)
+            await stream.stop()
+            cause = stream.cause or "it went away"
+            _log.info("relay left", extra={"relay": stream.relay, "nodes": nodes, "cause": cause})
+
+    # Handshake.
+
+    def _open(self, hello: relay_pb2.RelayHello, peer: str) -> RelayStream:
+        now_s = time.monotonic()
+        self._check(hello)
+        self._make_room(hello, now_s)
+        stream = self.streams[hello.relay] = RelayStream(self._desk, hello, peer, now_s)
+        welcome = relay_pb2.RelayWelcome(
+            fence=self._desk.fence(0),
+            heartbeat_interval=timedelta(seconds=self._heartbeat_s),
+            lease_ttl=timedelta(seconds=self._replica.config.log.lease_ttl_s),
+            max_nodes=MAX_NODES_A_RELAY,
+        )
+        stream.answer(Response(welcome=welcome))
+        return stream
+
+    def _check(self, hello: relay_pb2.RelayHello) -> None:
+        """Rejects a relay that does not belong to this controller, or a node that is not a relay."""
+        check_names(hello.relay, hello.source, hello.relay_version)
+        check_client(Kind.RELAY, hello.relay, self._replica.config.controller.domain)
+        home = find_home(self._replica.state, self._replica.config.controller.id, hello.relay)
+        if home is None:
+            return
+        spec = body_of(self._replica.state, Key(home.domain, f"nodes/{hello.relay}", "node_spec"))
+        if spec is not None and spec.kind != node_pb2.NODE_KIND_RELAY:
+            raise ConnectionRejected(
+                nodelink_pb2.LINK_END_PROTOCOL_ERROR,
+                f"{hello.relay} is described as {node_pb2.NodeKind.Name(spec.kind)}, which carries no nodes; name the "
+                "relay's own node",
+                UNWELCOME_RETRY_S,
+            )
+
+    def _make_room(self, hello: relay_pb2.RelayHello, now_s: float) -> None:
+        """Replaces an earlier stream of this relay. Rejects another relay of the same name while the first is alive."""
+        held = self.streams.get(hello.relay)
+        if held is not None:
+            silent_s = now_s - held.heard_s
+            patience_s = MISSED_HEARTBEATS * self._heartbeat_s
+            if held.source != hello.source and not held.is_over and silent_s <= patience_s:
+                raise ConnectionRejected(
+                    nodelink_pb2.LINK_END_DUPLICATE,
+                    f"a relay {hello.relay} is linked already (last heard {silent_s:.1f} s ago); give one of them "
+                    "another id, or wait until the other is silent",
+                    max(1.0, patience_s - silent_s),
+                )
+            held.end(nodelink_pb2.LINK_END_DUPLICATE, "the relay has linked anew")
+        elif len(self.streams) >= MAX_RELAYS:
+            raise ConnectionRejected(
+                nodelink_pb2.LINK_END_UNSPECIFIED,
+                f"{len(self.streams)} relays are linked, as many as this controller may hold",
+                BUSY_RETRY_S,
+            )
+
+    # Open stream.
+
+    async def _read(
+        self, stream: RelayStream, journal: Journal, requests: AsyncIterator[Request]
+    ) -> None:
+        """Reads the stream until it ends. Then sets the reason why it ended."""
+        try:
+            async with asyncio.TaskGroup() as deposits:
+                with contextlib.suppress(StopAsyncIteration):
+                    await self._take_all(stream, journal, requests, deposits)
+            stream.left()
+        except* ProtocolBroken as broken:
+            cause = str(broken.exceptions[0])
+            _log.warning(
+                "a relay broke the protocol", extra={"relay": stream.relay, "error": cause}
+            )
+            stream.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, cause, UNWELCOME_RETRY_S)
+        except* Exception as failed:  # noqa: BLE001 one relay's failure must not end the others
+            _log.exception(
+                "a relay's stream failed", extra={"relay": stream.relay}, exc_info=failed
+            )
+            message = "the controller failed on this stream; its log says more"
+            stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, message, BUSY_RETRY_S)
+
+    async def _take_all(
+        self,
+        stream: RelayStream,
+        journal: Journal,
+        requests: AsyncIterator[Request],
+        deposits: asyncio.TaskGroup,
+    ) -> None:
+        async for request in requests:
+            if stream.is_over:
+                return
+            now_s = time.monotonic()
+            stream.heard_s = now_s
+            match request.WhichOneof("kind"):
+                case "heartbeats":
+                    stream.take_heartbeats(request.heartbeats, now_s)
+                case "requests":
+                    await stream.take_requests(request.requests)
+                case "deposit":
+                    if stream.deposits >= MAX_DEPOSITS_AT_ONCE:
+                        raise ProtocolBroken(
+                            f"more than {MAX_DEPOSITS_AT_ONCE} deposits are under way"
+                        )
+                    stream.deposits += 1
+                    deposits.create_task(self._deposit(stream, journal, request.deposit))
+                case "goodbye":
+                    return
+                case "hello":
+                    raise ProtocolBroken("a second handshake on one stream")
+                case _:
+                    raise ProtocolBroken("a frame says nothing this version knows")
+
+    async def _deposit(
+        self, stream: RelayStream, journal: Journal, deposit: relay_pb2.Deposit
+    ) -> None:
+        try:
+            ack = await self._deposits.take(stream.relay, stream.peer, journal, deposit)
+        finally:
+            stream.deposits -= 1
+        stream.answer(Response(deposit=ack))

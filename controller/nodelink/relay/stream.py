@@ -1,0 +1,299 @@
+"""One relay's stream, which carries the frames of many nodes. Each node has an index within the stream.
+
+The nodes' frames are handled by `AgentSession`, as those of directly connected nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+from collections import deque
+from collections.abc import AsyncGenerator
+from functools import partial
+
+from controller.nodelink.link import GOODBYE_GRACE_S, NOT_MASTER_MESSAGE, goodbye
+from controller.nodelink.link_manager import LinkManager
+from controller.nodelink.relay.heartbeats import RelayHeartbeats
+from controller.nodelink.reports import ProtocolBroken
+from controller.nodelink.session.agent_session import AgentSession
+from souverix.agent.v1 import nodelink_pb2, relay_pb2
+
+Response = relay_pb2.RelayLinkServiceConnectResponse
+
+#: Largest number of frames in one message to or from a relay.
+MAX_BATCH_FRAMES = 1000
+
+#: Bytes of frames in one message to a relay. The last frame may exceed it; the message still stays within gRPC's limit.
+MAX_BATCH_BYTES = 1024 * 1024
+
+#: Frames that may wait for a slow relay. Above this, frames wait in the links of the nodes, which have their own
+#: limits.
+MAX_OUTBOX_FRAMES = 4 * MAX_BATCH_FRAMES
+
+#: Answers to the relay itself that may wait: fifty seconds of heartbeats of the largest relay, and its deposits.
+#: A relay that receives nothing for a lease time disconnects long before. A relay that stays connected but does not
+#: read is disconnected. Nothing is lost, because the relay offers its stored reports again.
+MAX_ANSWERS = 1024
+
+#: Retry delay for a relay that read too slowly.
+SLOW_RETRY_S = 5.0
+
+
+#: Nodes that one relay may carry: a site, or the footprint of a satellite.
+#: 20,000 nodes with a heartbeat every 5 s make 20 messages per second. All these nodes are affected at once if the
+#: stream is lost.
+MAX_NODES_A_RELAY = 20_000
+
+#: Frames of one node that may wait to be read. An agent may have this many in transit: 64 reports and the chunks they
+#: name. Above this, the relay's stream is not read until there is room.
+MAX_WAITING_FRAMES = 128
+
+
+class _Use(enum.Enum):
+    """The use of an index. An index is free again when both sides have sent `closed`."""
+
+    OPEN = enum.auto()
+    #: The relay has sent `closed`. The node's stream ends here.
+    CLOSED_THERE = enum.auto()
+    #: This side has sent `closed`. Frames that the relay sent before it received this are dropped.
+    CLOSED_HERE = enum.auto()
+
+
+class _Carried:
+    """One node's stream within the relay's: the requests that wait to be read, and the use of its index."""
+
+    def __init__(self) -> None:
+        self.use = _Use.OPEN
+        self.task: asyncio.Task[None] | None = None
+        self._waiting: deque[nodelink_pb2.ConnectRequest] = deque()
+        self._over = False
+        self._moved = asyncio.Event()
+        self._room = asyncio.Event()
+
+    def __aiter__(self) -> _Carried:
+        return self
+
+    async def __anext__(self) -> nodelink_pb2.ConnectRequest:
+        while not self._waiting:
+            if self._over:
+                raise StopAsyncIteration
+            self._moved.clear()
+            await self._moved.wait()
+        self._room.set()
+        return self._waiting.popleft()
+
+    async def offer(self, request: nodelink_pb2.ConnectRequest) -> None:
+        """Queues a frame of the node. Waits while too many frames are unread."""
+        while len(self._waiting) >= MAX_WAITING_FRAMES and not self._over:
+            self._room.clear()
+            await self._room.wait()
+        self._waiting.append(request)
+        self._moved.set()
+
+    def close(self) -> None:
+        """Ends the input. Frames that wait can still be read."""
+        self._over = True
+        self._moved.set()
+        self._room.set()
+
+
+class RelayStream:
+    """The stream of one relay. `peer` is its address."""
+
+    def __init__(
+        self, desk: LinkManager, hello: relay_pb2.RelayHello, peer: str, now_s: float
+    ) -> None:
+        self.relay = hello.relay
+        self.source = hello.source
+        self.heard_s = now_s
+        self.deposits = 0
+        self.peer = peer
+        self._desk = desk
+        self._heartbeats = RelayHeartbeats(desk.replica.connectivity)
+        self._carried: dict[int, _Carried] = {}
+        self._outbox: deque[relay_pb2.RelayedResponse] = deque()
+        self._answers: deque[Response] = deque()
+        self._goodbye: nodelink_pb2.LinkGoodbye | None = None
+        self._over = False
+        self._task: asyncio.Task[object] | None = None
+        self._cut: asyncio.TimerHandle | None = None
+        self._to_send = asyncio.Event()
+        self._room = asyncio.Event()
+
+    def __len__(self) -> int:
+        return len(self._carried)
+
+    @property
+    def is_over(self) -> bool:
+        """Returns whether the stream has ended."""
+        return self._over
+
+    @property
+    def cause(self) -> str:
+        """Why this side ended the stream, or "" if it did not."""
+        return "" if self._goodbye is None else self._goodbye.message
+
+    # Incoming frames.
+
+    def take_heartbeats(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
+        """Applies a batch of heartbeats and acknowledges it. Raises `ProtocolBroken`."""
+        self._heartbeats.take(batch, now_s)
+        self.answer(Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=batch.number)))
+
+    async def take_requests(self, batch: relay_pb2.RequestBatch) -> None:
+        """Passes the nodes' frames to their streams, in order. Raises `ProtocolBroken`."""
+        if len(batch.requests) > MAX_BATCH_FRAMES:
+            raise ProtocolBroken(
+                f"{len(batch.requests)} frames came in one batch; at most {MAX_BATCH_FRAMES} are allowed"
+            )
+        for frame in batch.requests:
+            match frame.WhichOneof("kind"):
+                case "request":
+                    await self._take_request(frame.node, frame.request)
+                case "closed":
+                    self._closed_there(frame.node)
+                case _:
+                    raise ProtocolBroken(f"a frame under index {frame.node} says nothing")
+
+    async def _take_request(self, index: int, request: nodelink_pb2.ConnectRequest) -> None:
+        carried = self._carried.get(index)
+        if carried is None:
+            if not request.HasField("hello"):
+                raise ProtocolBroken(f"a frame came under index {index}, which no node has")
+            carried = self._begin(index)
+        elif carried.use is _Use.CLOSED_THERE:
+            raise ProtocolBroken(f"a frame came under index {index} after it was closed")
+        elif carried.use is _Use.CLOSED_HERE:
+            return
+        await carried.offer(request)
+
+    def _begin(self, index: int) -> _Carried:
+        if index >= MAX_NODES_A_RELAY:
+            raise ProtocolBroken(
+                f"index {index} is too high; a relay carries at most {MAX_NODES_A_RELAY} nodes"
+            )
+        carried = self._carried[index] = _Carried()
+        self._heartbeats.greeted(index)
+        carried.task = asyncio.create_task(self._serve(index, carried))
+        return carried
+
+    def _closed_there(self, index: int) -> None:
+        carried = self._carried.get(index)
+        if carried is None or carried.use is _Use.CLOSED_THERE:
+            raise ProtocolBroken(f"index {index} was closed, which no node has")
+        if carried.use is _Use.CLOSED_HERE:
+            self._free(index)
+        else:
+            carried.use = _Use.CLOSED_THERE
+            carried.close()
+
+    def _free(self, index: int) -> None:
+        del self._carried[index]
+        self._heartbeats.freed(index)
+
+    # One node.
+
+    async def _serve(self, index: int, carried: _Carried) -> None:
+        """Serves a node's stream in the same way as a direct one."""
+        peer, opened = f"{self.peer} relay:{self.relay}", partial(self._heartbeats.opened, index)
+        session = AgentSession(self._desk, carried, peer, self.relay, opened)
+        try:
+            async for response in session.frames():
+                await self._pass_on(relay_pb2.RelayedResponse(node=index, response=response))
+        finally:
+            session.close()
+            carried.close()
+            self._heartbeats.ended(index)
+            self._closed_here(index, carried)
+
+    def _closed_here(self, index: int, carried: _Carried) -> None:
+        if self._over:
+            return
+        closed = relay_pb2.RelayedResponse(node=index, closed=relay_pb2.StreamClosed())
+        self._outbox.append(closed)
+        self._to_send.set()
+        if carried.use is _Use.CLOSED_THERE:
+            self._free(index)
+        else:
+            carried.use = _Use.CLOSED_HERE
+
+    async def _pass_on(self, frame: relay_pb2.RelayedResponse) -> None:
+        while len(self._outbox) >= MAX_OUTBOX_FRAMES and not self._over:
+            self._room.clear()
+            await self._room.wait()
+        self._outbox.append(frame)
+        self._to_send.set()
+
+    # Outgoing frames.
+
+    def answer(self, response: Response) -> None:
+        """Queues an answer to the relay itself. Ends the stream if too many answers wait."""
+        if self._over:
+            return
+        if len(self._answers) >= MAX_ANSWERS:
+            self.end(
+                nodelink_pb2.LINK_END_UNSPECIFIED,
+                f"{MAX_ANSWERS} answers wait: the relay reads too slowly",
+                SLOW_RETRY_S,
+            )
+            return
+        self._answers.append(response)
+        self._to_send.set()
+
+    def end(self, reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0) -> None:
+        """Ends the stream with a goodbye, and drops waiting frames. If the relay does not read, the stream is cut."""
+        if self._over:
+            return
+        self._goodbye = goodbye(reason, message, retry_after_s).goodbye
+        self.left()
+        if self._task is not None:
+            self._cut = asyncio.get_running_loop().call_later(GOODBYE_GRACE_S, self._task.cancel)
+
+    def left(self) -> None:
+        """Notes that the relay has disconnected."""
+        self._over = True
+        self._to_send.set()
+        self._room.set()
+
+    async def frames(self) -> AsyncGenerator[Response, None]:
+        """Yields outgoing messages until the stream ends. Checks the lease immediately before each message."""
+        self._task = asyncio.current_task()
+        try:
+            while not self._over:
+                self._to_send.clear()
+                while (message := self._next()) is not None:
+                    if not self._desk.replica.lease_valid():
+                        self.end(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
+                        break
+                    yield message
+                if not self._over:
+                    await self._to_send.wait()
+            if self._goodbye is not None:
+                yield Response(goodbye=self._goodbye)
+        finally:
+            if self._cut is not None:
+                self._cut.cancel()
+
+    def _next(self) -> Response | None:
+        """Returns the next message, or None. Nodes' frames go first: answers to the relay can depend on them."""
+        if self._over:
+            return None
+        if not self._outbox:
+            return self._answers.popleft() if self._answers else None
+        batch = relay_pb2.ResponseBatch()
+        size = 0
+        while self._outbox and len(batch.responses) < MAX_BATCH_FRAMES and size < MAX_BATCH_BYTES:
+            frame = self._outbox.popleft()
+            size += frame.ByteSize()
+            batch.responses.append(frame)
+        self._room.set()
+        return Response(responses=batch)
+
+    async def stop(self) -> None:
+        """Ends the streams of all nodes that the relay carries."""
+        self.left()
+        tasks = [carried.task for carried in self._carried.values() if carried.task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._carried.clear()

@@ -1,0 +1,310 @@
+"""The session of one agent: hello, proof, replay of the backlog, then live traffic.
+
+The session does not depend on the transport. It reads frames from any iterator and yields frames from `frames`. So it
+works on the agent's own gRPC stream and on a relay's stream, which carries many agents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from datetime import timedelta
+
+from controller.auth.client_identity import current_client
+from controller.fleet.connectivity.table import MAX_BACKLOG, MAX_RTT_S
+from controller.fleet.facts import Home
+from controller.nodelink.agent_keys import (
+    draft_pin,
+    draft_trust_chain,
+    has_encryption_key,
+    is_recorded,
+    is_vouched,
+    pinned_key,
+)
+from controller.nodelink.handshake import (
+    ConnectionRejected,
+    check_hello,
+    next_frame,
+    waiting,
+)
+from controller.nodelink.incidents import is_held
+from controller.nodelink.link import NOT_MASTER_MESSAGE, End, Link, Newcomer, goodbye
+from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
+from controller.nodelink.report_events import NodeMoved, highest_report
+from controller.nodelink.reports import ProtocolBroken
+from controller.nodelink.session.identification import Identification
+from controller.nodelink.session.reconnect import Reconnect
+from controller.nodelink.session.sealing import Sealer
+from controller.nodelink.session.signed_frames import SignedFrames
+from controller.nodelink.session_states import Session, SessionState, Step
+from controller.replica.blobs import ValueStoreError
+from controller.replica.patient_commits import commit
+from federation.errors import InvalidWrite
+from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.identity import Kind
+
+_log = logging.getLogger(__name__)
+
+Request = nodelink_pb2.ConnectRequest
+Response = nodelink_pb2.ConnectResponse
+
+#: Length of nonces and session tokens. Both are random and long enough never to repeat.
+NONCE_BYTES = 32
+TOKEN_BYTES = 16
+
+
+class AgentSession:
+    """One agent's session. `opened` is called with its link.
+
+    `peer` is the address the agent calls from, and `relay` the relay it comes through, or "".
+    """
+
+    def __init__(
+        self,
+        desk: LinkManager,
+        requests: AsyncIterator[Request],
+        peer: str,
+        relay: str = "",
+        opened: Callable[[Link], None] = lambda link: None,
+    ) -> None:
+        self._relay = relay
+        self._opened = opened
+        self._desk = desk
+        self._requests = requests
+        self._peer = peer
+        self._session = Session(secrets.token_bytes(TOKEN_BYTES))
+        self._return: Reconnect | None = None
+        #: Seals the frames for the agent. None without TLS.
+        self._sealer: Sealer | None = None
+        #: Verifies signed frames. Set only if the stream was opened with a relay's certificate.
+        self._speaker: SignedFrames | None = None
+        self._reader: asyncio.Task[None] | None = None
+
+    async def frames(self) -> AsyncGenerator[Response, None]:
+        """Yields the frames for the agent until the session ends."""
+        try:
+            journal = await self._desk.serving_journal()
+            hello = await next_frame(self._requests, "hello")
+            check_hello(hello)
+            who = Identification(self._desk, journal, hello, self._peer, self._relay)
+            home = await who.examine()
+            nonce = secrets.token_bytes(NONCE_BYTES)
+            yield self._challenge(hello, home, nonce)
+            proof = await next_frame(self._requests, "proof")
+            await who.prove(home, nonce, proof)
+            back = await self._open(who, home)
+        except ConnectionRejected as refusal:
+            busy = refusal.reason == nodelink_pb2.LINK_END_BUSY
+            self._session.move(Step.NO_PLACE if busy else Step.NOT_WELCOME)
+            frame = goodbye(refusal.reason, str(refusal), refusal.retry_after_s)
+            frame.fence.CopyFrom(self._desk.fence(0))
+            yield frame
+            return
+        self._opened(back.link)
+        self._reader = asyncio.create_task(self._serve(back))
+        try:
+            async for frame in back.link.frames():
+                yield frame if self._sealer is None else self._sealer.seal(frame)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Ends the session. May be called more than once, and before the link is open."""
+        if self._reader is not None:
+            self._reader.cancel()
+        self._session.move(Step.LOST)
+        if self._return is None:
+            return
+        link, desk = self._return.link, self._desk
+        self._return.lost()
+        if not desk.links.remove(link):
+            return
+        link.left(End("connection_lost", "the stream broke"))
+        desk.dispatcher.link_closed(link)
+        desk.connectivity.link_closed(link)
+        desk.attesting.link_closed(link)
+        ended = link.end_reason
+        _log.info("link ended", extra={"node": link.node, "cause": ended.reason if ended else ""})
+
+    # Handshake.
+
+    def _challenge(self, hello: nodelink_pb2.AgentHello, home: Home, nonce: bytes) -> Response:
+        if not self._desk.replica.lease_valid():
+            raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
+        frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
+        frame.fence.CopyFrom(self._desk.fence(home.epoch))
+        if self._desk.bearers is not None and hello.exchange_key:
+            self._sealer = Sealer(self._desk.bearers.held.current, hello, frame)
+            frame = self._sealer.challenge
+        self._session.move(Step.PLACE_FREE)
+        return frame
+
+    async def _open(self, who: Identification, home: Home) -> Reconnect:
+        desk, hello, vouched, journal = self._desk, who.hello, who.vouched, who.journal
+        encryption_key = who.encryption_key
+        facts = desk.replica.state
+        if not who.is_known:
+            await desk.enrollment.enroll(journal, hello, self._peer, encryption_key, vouched)
+        elif (
+            not pinned_key(facts, home.domain, hello.node)
+            or not has_encryption_key(facts, home.domain, hello.node, encryption_key)
+            or (
+                vouched is not None
+                and not is_vouched(facts, desk.replica.revocations, home.domain, hello.node)
+            )
+        ):
+            key = await commit(
+                journal,
+                lambda p: draft_pin(
+                    p, home.domain, hello.node, hello.public_key, encryption_key, vouched
+                ),
+            )
+            if key != hello.public_key:
+                await who.refuse_key(home, key, vouched)
+        # The certificate by which the agent proved its identity is recorded if it is a new one.
+        if (
+            vouched is not None
+            and desk.bearers is not None
+            and not is_recorded(facts, home.domain, hello.node, vouched)
+        ):
+            chain = desk.bearers.chain_of(vouched)
+            await commit(
+                journal, lambda p: draft_trust_chain(p, home.domain, hello.node, vouched, chain)
+            )
+        now_s = time.monotonic()
+        fingerprint = vouched.fingerprint if vouched is not None else ""
+        desk.make_room(hello, Newcomer(self._peer, self._relay, fingerprint, now_s))
+        if desk.journal is not journal:
+            raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
+        highest = highest_report(facts, home.domain, hello.node, hello.source)
+        left = waiting(hello, highest)
+        if is_held(facts, home.domain, hello.node):
+            self._session.move(Step.PROVED_ISOLATED)
+        else:
+            self._session.move(Step.PROVED_BEHIND if left else Step.PROVED_LEVEL)
+        link = Link(
+            hello.node,
+            home.domain,
+            hello.source,
+            hello.run,
+            self._session,
+            desk.fence(home.epoch),
+            now_s,
+            desk.replica.lease_valid,
+        )
+        link.peer, link.relay, link.vouched = self._peer, self._relay, vouched
+        bearer = current_client()
+        if vouched is not None and bearer is not None:
+            is_own = bearer.fingerprint == vouched.fingerprint
+            link.watched = None if is_own else vouched
+        link.backlog_reports = left
+        link.desired_state = None if hello.has_desired_state else b""
+        desk.links.add(link)
+        back = self._return = Reconnect(desk, link, highest, journal, hello.public_key)
+        # A relay's certificate can also open a stream of its own for a node.
+        if bearer is not None and bearer.identity.kind is Kind.RELAY:
+            self._speaker = SignedFrames(desk.verifier, hello.public_key, self._session.token)
+        self._welcome(link, highest)
+        _log.info("link opened", extra={"node": link.node, "agent": hello.agent_version})
+        return back
+
+    def _welcome(self, link: Link, highest: int) -> None:
+        desk = self._desk
+        config = desk.replica.config
+        welcome = nodelink_pb2.Welcome(
+            domain=link.domain,
+            heartbeat_interval=timedelta(seconds=config.agents.heartbeat_interval_s),
+            lease_ttl=timedelta(seconds=config.log.lease_ttl_s),
+            reports_acknowledged=highest,
+            session_token=self._session.token,
+            locked=self._session.state is not SessionState.LIVE,
+            signed=self._speaker is not None,
+            return_spread=timedelta(seconds=desk.return_spread_s),
+        )
+        link.send(Response(welcome=welcome))
+        if self._session.state is SessionState.QUARANTINED:
+            isolated = nodelink_pb2.Isolated(
+                reason="BACKLOG_REFUSED",
+                message="the backlog was refused before, and nobody has released the node since",
+            )
+            link.send(Response(isolated=isolated))
+        desk.dispatcher.link_opened(link)
+        desk.connectivity.link_opened(link)
+        desk.attesting.link_opened(link)
+        desk.correction.link_opened(link)
+
+    # Open link.
+
+    async def _serve(self, back: Reconnect) -> None:
+        """Reads the stream and commits its reports until one of them ends. Then sets the reason why the link ended."""
+        link = back.link
+        tasks = {
+            asyncio.create_task(self._read(back)),
+            asyncio.create_task(back.intake.run(back.journal)),
+            asyncio.create_task(back.run()),
+        }
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+        except (ProtocolBroken, InvalidWrite, ValueStoreError) as error:
+            link.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, "protocol_broken", str(error))
+        except NodeMoved as error:
+            link.end(nodelink_pb2.LINK_END_MOVED, "moved", str(error))
+        except OSError as error:
+            message = f"blobs cannot be read now ({error}); an operator must look at their disk"
+            reason = nodelink_pb2.LINK_END_UNSPECIFIED
+            link.end(reason, "values_not_read", message, retry_after_s=BUSY_RETRY_S)
+        except Exception as error:  # noqa: BLE001 one link's failure must not end the others
+            _log.exception("a link failed", extra={"node": link.node}, exc_info=error)
+            message = "the controller failed on this link; its log says more"
+            link.end(nodelink_pb2.LINK_END_UNSPECIFIED, "controller_failed", message)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _read(self, back: Reconnect) -> None:
+        desk, link = self._desk, back.link
+        async for arrived in self._requests:
+            if not link.is_open:
+                return
+            link.heard_s = time.monotonic()
+            if link.contest is not None:
+                await desk.heard_while_contested(link, back.journal)
+            request = arrived if self._speaker is None else self._speaker.opened(arrived)
+            if request is None:
+                continue
+            kind = request.WhichOneof("kind") or ""
+            if kind and not self._session.takes(kind):
+                raise ProtocolBroken(f"a {kind} is out of place while {self._session.state.name}")
+            match kind:
+                case "heartbeat":
+                    _take_heartbeat(link, request.heartbeat)
+                    measured = (link.rtt_s, link.backlog_reports, link.heard_s)
+                    desk.replica.connectivity.heard(link.node, *measured)
+                case "report":
+                    back.intake.offer(request.report)
+                case "chunk":
+                    await back.intake.take_chunk(request.chunk)
+                case "result":
+                    desk.dispatcher.answered(link, request.result)
+                case "replay_chunk":
+                    back.take(request.replay_chunk)
+                case "attestation":
+                    desk.attesting.answered(link, request.attestation, self._peer)
+                case "goodbye":
+                    link.left(End("agent_stopped", request.goodbye.reason[:200]))
+                    return
+        link.left(End("connection_lost", "the agent closed the stream"))
+
+
+def _take_heartbeat(link: Link, heartbeat: nodelink_pb2.AgentHeartbeat) -> None:
+    link.backlog_reports = min(heartbeat.backlog_reports, MAX_BACKLOG)
+    if heartbeat.HasField("rtt"):
+        link.rtt_s = min(max(0.0, heartbeat.rtt.seconds + heartbeat.rtt.nanos / 1e9), MAX_RTT_S)
+    ack = nodelink_pb2.HeartbeatAck(ping_ms=heartbeat.ping_ms, nonce=heartbeat.nonce[:NONCE_BYTES])
+    link.send(Response(heartbeat_ack=ack))

@@ -1,0 +1,325 @@
+"""Checks that an agent really is the agent of the node it names.
+
+The checks are: the client certificate, the pinned key, the proof that the agent holds this key, and the certificate
+that is bound to it. A failed check records an incident, but anybody can name any node. So the incident is the named
+node's only if the caller has shown that node's certificate or key. Otherwise it is the caller's own.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import NoReturn
+
+from controller.auth.active_calls import ClientRefused
+from controller.auth.client_identity import (
+    CertificateAuthentication,
+    ClientIdentity,
+    current_client,
+)
+from controller.fleet.command.targets import delivering_controller
+from controller.fleet.facts import Home, home_of
+from controller.nodelink.agent_keys import pinned_key
+from controller.nodelink.handshake import (
+    UNWELCOME_RETRY_S,
+    ConnectionRejected,
+    check_encryption_key,
+    find_home,
+    waiting,
+)
+from controller.nodelink.link import Link
+from controller.nodelink.link_manager import LinkManager
+from controller.nodelink.report_events import highest_report
+from controller.replica.journal import Journal
+from controller.replica.node_rules import freshness_of
+from federation.events.chain import key_id_of
+from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.agent_proofs import proof_attachments, proof_message, voucher_message
+from souverix.trust.certificates import parse_der, to_pem
+from souverix.trust.errors import CertificateRefused
+from souverix.trust.identity import Identity, Kind
+from souverix.trust.keys import is_signed_by_bearer
+from souverix.v1 import reconnect_pb2
+
+#: Longest accepted signature: ECDSA P-256 in DER has at most 72 bytes.
+MAX_SIGNATURE_BYTES = 72
+
+
+class Identification:
+    """The checks of one handshake. `peer` is the agent's address; `relay` the id of its relay, or ""."""
+
+    def __init__(
+        self,
+        desk: LinkManager,
+        journal: Journal,
+        hello: nodelink_pb2.AgentHello,
+        peer: str,
+        relay: str,
+    ) -> None:
+        self._desk = desk
+        self.journal = journal
+        self.hello = hello
+        self._peer = peer
+        self._relay = relay
+        #: False if the node must still be enrolled.
+        self.is_known = True
+        #: Whether the caller has shown the named node's certificate or its pinned key. Without TLS, nobody has a name.
+        self._is_own = current_client() is None
+        #: The owner of the certificate that is bound to the agent's key. None without TLS.
+        self.vouched: ClientIdentity | None = None
+        #: The node's key for secret values, or an empty message.
+        self.encryption_key = reconnect_pb2.EncryptionKey()
+
+    async def examine(self) -> Home:
+        """Returns the node's home, or its future home if it must enroll. Raises `ConnectionRejected`."""
+        desk, hello, now_s = self._desk, self.hello, time.monotonic()
+        await self._check_bearer()
+        facts = desk.replica.state
+        try:
+            home = find_home(facts, desk.controller, hello.node)
+        except ConnectionRejected as refusal:
+            if refusal.reason == nodelink_pb2.LINK_END_MOVED:
+                await self._note_elsewhere(now_s)
+            raise
+        if home is None:
+            self.is_known = False
+            return desk.enrollment.check(self.journal, hello, now_s)
+        if desk.bearers is None:
+            # With TLS, the pinned key is checked later, once the key's certificate is known: a changed key with a valid
+            # certificate can mean that the certificate was stolen.
+            await self._check_pinned(home, None)
+        highest = highest_report(facts, home.domain, hello.node, hello.source)
+        wait_s = desk.admission.ask(hello.node, is_behind=waiting(hello, highest) > 0, now_s=now_s)
+        if wait_s > 0:
+            raise ConnectionRejected(
+                nodelink_pb2.LINK_END_BUSY,
+                f"many nodes return at once; a place is kept for {hello.node} in {wait_s:.1f} s",
+                wait_s,
+            )
+        return home
+
+    async def prove(self, home: Home, nonce: bytes, proof: nodelink_pb2.AgentProof) -> None:
+        """Checks the answer to the challenge. Raises `ConnectionRejected`."""
+        hello, self.encryption_key = self.hello, proof.encryption_key
+        check_encryption_key(self.encryption_key)
+        words = (self._desk.controller, hello.node, hello.source, hello.run)
+        key_id = key_id_of(hello.public_key)
+        message = proof_message(*words, nonce)
+        if hello.exchange_key:
+            message += proof_attachments(proof)
+        if not self._desk.verifier.verify(hello.public_key, message, proof.signature):
+            evidence = f"the proof is not signed with key {key_id}"
+            await self._refuse(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
+        if self._desk.bearers is not None:
+            await self._check_voucher(self._desk.bearers, home, nonce, proof.voucher)
+        self._pay(home)
+
+    async def _check_voucher(
+        self,
+        bearers: CertificateAuthentication,
+        home: Home,
+        nonce: bytes,
+        voucher: nodelink_pb2.KeyBinding,
+    ) -> None:
+        hello, key_id = self.hello, key_id_of(self.hello.public_key)
+        words = (self._desk.controller, hello.node, hello.source, hello.run)
+        self._is_own |= hello.public_key == pinned_key(
+            self._desk.replica.state, home.domain, hello.node
+        )
+        message = voucher_message(*words, hello.public_key, nonce)
+        try:
+            vouched = check_voucher(bearers, voucher, message)
+        except KeyBindingRefused as refusal:
+            kind = reconnect_pb2.INCIDENT_KIND_VOUCHER_REFUSED
+            await self._refuse(home, kind, refusal.evidence, key_id, reason=refusal.reason)
+        named = vouched.identity
+        if named.name != hello.node or not self._is_of(named, (Kind.NODE, Kind.RELAY), home.domain):
+            kind = reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
+            await self._refuse(home, kind, _words_of(named), named.name, vouched=vouched)
+        self._is_own = True
+        await self._check_pinned(home, vouched)
+        self.vouched = vouched
+
+    def _pay(self, home: Home) -> None:
+        """Takes the handshake from the node's budget, because it can record new keys. Raises `ConnectionRejected`."""
+        budgets, node = self._desk.budgets, self.hello.node
+        if wait_s := budgets.upload_wait_s(home.domain, node):
+            message = (
+                f"{node} has used up its budget for handshakes and blobs (agents.budget_kib_per_s)"
+            )
+            raise ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, max(1.0, wait_s))
+        budgets.charge_upload(home.domain, node, self.encryption_key.ByteSize())
+
+    async def refuse_key(
+        self, home: Home, pinned: bytes, vouched: ClientIdentity | None
+    ) -> NoReturn:
+        """Raises `ConnectionRejected` for a key that is not the pinned one, whatever certificate is bound to it."""
+        hello = self.hello
+        offered = key_id_of(hello.public_key)
+        evidence = f"key {offered} was offered, {key_id_of(pinned)} is pinned"
+        kind, reason, linked = reconnect_pb2.INCIDENT_KIND_WRONG_KEY, "", ""
+        if vouched is not None:
+            evidence += (
+                f"; certificate {vouched.fingerprint[:16]} of {vouched.identity.principal} vouches "
+                "for the one offered"
+            )
+            alive = self._alive()
+            if alive is not None:
+                kind, reason = reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED, "ANOTHER_KEY"
+                linked = alive.peer
+                evidence += f", and the node's agent is linked meanwhile, from {linked}"
+        advice = (
+            "if the node's agent lost its state directory, an operator gives the old key up with "
+            f"'souverixctl reset-key {hello.node}'"
+        )
+        await self._refuse(
+            home,
+            kind,
+            evidence,
+            offered,
+            reason=reason,
+            linked=linked,
+            vouched=vouched,
+            advice=advice,
+        )
+
+    async def _check_bearer(self) -> None:
+        """Rejects an agent with another node's certificate. A relay's certificate may carry nodes of its domain."""
+        bearer = current_client()
+        if bearer is None:
+            return
+        facts, named, hello = self._desk.replica.state, bearer.identity, self.hello
+        home = home_of(facts, f"nodes/{hello.node}")
+        domain = home.domain if home else self._desk.replica.config.controller.domain
+        self._is_own = named.name == hello.node and self._is_of(
+            named, (Kind.NODE, Kind.RELAY), domain
+        )
+        if self._is_own or self._is_of(named, (Kind.RELAY,), domain):
+            return
+        await self._refuse(
+            home or Home(domain, 0),
+            reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE,
+            _words_of(named),
+            named.name,
+            vouched=bearer,
+        )
+
+    async def _note_elsewhere(self, now_s: float) -> None:
+        """Records an incident if the node's certificate is used here while the node is linked to its own controller."""
+        desk, node, bearer = self._desk, self.hello.node, current_client()
+        home = home_of(desk.replica.state, f"nodes/{node}")
+        if bearer is None or home is None or bearer.identity.kind is not Kind.NODE:
+            return
+        if freshness_of(desk.replica).reachable(home.domain) is not True:
+            return
+        facts, run = desk.replica.state, self.hello.run
+        if not desk.elsewhere.is_at_two_places(facts, home.domain, node, run, now_s):
+            return
+        there = delivering_controller(desk.replica.state.authority, home.domain)
+        incident = reconnect_pb2.ReturnIncident(
+            kind=reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED,
+            evidence=f"an agent with the node's certificate calls {desk.controller} from {self._peer}, while another "
+            f"run of the node's agent is linked at {there}",
+            source=self._peer,
+            reason="ANOTHER_CONTROLLER",
+            offered_key_id=key_id_of(self.hello.public_key),
+            certificate=bearer.fingerprint,
+        )
+        await desk.note(home.domain, node, incident, self.journal)
+
+    def _is_of(self, named: Identity, kinds: tuple[Kind, ...], domain: str) -> bool:
+        """Returns whether an identity has one of these kinds and belongs to this domain or to a domain above it."""
+        return named.kind in kinds and self._desk.reaches(named, domain)
+
+    async def _check_pinned(self, home: Home, vouched: ClientIdentity | None) -> None:
+        pinned = pinned_key(self._desk.replica.state, home.domain, self.hello.node)
+        if pinned and pinned != self.hello.public_key:
+            await self.refuse_key(home, pinned, vouched)
+
+    def _alive(self) -> Link | None:
+        """Returns the node's link if its agent was heard recently, else None."""
+        held = self._desk.links.get(self.hello.node)
+        alive = held is not None and self._desk.links.is_alive(held, time.monotonic())
+        return held if alive else None
+
+    async def _refuse(
+        self,
+        home: Home,
+        kind: reconnect_pb2.IncidentKind,
+        evidence: str,
+        key_id: str,
+        *,
+        reason: str = "",
+        linked: str = "",
+        vouched: ClientIdentity | None = None,
+        advice: str = "",
+    ) -> NoReturn:
+        """Records the incident, and rejects the agent. Raises `ConnectionRejected`."""
+        incident = reconnect_pb2.ReturnIncident(
+            kind=kind,
+            evidence=evidence,
+            source=self._peer,
+            reason=reason,
+            offered_key_id=key_id,
+            relay=self._relay,
+            linked_source=linked,
+            certificate=vouched.fingerprint if vouched is not None else "",
+        )
+        caller = vouched or current_client()
+        if not self._is_own and caller is not None:
+            asked = f"{caller.identity.principal} asked for a link of {self.hello.node}"
+            incident.evidence = f"{asked}: {evidence}"
+            await self._desk.note_against(caller.identity, incident, self.journal)
+        elif self.is_known:
+            await self._desk.note(home.domain, self.hello.node, incident, self.journal)
+        word = reason or reconnect_pb2.IncidentKind.Name(kind).removeprefix("INCIDENT_KIND_")
+        message = f"{word}: this agent is not taken for the one of {self.hello.node}: {evidence}"
+        raise ConnectionRejected(
+            nodelink_pb2.LINK_END_IDENTITY,
+            f"{message}; {advice}" if advice else message,
+            UNWELCOME_RETRY_S,
+        )
+
+
+def _words_of(named: Identity) -> str:
+    return f"the certificate is of {named.principal} of domain {named.domain}"
+
+
+class KeyBindingRefused(Exception):
+    """No valid certificate is bound to the key. `reason` is a stable code."""
+
+    def __init__(self, reason: str, evidence: str) -> None:
+        super().__init__(f"{reason}: {evidence}")
+        self.reason = reason
+        self.evidence = evidence
+
+
+def check_voucher(
+    bearers: CertificateAuthentication, voucher: nodelink_pb2.KeyBinding, message: bytes
+) -> ClientIdentity:
+    """Returns the owner of the certificate that is bound to the agent's key. It must have signed `message`.
+
+    The certificate is verified against the same trust anchors as any caller's. A relay that forwards the voucher can
+    withhold it, but cannot forge it. The caller checks which node the certificate names. Raises `KeyBindingRefused` if
+    the voucher is missing, forged, or its certificate is not valid now.
+    """
+    if not voucher.certificate:
+        raise KeyBindingRefused(
+            "VOUCHER_MISSING",
+            "no certificate of the node vouches for the agent's key, and this controller demands one: give the agent "
+            "the node's certificate (--tls), or update it",
+        )
+    try:
+        certificate = parse_der(voucher.certificate)
+        bearer = bearers.of_certificate(to_pem([certificate]))
+    except CertificateRefused as error:
+        raise KeyBindingRefused(error.reason.value, str(error)) from error
+    except ClientRefused as error:
+        raise KeyBindingRefused(error.reason, str(error)) from error
+    key = certificate.public_key()
+    signature = voucher.signature
+    if len(signature) > MAX_SIGNATURE_BYTES or not is_signed_by_bearer(key, message, signature):
+        raise KeyBindingRefused(
+            "VOUCHER_FORGED",
+            f"the certificate of {bearer.identity.principal} did not vouch for this key in this handshake",
+        )
+    return bearer

@@ -1,0 +1,54 @@
+"""Seals the frames for one agent, so that the agent can tell them from frames that a relay made or changed."""
+
+from __future__ import annotations
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from controller.nodelink.handshake import UNWELCOME_RETRY_S, ConnectionRejected
+from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.certificates import to_der
+from souverix.trust.controller_proofs import FrameTags, challenge_message
+from souverix.trust.files import Credentials
+from souverix.trust.keys import sign_as_bearer
+
+Response = nodelink_pb2.ConnectResponse
+
+
+class Sealer:
+    """Seals the frames of one stream, in the order in which they are sent. `challenge` is its first frame, sealed."""
+
+    def __init__(
+        self, credentials: Credentials, hello: nodelink_pb2.AgentHello, challenge: Response
+    ) -> None:
+        """Raises `ConnectionRejected` if the hello has no usable exchange key."""
+        own_key = X25519PrivateKey.generate()
+        answer = nodelink_pb2.Challenge(
+            hello=hello, exchange_key=own_key.public_key().public_bytes_raw()
+        )
+        completed = Response(challenge=answer)
+        completed.MergeFrom(challenge)
+        raw = completed.SerializeToString()
+        try:
+            self._tags = FrameTags(own_key, hello.exchange_key, raw)
+        except ValueError as error:
+            raise ConnectionRejected(
+                nodelink_pb2.LINK_END_PROTOCOL_ERROR,
+                "exchange_key is no X25519 key",
+                UNWELCOME_RETRY_S,
+            ) from error
+        sealed = nodelink_pb2.SealedFrame(
+            frame=raw,
+            seal=sign_as_bearer(credentials.key, challenge_message(raw)),
+            certificates=[
+                to_der(c) for c in credentials.certificates if c not in credentials.roots
+            ],
+        )
+        self.challenge = Response(sealed=sealed)
+
+    def seal(self, frame: Response) -> Response:
+        """Returns a later frame as it is sent. Those that a relay may make itself need no seal."""
+        kind = frame.WhichOneof("kind")
+        if kind == "goodbye" or (kind == "heartbeat_ack" and not frame.heartbeat_ack.nonce):
+            return frame
+        raw = frame.SerializeToString()
+        return Response(sealed=nodelink_pb2.SealedFrame(frame=raw, seal=self._tags.next_tag(raw)))

@@ -1,0 +1,124 @@
+"""The loop that all reconcilers of a master share.
+
+A reconciler writes the facts that follow from other facts, each for one kind of key. Its keys wait in a queue: at first
+all that may need a look, then those that a commit touched, and those whose time has come. For each key, `reconcile`
+says what to write, or when to look again. So if a look or a mastership is cut short, the next one finds what is left.
+
+What is to be written about many keys shares a commit. It is decided again within that commit, because others may have
+written meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from controller.replica.journal import Journal
+from controller.replica.patient_commits import commit
+from controller.replica.recovery import LOOK_S
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from controller.scheduling.work_queue import WorkQueue
+from controller.telemetry import catalogue
+from federation.state.state import Applied
+from federation.writes.proposal import Proposal
+from souverix.v1 import audit_pb2
+
+K = TypeVar("K")
+
+#: Drafts what is due for one key. May run several times. Returns the draft of the rest, for another commit, or None.
+Draft = Callable[[Proposal], "Draft | None"]
+
+#: What to write; or in how many seconds to look again; or None: once a commit touches the key.
+Outcome = Draft | float | None
+
+#: Keys written in one commit. All its events take effect at once, and calls are not answered meanwhile.
+KEYS_A_COMMIT = 16
+
+
+class Reconciler(ABC, Generic[K]):
+    """One reconciler of one replica. Register `run` with `Replica.add_duty`."""
+
+    #: Shortest time between two commits, in seconds, unless many keys are to be written.
+    pause_s = 0.05
+
+    #: Whether to wait until the controller has back what it wrote before its log was lost (`replica/recovery.py`).
+    #: Before that, it must not end anything by itself, because it may have decided otherwise.
+    needs_past = False
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+        self.state = replica.state
+        self.me = replica.config.controller.id
+        self.principal = f"controller:{self.me}"
+        errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
+        self.queue: WorkQueue[K] = WorkQueue(type(self).__name__, errors)
+
+    @abstractmethod
+    def begin(self) -> None:
+        """Adds the keys to look at when a mastership begins."""
+
+    def note(self, applied: Applied) -> None:
+        """Adds the keys that a commit touched. Runs within the handling of the commit, so it must be quick."""
+
+    @abstractmethod
+    async def reconcile(self, key: K) -> Outcome:
+        """Looks at a key. Any exception is logged, and the key is looked at again."""
+
+    def decides(self, domain: str) -> bool:
+        """Returns whether this controller is master-of-record of a domain, and is not handing it over."""
+        return self.state.authority.is_decided_by(self.me, domain)
+
+    def audit(self, proposal: Proposal, domain: str, record: audit_pb2.AuditRecord) -> None:
+        """Drafts an audit entry about something that no caller asked for."""
+        record.principal, record.outcome = self.principal, audit_pb2.AUDIT_OUTCOME_OBSERVED
+        write_audit(proposal, record, domain=domain)
+
+    async def run(self, journal: Journal) -> None:
+        """Reconciles until cancelled, which is when the mastership ends."""
+        # The links do not tell when the past is known, so this polls.
+        while self.needs_past and not self.replica.steady_clock.knows_past():  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
+        drafts: dict[K, Draft] = {}
+        next_commit_s = 0.0
+        self.queue.clear()
+        with self.replica.changes.listen(self.note):
+            self.begin()
+            while True:
+                for key in self.queue.due():
+                    drafts.pop(key, None)
+                    with self.queue.attempt(key):
+                        outcome = await self.reconcile(key)
+                        if callable(outcome):
+                            drafts[key] = outcome
+                        else:
+                            self.queue.done(key, outcome)
+                is_time = not self.queue.has_due and time.monotonic() >= next_commit_s
+                if drafts and (is_time or len(drafts) >= KEYS_A_COMMIT):
+                    await self._commit(journal, drafts)
+                    next_commit_s = time.monotonic() + self.pause_s
+                elif self.queue.has_due:
+                    await asyncio.sleep(0)
+                else:
+                    await self.queue.wait(self.pause_s, 0.0 if drafts else None)
+
+    async def _commit(self, journal: Journal, drafts: dict[K, Draft]) -> None:
+        """Commits some of the drafts, and removes them. The journal writes them together. Each is a request of its own,
+        so that calls are answered in between.
+        """
+        some = {key: drafts.pop(key) for key in list(drafts)[:KEYS_A_COMMIT]}
+        await asyncio.gather(*(self._commit_one(journal, *each) for each in some.items()))
+
+    async def _commit_one(self, journal: Journal, key: K, draft: Draft) -> None:
+        rest: Draft | None = draft
+        try:
+            while rest is not None:
+                rest = await commit(journal, rest)
+        except Exception as error:  # noqa: BLE001 the other drafts are written all the same
+            self.queue.failed(key, error)
+        else:
+            # There may be more to write, even if no commit touches the key.
+            self.queue.retry(key)

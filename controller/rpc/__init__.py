@@ -1,0 +1,1 @@
+"""What every call passes: listeners, checks of requests, paging, watches and writes."""

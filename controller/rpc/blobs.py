@@ -1,0 +1,115 @@
+"""Downloads of blobs: values that are too large for an event, such as package lists."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import cache
+
+from controller.auth.authorizer import Sees
+from controller.auth.caller import Caller
+from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
+from controller.replica.blobs import DIGEST_PATTERN, ChunkMissing, ValueStore, chunks_in
+from controller.replica.owners import Owned
+from controller.replica.replica import Replica
+from controller.rpc.kept_data import check_reader
+from controller.rpc.services import Part
+from federation.errors import InvalidField, NotFound
+from federation.events.identifiers import Key
+from federation.state.data_policy import BLOBS, keeper_of
+from federation.state.scan import Scan
+from federation.state.state import State
+from souverix.v1 import node_pb2, observation_pb2
+
+
+class BlobDownloads(Part):
+    """The blobs that one controller holds."""
+
+    def __init__(self, replica: Replica, values: ValueStore) -> None:
+        super().__init__(replica)
+        self._values = values
+
+    async def download_blob(
+        self, request: node_pb2.DownloadBlobRequest, caller: Caller
+    ) -> AsyncIterator[node_pb2.DownloadBlobResponse]:
+        """Yields a blob in pieces."""
+        check_digest(request.digest, "digest")
+        check_reader(self._replica, caller, BLOBS)
+        sees = self._replica.gate.sees(caller)
+        domain, reference, is_held = await self._find(request.digest, sees)
+        if not is_held:
+            raise self._not_held(request.digest, domain)
+        chunks = chunks_in(reference) if reference is not None else [request.digest]
+        size = reference.size_bytes if reference is not None else 0
+        if reference is not None and request.offset > size:
+            raise InvalidField("offset", f"{request.offset} is beyond the value's {size} bytes")
+        position = 0
+        sent = False
+        for digest in chunks:
+            try:
+                data = await self._values.get(digest)
+            except ChunkMissing as error:
+                raise self._not_held(request.digest, domain) from error
+            piece = data[max(0, request.offset - position) :]
+            if piece or not sent:
+                sent = True
+                yield node_pb2.DownloadBlobResponse(
+                    offset=position + len(data) - len(piece),
+                    data=piece,
+                    size_bytes=size or len(data),
+                )
+            position += len(data)
+
+    async def _find(
+        self, digest: str, sees: Sees
+    ) -> tuple[str, observation_pb2.BlobRef | None, bool]:
+        """Returns the domain and the reference of an inventory that names a blob, and whether the caller may have the
+        blob. Without such an inventory, the blob can only be a single chunk.
+        """
+        named_in = ""
+        for domain, reference in _references_to(self._state, digest, sees):
+            if not await self._values.lacking(Owned(domain, d) for d in chunks_in(reference)):
+                return domain, reference, True
+            named_in = domain
+        reporters = await self._values.owners.reported.of(digest)
+        uploaders = await self._values.owners.uploaded.of(digest)
+        # What no domain has reported belongs to the controller's own.
+        return named_in, None, any(map(sees, (reporters or {self._own_domain}) | uploaders))
+
+    def _not_held(self, digest: str, domain: str) -> NotFound:
+        """Returns the refusal for a blob that an inventory of `domain` names, or none that the caller sees."""
+        if keeper := keeper_of(self._state, BLOBS, domain, self._own_domain):
+            return NotFound(
+                f"{digest} is kept in {keeper} by its data policy; ask the controller of {keeper}",
+                digest=digest,
+                domain=keeper,
+            )
+        return NotFound(
+            f"{digest} is not held here for a domain that you may read, or not whole; ask the controller of the node "
+            "that reported it",
+            digest=digest,
+        )
+
+
+def check_digest(digest: str, field: str) -> None:
+    """Raises `InvalidWrite`, which names the field."""
+    if not DIGEST_PATTERN.fullmatch(digest):
+        raise InvalidField(
+            field, f"{digest[:80]!r} is not of the form sha256: and 64 hexadecimal digits"
+        )
+
+
+def _references_to(
+    state: State, digest: str, sees: Sees
+) -> list[tuple[str, observation_pb2.BlobRef]]:
+    """Returns the references that list the chunks of a blob: at most one of each domain that the caller sees."""
+    wanted, sees = digest.encode(), cache(sees)
+    scan = Scan(state)
+    found: dict[str, observation_pb2.BlobRef] = {}
+    for domain, subject in state.subjects_everywhere("nodes"):
+        if domain in found or not sees(domain) or not may_be(state, domain, subject, NAMES_VALUES):
+            continue
+        for write in scan.siblings(Key(domain, subject, "inventory")):
+            # The digest appears literally in the event, so only events that contain it need decoding.
+            if wanted in write.raw:
+                found.update((domain, each) for each in write.body().blobs if each.digest == digest)
+    return list(found.items())

@@ -1,0 +1,426 @@
+"""The path that all gRPC calls share: callers, permissions, the status of exceptions, and the audit of refusals."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Protocol
+
+import grpc
+from google.protobuf.message import DecodeError, Message
+from google.rpc import code_pb2
+
+from controller.auth.active_calls import ClientRefused
+from controller.auth.authorizer import Authorizer
+from controller.auth.caller import Caller
+from controller.auth.client_identity import (
+    AUTHORIZATION,
+    Proof,
+    current_proof,
+    is_secured,
+    now_serving,
+    serving,
+)
+from controller.auth.scope import updated
+from controller.errors.exceptions import AccessDenied, JournalError, ServiceError
+from controller.errors.status import abort, status_of
+from controller.eventlog.errors import LogError
+from controller.replica.replica import Replica
+from controller.replica.writes import write_audit
+from controller.rpc.current_reads import CurrentReads
+from controller.rpc.request_fields import check_known, check_times, take_names
+from controller.scheduling.time_slices import CALLS
+from controller.scheduling.token_bucket import TokenBucket
+from controller.telemetry.calls import CallTelemetry
+from federation.errors import FederationError
+from souverix.formats.bundle.errors import BundleRefused
+from souverix.telemetry.context import current, of_metadata
+from souverix.telemetry.port import OFF, Telemetry
+from souverix.trust.principals import is_principal
+from souverix.v1 import audit_pb2
+
+_log = logging.getLogger(__name__)
+
+#: Metadata key that names the caller. It is trusted only on loopback without TLS; with TLS, the certificate
+#: names the caller.
+PRINCIPAL_METADATA = "souverix-principal"
+
+ANONYMOUS = "user:anonymous"
+
+#: Refusals written to the audit log per second, and the burst allowed. The limit keeps a hostile or broken
+#: caller from filling the log. The next entry counts the refusals that were left out.
+REFUSALS_PER_S = 5.0
+REFUSALS_BURST = 20
+
+#: Maximum length of a refusal's text, in characters: the text may quote what the caller sent.
+MAX_TEXT = 1024
+
+#: Prefixes of methods that only read. Their refusals are not audited, unless the caller
+#: itself was refused or lacks the permission.
+READING = (
+    "Get",
+    "List",
+    "Watch",
+    "Find",
+    "Download",
+    "Verify",
+    "Connect",
+    "ServerReflection",
+    "Check",
+)
+
+
+def caller_of(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
+    """Returns the caller. Raises `ServiceError` if the principal is malformed."""
+    shown = context.invocation_metadata() or ()
+    metadata, proof = dict(shown), current_proof()
+    principal, issued_by = ANONYMOUS, ""
+    groups: tuple[str, ...] = ()
+    if proof is not None:
+        principal, issued_by, groups = proof.principal, proof.domain, proof.groups
+    # On a secured connection only a certificate or token names the caller.
+    elif not is_secured(context):
+        if AUTHORIZATION in metadata:
+            raise ServiceError(
+                grpc.StatusCode.UNAUTHENTICATED,
+                "TOKEN_NOT_TAKEN",
+                "a token was sent in clear; whoever saw it can use it: get a new one, and show tokens over TLS only",
+            )
+        principal = _stated_principal(metadata.get(PRINCIPAL_METADATA, ANONYMOUS))
+    return Caller(
+        principal,
+        context.peer(),
+        context.time_remaining(),
+        issued_by=issued_by,
+        groups=groups,
+        traceparent=current() or of_metadata(shown),
+    )
+
+
+def _stated_principal(stated: str | bytes) -> str:
+    """Returns the principal that a caller states on a connection without TLS. Raises `ServiceError`."""
+    text = stated.decode(errors="replace") if isinstance(stated, bytes) else stated
+    if not is_principal(text):
+        raise ServiceError(
+            grpc.StatusCode.UNAUTHENTICATED,
+            "PRINCIPAL_MALFORMED",
+            f"metadata {PRINCIPAL_METADATA} is not a principal such as user:alice",
+        )
+    return text
+
+
+#: An error that is a decision against the caller. Other service errors describe the controller: its load,
+#: its links, its log.
+Refusal = FederationError | ServiceError | BundleRefused
+
+_REFUSING = (
+    grpc.StatusCode.INVALID_ARGUMENT,
+    grpc.StatusCode.PERMISSION_DENIED,
+    grpc.StatusCode.FAILED_PRECONDITION,
+    grpc.StatusCode.UNAUTHENTICATED,
+)
+
+
+def refusal_in(error: Exception) -> Refusal | None:
+    """Returns the error if it is a decision against the caller, otherwise None."""
+    if isinstance(error, (FederationError, BundleRefused)):
+        return error
+    return error if isinstance(error, ServiceError) and error.code in _REFUSING else None
+
+
+_DENIALS = (code_pb2.PERMISSION_DENIED, code_pb2.FAILED_PRECONDITION, code_pb2.UNAUTHENTICATED)
+
+
+class _Malformed:
+    """Replaces a request that could not be parsed, so that it is refused in the same place as other requests."""
+
+
+def _tolerant(deserialize: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    def parse(data: bytes) -> Any:
+        try:
+            return deserialize(data)
+        except DecodeError:
+            return _Malformed()
+
+    return parse
+
+
+def _check_parsed(request: Any) -> None:
+    """Refuses unparsable requests, unknown fields and invalid times. Replaces resource names by plain ids."""
+    if isinstance(request, _Malformed):
+        raise _malformed()
+    if isinstance(request, Message):
+        check_known(request)
+        check_times(request)
+        take_names(request)
+
+
+def _malformed() -> ServiceError:
+    return ServiceError(
+        grpc.StatusCode.INVALID_ARGUMENT,
+        "MALFORMED",
+        "the request is not a message of this method; is the client of another version?",
+    )
+
+
+class MalformedFrame(DecodeError):
+    """A frame in a caller's stream is not a message of the method: the caller's fault, not ours."""
+
+
+async def _parsed(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    """Yields the requests of a caller's stream. Raises `MalformedFrame`."""
+    async for request in requests:
+        if isinstance(request, _Malformed):
+            raise MalformedFrame("a frame is not a message of this method")
+        yield request
+
+
+class Proving(Protocol):
+    """Verifies the certificates and tokens of a listener's callers."""
+
+    def of_call(self, context: Any) -> Any:
+        """Returns the verified identity of the caller. Raises `ClientRefused`."""
+
+    def standing(self, proof: Any, /) -> AbstractAsyncContextManager[None]:
+        """Keeps the call active during the block. Raises `ClientRefused` once the certificate or token is invalid."""
+
+
+def _asked_about(request: Any) -> str:
+    """Returns the resource that a request names, or an empty string."""
+    if not isinstance(request, Message):
+        return ""
+    if request.DESCRIPTOR.name.startswith("Update"):
+        request = updated(request)
+    named = (getattr(request, field, "") for field in ("name", "node"))
+    return next((each for each in named if isinstance(each, str) and each), "")
+
+
+def kind_of_call(request_streaming: bool, response_streaming: bool) -> str:
+    """Returns gRPC's name for a kind of call, such as "unary_stream"."""
+    return "_".join(
+        "stream" if each else "unary" for each in (request_streaming, response_streaming)
+    )
+
+
+class RefusalAudit:
+    """Writes refused calls to the audit log, at a limited rate."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._rate = TokenBucket(REFUSALS_PER_S, REFUSALS_BURST, time.monotonic())
+        self._suppressed = 0
+
+    async def note(self, method: str, caller: Caller, error: Refusal, request: Any = None) -> None:
+        """Records a refusal and the resource that the request named. Never raises."""
+        if not self._replica.is_master:
+            return
+        if not self._rate.take(time.monotonic()):
+            self._suppressed += 1
+            return
+        status = status_of(error)
+        denied = status.code in _DENIALS
+        metadata: Mapping[str, str] = getattr(error, "metadata", {})
+        record = audit_pb2.AuditRecord(
+            principal=caller.principal,
+            action=method.lstrip("/"),
+            resource=(
+                metadata.get("subject") or _asked_about(request) or metadata.get("domain", "")
+            )[:MAX_TEXT],
+            source=caller.source,
+            issued_by=caller.issued_by,
+            outcome=(
+                audit_pb2.AUDIT_OUTCOME_DENIED if denied else audit_pb2.AUDIT_OUTCOME_REJECTED
+            ),
+            reason=str(error.reason),
+            message=str(error)[:MAX_TEXT],
+            suppressed_count=self._suppressed,
+        )
+        self._suppressed = 0
+        hidden = error.hidden_domain if isinstance(error, AccessDenied) else ""
+        domain = hidden or metadata.get("domain") or self._replica.config.controller.domain
+        try:
+            await self._replica.journal().submit(lambda p: write_audit(p, record, domain=domain))
+        except (JournalError, LogError, FederationError):
+            self._suppressed += record.suppressed_count + 1
+
+
+async def _answer(
+    inner: Any,
+    request: Any,
+    context: grpc.aio.ServicerContext[Any, Any],
+    admission: Admission,
+) -> None:
+    """Answers a call with a stream of responses."""
+    _check_parsed(request)
+    admission.renew()
+    given = _parsed(request) if isinstance(request, AsyncIterator) else request
+    responses = inner(given, context)
+    if not isinstance(responses, AsyncGenerator):
+        await responses  # The handler writes to the context itself, as the health service does.
+        return
+    # Close the generator when the call ends; otherwise it would keep its resources.
+    async with contextlib.aclosing(responses):
+        async for response in responses:
+            admission.renew()
+            await context.write(response)
+
+
+class Admission:
+    """Checks one call's permission. `gate` is None if roles are not enforced."""
+
+    def __init__(
+        self,
+        gate: Authorizer | None,
+        method: str,
+        request: Any,
+        context: grpc.aio.ServicerContext[Any, Any],
+    ) -> None:
+        self._gate = gate if gate is not None and gate.enforced else None
+        self._method = method
+        self._request = request
+        self._context = context
+        self._version = -1
+
+    def renew(self) -> None:
+        """Checks the permission, and again whenever permissions have changed. Raises `AccessDenied`."""
+        if self._gate is None or self._version == self._gate.version:
+            return
+        self._gate.admit(self._method, self._request, caller_of(self._context))
+        self._version = self._gate.version
+
+
+class CallInterceptor(grpc.aio.ServerInterceptor):
+    """Identifies callers, turns exceptions into a status, and audits refused changes and refused callers."""
+
+    def __init__(
+        self,
+        audit: RefusalAudit,
+        telemetry: Telemetry = OFF,
+        proving: Proving | None = None,
+        *,
+        gate: Authorizer | None = None,
+        reads: CurrentReads | None = None,
+    ) -> None:
+        self._audit = audit
+        #: None: callers are not told how old answers are.
+        self._reads = reads
+        #: None: roles are not enforced.
+        self._gate = gate
+        #: None without TLS.
+        self._proving = proving
+        self._telemetry = CallTelemetry(telemetry)
+        #: Wrapped handlers by method; a wrapper is the same for every call.
+        self._wrapped: dict[str, Any] = {}
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> Any:
+        """Returns the wrapped handler of a call's method, or None for an unknown method."""
+        method = handler_call_details.method
+        wrapped = self._wrapped.get(method)
+        if wrapped is None:
+            handler = await continuation(handler_call_details)
+            if handler is None:
+                return None
+            wrapped = self._wrapped[method] = self._wrap(method, handler)
+        return wrapped
+
+    def _wrap(self, method: str, handler: Any) -> Any:
+        kind = kind_of_call(handler.request_streaming, handler.response_streaming)
+        wrap = self._stream if handler.response_streaming else self._unary
+        call = wrap(method, getattr(handler, kind))
+        return getattr(grpc, f"{kind}_rpc_method_handler")(
+            self._telemetry.recorded(method, call, spanned=kind != "stream_stream"),
+            request_deserializer=_tolerant(handler.request_deserializer),
+            response_serializer=handler.response_serializer,
+        )
+
+    def _unary(self, method: str, inner: Any) -> Any:
+        async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
+            CALLS.count += 1
+            with serving():
+                try:
+                    proof = self._judge(context)
+                    _check_parsed(request)
+                    Admission(self._gate, method, request, context).renew()
+                    if self._reads is not None:
+                        await self._reads.begin(method, request, context)
+                    if not isinstance(request, AsyncIterator):
+                        return await inner(request, context)
+                    async with self._standing(proof):
+                        return await inner(_parsed(request), context)
+                except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
+                    await self._refuse(method, request, context, error)
+
+        return call
+
+    def _stream(self, method: str, inner: Any) -> Any:
+        async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+            with serving():
+                try:
+                    async with self._standing(self._judge(context)):
+                        admission = Admission(self._gate, method, request, context)
+                        if self._reads is None:
+                            await _answer(inner, request, context, admission)
+                            return
+                        async with self._reads.going_on(method):
+                            await self._reads.begin(method, request, context)
+                            await _answer(inner, request, context, admission)
+                except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
+                    await self._refuse(method, request, context, error)
+
+        return call
+
+    def _judge(self, context: Any) -> Proof | None:
+        """Identifies the caller, also for a refusal that may follow. Raises `ClientRefused`."""
+        if self._proving is None:
+            return None
+        try:
+            proof: Proof = self._proving.of_call(context)
+        except ClientRefused as refusal:
+            if refusal.bearer is not None:
+                now_serving(refusal.bearer)
+            raise
+        now_serving(proof)
+        return proof
+
+    def _standing(self, proof: Proof | None) -> AbstractAsyncContextManager[None]:
+        if self._proving is None or proof is None:
+            return contextlib.nullcontext()
+        return self._proving.standing(proof)
+
+    async def _refuse(
+        self,
+        method: str,
+        request: Any,
+        context: grpc.aio.ServicerContext[Any, Any],
+        error: Exception,
+    ) -> None:
+        if isinstance(error, (grpc.aio.AbortError, grpc.aio.InternalError)):
+            raise error  # Already refused, or the caller disconnected before it got the response.
+        if isinstance(error, MalformedFrame):
+            error = _malformed()
+        if isinstance(error, NotImplementedError):
+            error = ServiceError(
+                grpc.StatusCode.UNIMPLEMENTED,
+                "METHOD_UNKNOWN",
+                f"{method} is not served by this controller",
+            )
+        self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
+        if status_of(error).code == code_pb2.INTERNAL:
+            _log.exception("a call failed", extra={"method": method}, exc_info=error)
+        reading = method.rpartition("/")[2].startswith(READING)
+        refusal = refusal_in(error)
+        if refusal is not None and (
+            not reading or isinstance(refusal, (ClientRefused, AccessDenied))
+        ):
+            # The request may be refused before its caller is identified, and the principal may be malformed
+            # too.
+            with contextlib.suppress(ServiceError):
+                await self._audit.note(method, caller_of(context), refusal, request)
+        await abort(context, error)

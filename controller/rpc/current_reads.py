@@ -1,0 +1,283 @@
+"""Tells callers how old an answer is, and lets them demand current answers.
+
+This uses metadata, because it applies to all methods and many responses have no field for their age.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import time
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+from enum import StrEnum
+from typing import Any, Final
+
+import grpc
+from google.protobuf import descriptor_pool
+from google.protobuf.message import Message
+
+from controller.auth.methods import METHODS, OPEN_SERVICES
+from controller.auth.scope import Place, domains_of
+from controller.errors.exceptions import ServiceError
+from controller.eventlog.errors import LogError
+from controller.readmodel.fields import BY_NAME
+from controller.replica.log_freshness import WentOld
+from controller.replica.node_rules import freshness_of
+from controller.replica.replica import Replica
+from federation.state.state import State
+from souverix.v1 import domain_pb2
+
+#: Metadata key with which a caller demands a current answer. The only value is "current".
+DEMAND_METADATA = "souverix-read"
+CURRENT = "current"
+
+#: Metadata key for the time up to which the requested data is known here, in RFC 3339. Sent only if newer
+#: data may exist.
+AS_OF_METADATA = "souverix-as-of"
+
+#: Metadata key for the reason why newer data may exist, beside `AS_OF_METADATA`.
+CAUSE_METADATA = "souverix-as-of-cause"
+
+
+class Cause(StrEnum):
+    """Why an answer may be old."""
+
+    #: The replica cannot reach its log.
+    LOG = "log"
+    #: A link to another controller is down.
+    LINK = "link"
+    #: Links to other controllers are closed until the next sync, as configured.
+    SCHEDULE = "schedule"
+
+
+#: Longest wait for the end of the log, in seconds. A healthy etcd answers within milliseconds.
+CONFIRM_TIMEOUT_S = 3.0
+
+#: Longest wait for nodes with changes that lists and counts do not include yet, in seconds.
+PENDING_TIMEOUT_S = 3.0
+
+#: Maximum number of unreachable domains named in a refusal.
+DOMAINS_NAMED = 5
+
+
+#: Reads that compare facts with the policies along a domain's path. All other reads return what was
+#: declared or reported.
+JUDGING: Final = frozenset(
+    {
+        "CountNodes",
+        "ExplainNode",
+        "GetArtifact",
+        "GetAttestation",
+        "GetAttestationPolicy",
+        "GetDomain",
+        "GetNode",
+        "ListArtifacts",
+        "ListAttentionItems",
+        "ListDomains",
+        "ListNodes",
+        "ListUnverifiedNodes",
+        "VerifyArtifact",
+        "WatchArtifacts",
+        "WatchAttentionItems",
+        "WatchDomains",
+        "WatchNodes",
+    }
+)
+
+#: Reads that find or count nodes by a table that can be behind the log (`controller/readmodel/live_columns.py`).
+COUNTING: Final = frozenset(
+    {
+        "CountNodes",
+        "FindAffectedNodes",
+        "GetDomain",
+        "ListDomains",
+        "ListNodes",
+        "ListUnverifiedNodes",
+    }
+)
+
+#: Fields of nodes that depend on policies. A read of other fields only does not.
+JUDGED_FIELDS: Final = frozenset(
+    {"*", "drift", "effective_desired_state", "governing_policy", "supply_chain"}
+)
+
+_NAMES = re.compile(r"[a-z_]+(?:\.[a-z_]+)*")
+
+
+class CurrentReads:
+    """Checks the reads of one replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._currency = replica.currency
+
+    async def begin(self, method: str, request: Any, context: Any) -> None:
+        """Tells the caller how old the answer is. Raises `ServiceError` if the caller demanded a current one."""
+        rule = METHODS.get(method)
+        if rule is None or not _reads(request):
+            return
+        demanded = dict(context.invocation_metadata() or ()).get(DEMAND_METADATA)
+        if demanded is not None:
+            await self._check(method, request, rule.place, demanded)
+        age = self._age(method, request, rule.place)
+        if age is not None:
+            known_ms, cause = age
+            told = ((AS_OF_METADATA, _text(known_ms)), (CAUSE_METADATA, cause.value))
+            await context.send_initial_metadata(told)
+
+    @contextlib.asynccontextmanager
+    async def going_on(self, method: str) -> AsyncIterator[None]:
+        """Ends a watch when its replica loses contact with the log, as silence would mislead. Raises `ServiceError`."""
+        name = method.rpartition("/")[2]
+        if not name.startswith("Watch") or method.startswith(OPEN_SERVICES):
+            yield
+            return
+        try:
+            async with self._currency.unless_it_goes_old():
+                yield
+        except WentOld as error:
+            raise self._refusal() from error
+
+    def _age(self, method: str, request: Any, place: Place) -> tuple[int, Cause] | None:
+        """Returns the time up to which the requested domains are known here, in ms, and why it is not now. Returns None
+        if they are current.
+        """
+        freshness, replica = freshness_of(self._replica), self._replica
+        if self._currency.is_old:
+            return freshness.known_ms, Cause.LOG
+        own_domain = replica.config.controller.domain
+        # Responses about many domains give the age of each, if they have a field for it.
+        find = domains_of if _tells_its_age(method) else domains_asked
+        domains = find(place, request, replica.state, own_domain)
+        cut_off = freshness.cut_off(sorted(domains))
+        if not cut_off:
+            return None
+        is_planned = all(freshness.is_between_syncs(domain) for domain in cut_off)
+        return min(cut_off.values()), Cause.SCHEDULE if is_planned else Cause.LINK
+
+    async def _check(self, method: str, request: Any, place: Place, demanded: str) -> None:
+        if demanded != CURRENT:
+            raise ServiceError(
+                grpc.StatusCode.INVALID_ARGUMENT,
+                "READ_DEMAND_UNKNOWN",
+                f"metadata {DEMAND_METADATA} may say {CURRENT!r}, and nothing else",
+            )
+        try:
+            async with asyncio.timeout(CONFIRM_TIMEOUT_S):
+                await self._currency.confirm()
+        except (LogError, TimeoutError) as error:
+            raise self._refusal() from error
+        self._check_domains(method, request, place)
+        if _counts(method, request):
+            await self._check_pending()
+
+    async def _check_pending(self) -> None:
+        """Waits until lists and counts include all changes of nodes. Refuses the read if this takes too long."""
+        end_s = time.monotonic() + PENDING_TIMEOUT_S
+        while pending := (await self._replica.nodes.caught_up()).pending:
+            if time.monotonic() >= end_s:
+                raise ServiceError(
+                    grpc.StatusCode.UNAVAILABLE,
+                    "NOT_CURRENT",
+                    f"lists and counts do not include the newest changes yet; nodes that wait: {pending}",
+                    {"next_step": "repeat in a moment, or take old answers"},
+                )
+
+    def _check_domains(self, method: str, request: Any, place: Place) -> None:
+        """Refuses the read if a requested domain, or one that governs it, may have changes that are not known here."""
+        state, freshness = self._replica.state, freshness_of(self._replica)
+        asked = domains_asked(place, request, state, self._replica.config.controller.domain)
+        cut_off = sorted(freshness.cut_off(sorted(asked)))
+        if cut_off:
+            raise _not_current(
+                "NOT_CURRENT",
+                cut_off,
+                f"what happens in {_some(cut_off)} is not known here now: a link on the way is down; ask that domain's "
+                "own controller, or take old answers",
+            )
+        above = sorted(freshness.cut_off(sorted(domains_above(method, request, asked, state))))
+        if above:
+            raise _not_current(
+                "POLICIES_NOT_CURRENT",
+                above,
+                f"policies of {_some(above)} count in this answer, and may have changed: a link on the way is down; "
+                "ask for fields that do not rest on them (read_mask, view), or take old answers",
+            )
+
+    def _refusal(self) -> ServiceError:
+        replica = self._replica.config.controller.replica
+        as_of = _text(freshness_of(self._replica).known_ms)
+        return ServiceError(
+            grpc.StatusCode.UNAVAILABLE,
+            "NOT_CURRENT",
+            f"replica {replica} cannot reach its log, and knows it up to {as_of}; ask the other addresses of this "
+            "controller, or take old answers",
+            {"as_of_time": as_of},
+        )
+
+
+def _not_current(reason: str, domains: list[str], message: str) -> ServiceError:
+    return ServiceError(grpc.StatusCode.UNAVAILABLE, reason, message, {"domain": domains[0]})
+
+
+def _some(domains: list[str]) -> str:
+    more = len(domains) - DOMAINS_NAMED
+    return ", ".join(domains[:DOMAINS_NAMED]) + (f" and {more} more" if more > 0 else "")
+
+
+def _tells_its_age(method: str) -> bool:
+    """Tells whether a method's response has the field `as_of_time`."""
+    found = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
+    return "as_of_time" in found.output_type.fields_by_name
+
+
+def _text(time_ms: int) -> str:
+    """Formats a time in ms as RFC 3339."""
+    told = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    return told.replace("+00:00", "Z")
+
+
+def _reads(request: Any) -> bool:
+    """Tells whether a request may be a read. Writes and uploads are made at the end of the log or not at all."""
+    return isinstance(request, Message) and "request_id" not in request.DESCRIPTOR.fields_by_name
+
+
+def domains_asked(place: Place, request: Any, state: State, own_domain: str) -> set[str]:
+    """Returns the domains that a read covers. Empty if the answer is not about domains."""
+    found = domains_of(place, request, state, own_domain)
+    if not found and place is Place.LISTED:
+        found = set(state.authority.records)
+    if getattr(request, "include_subtree", False):
+        found = {below for domain in found for below in state.authority.subtree_of(domain)}
+    return found
+
+
+def domains_above(method: str, request: Any, asked: set[str], state: State) -> set[str]:
+    """Returns the domains above the covered ones whose policies affect the answer."""
+    if not _judges(method, request):
+        return set()
+    return {above for domain in asked for above in state.authority.path_of(domain) or ()} - asked
+
+
+def _counts(method: str, request: Any) -> bool:
+    """Tells whether a read of the present finds or counts nodes."""
+    fields = request.DESCRIPTOR.fields_by_name
+    if "as_of_time" in fields and request.HasField("as_of_time"):
+        return False
+    is_summary = "view" not in fields or request.view == domain_pb2.DOMAIN_VIEW_SUMMARY
+    return is_summary and method.rpartition("/")[2] in COUNTING
+
+
+def _judges(method: str, request: Any) -> bool:
+    if method.rpartition("/")[2] not in JUDGING:
+        return False
+    if "view" in request.DESCRIPTOR.fields_by_name:
+        return bool(request.view == domain_pb2.DOMAIN_VIEW_SUMMARY)
+    mask = getattr(request, "read_mask", None)
+    if mask is None or not mask.paths:
+        return True
+    chosen_by = f"{getattr(request, 'filter', '')} {getattr(request, 'order_by', '')}"
+    paths = [*mask.paths, *(BY_NAME[n].path for n in _NAMES.findall(chosen_by) if n in BY_NAME)]
+    return any(path.partition(".")[0] in JUDGED_FIELDS for path in paths)

@@ -1,0 +1,218 @@
+"""Checks of `fact_rules.py` for domains that demand approval: only an approved rollout changes their software.
+
+So these checks refuse each other write that would. Rollouts wait by themselves: `controller/fleet/rollout/demands.py`.
+A demand refuses no write above its domain: one zone could otherwise stop the updates of its siblings.
+All checks raise `WrongState`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.auth.roles import Role
+from controller.fleet.facts import Facts, body_of, exists, resource_name, state_of
+from controller.fleet.rollout.demands import Declaration, declaration_of
+from controller.fleet.supply.admission_policy import covers
+from controller.fleet.supply.admitted_content import names_software
+from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
+from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.effective import Level, component_type_of, policies_along, versions_in
+from controller.fleet.twin.node import find_node
+from controller.fleet.twin.software import may_change_versions, releases_in, releases_of
+from controller.readmodel.columns import NodeColumns
+from controller.readmodel.filter import compile_filter
+from controller.readmodel.node_summary import summarise
+from controller.readmodel.snapshot import ALL_ROWS, Snapshot
+from controller.rpc.facts.change import FactChange
+from federation.errors import WrongState
+from federation.events.identifiers import Key
+from souverix.v1 import artifact_pb2, node_pb2, rollout_pb2
+
+_BY_ROLLOUT = "declare the version in a rollout, and have another person approve it"
+
+_ABORTED, _COMPLETED = rollout_pb2.ROLLOUT_STATE_ABORTED, rollout_pb2.ROLLOUT_STATE_COMPLETED
+
+
+def check_node(change: FactChange) -> None:
+    """Refuses a description or a desired state that brings a node under another version.
+
+    A new node gets what policies and rollouts declare for it, but no version of its own.
+    """
+    domain, subject, aspect = change.key
+    demanding = _demanding(change, domain)
+    if not demanding or change.new is None:
+        return
+    if aspect == "desired_state":
+        # Also a version that an enforced policy overrules at present.
+        held = body_of(change.before, change.key) or node_pb2.DesiredState()
+        if added := releases_in(change.new) - releases_in(held):
+            raise _refused(demanding, f"{subject} would get version {min(added).version}")
+    if exists(change.before, domain, subject):
+        _check_same_software(change, domain, demanding)
+
+
+def check_move(change: FactChange) -> None:
+    """Refuses a move that brings a node under another version, or out of a demand. Also raises `AccessDenied`."""
+    source, target = change.key.domain, change.new.domain
+    if source == target:
+        return
+    staying = path_to(change.after, target)
+    left = [at for at in path_to(change.after, source) if at not in staying]
+    for at in demanding_approval(change.after, left):
+        change.require(Role.DOMAIN_ADMIN, at, "moving a node out of a demand for approval")
+    if demanding := _demanding(change, target):
+        _check_same_software(change, target, demanding)
+
+
+def check_command(change: FactChange) -> None:
+    """Refuses a command that names a version or its content."""
+    if names_software(change.new.action) and (demanding := _demanding(change, change.key.domain)):
+        raise _refused(demanding, "the command names a version or its content")
+
+
+def check_policy(change: FactChange) -> None:
+    """Refuses a policy, or its deletion, that could bring a node under another version."""
+    domain, subject, _ = change.key
+    demanding = _demanding(change, domain)
+    if not demanding:
+        return
+    if change.old is None:
+        is_refused = bool(versions_in(change.new))
+    else:
+        along = (policies_along(facts, domain) for facts in (change.before, change.after))
+        is_refused = may_change_versions(*along)
+    if is_refused:
+        raise _refused(
+            demanding,
+            f"this change of {resource_name(domain, subject)} could bring nodes under another version",
+            "keep the versions of policies, their tags and their order (of equal priorities, the later write wins); "
+            f"for a new version, {_BY_ROLLOUT}",
+        )
+
+
+def check_named_policy(change: FactChange) -> None:
+    """Refuses to change a policy that an approved rollout of its domain, or of one above, still brings to nodes."""
+    domain, subject, _ = change.key
+    for rollout in _approved_rollouts(change.before, domain) if change.old != change.new else ():
+        if subject != f"policies/{rollout.spec.target.policy}":
+            continue
+        if _state_of_run(change.before, rollout.owner, rollout.subject) != _COMPLETED:
+            name = resource_name(rollout.owner, rollout.subject)
+            raise WrongState(
+                f"{name} is approved with {subject} as it is now; wait until the rollout is complete, or edit or abort "
+                "it first",
+                subject=name,
+            )
+
+
+def check_artifact(change: FactChange) -> None:
+    """Refuses other content for a version that was approved, or that has had content where approval is demanded."""
+    new, domain = change.new, change.key.domain
+    if new is None or (change.old is not None and _content(change.old) == _content(new)):
+        return
+    for rollout in _approved_rollouts(change.before, domain):
+        if _names(rollout.spec.target, new):
+            name = resource_name(rollout.owner, rollout.subject)
+            raise WrongState(
+                f"{name} is approved with the content that version {new.version} has now; give the artifact another "
+                "version, or edit or delete the rollout first",
+                subject=name,
+            )
+    demanding = _demanding(change, domain)
+    if demanding and (
+        any(_names(at.spec, new) for at in policies_along(change.before, domain))
+        or any(_is_replaced(held, new) for held in _artifacts_ever(change.before, domain))
+    ):
+        what = f"version {new.version} of {new.component} would get other content"
+        raise _refused(demanding, what, "give the artifact another version")
+
+
+def _demanding(change: FactChange, domain: str) -> str:
+    return change.once(("approval", domain), lambda: approval_domain_of(change.after, domain))
+
+
+def _refused(demanding: str, what: str, next_step: str = _BY_ROLLOUT) -> WrongState:
+    return WrongState(
+        f"domain {demanding} demands approval for changes of software, and {what}; {next_step}",
+        domain=demanding,
+    )
+
+
+def _check_same_software(change: FactChange, target: str, demanding: str) -> None:
+    """Compares what a node gets before a change with what it gets afterwards, when it lives in `target`."""
+    source, subject, _ = change.key
+    had = releases_of(change.before, source, subject)
+    if added := releases_of(change.after, target, subject) - had:
+        raise _refused(demanding, f"{subject} would get version {min(added).version}")
+    own = body_of(change.after, Key(target, subject, "desired_state")) or node_pb2.DesiredState()
+    own_component = component_type_of(change.after, target, subject)
+    now_ms = change.after.wall_ms
+    for rollout in change.once(
+        ("approved rollouts", target), lambda: list(_approved_rollouts(change.after, target))
+    ):
+        brought = rollout.spec.target
+        has_it = brought.policy in ("", own.policy) and releases_in(brought, own_component) <= had
+        if has_it and not (rollout.spec.undoes or names_software(rollout.spec.action)):
+            continue
+        was_selected, was_able = _matches(change.before, rollout, source, subject, now_ms)
+        is_selected, is_able = _matches(change.after, rollout, target, subject, now_ms)
+        if is_selected and (not was_selected or (is_able and not was_able)):
+            name = resource_name(rollout.owner, rollout.subject)
+            raise _refused(demanding, f"{subject} would join {name}, which was approved without it")
+
+
+def _approved_rollouts(facts: Facts, domain: str) -> Iterator[Declaration]:
+    """Yields the approved rollouts that can still change nodes of a domain."""
+    for owner in path_to(facts, domain):
+        for subject in state_of(facts).subjects_of(owner, "rollouts"):
+            if exists(facts, owner, subject) and _state_of_run(facts, owner, subject) != _ABORTED:
+                rollout = declaration_of(facts, owner, subject)
+                if rollout.revision.is_approved:
+                    yield rollout
+
+
+def _state_of_run(facts: Facts, owner: str, subject: str) -> int:
+    run = body_of(facts, Key(owner, subject, "rollout_run"))
+    return run.state if run is not None else rollout_pb2.ROLLOUT_STATE_UNSPECIFIED
+
+
+def _matches(
+    facts: Facts, rollout: Declaration, domain: str, subject: str, now_ms: int
+) -> tuple[bool, bool]:
+    """Tells whether a node of a domain is among the nodes of a rollout, and whether it meets its condition."""
+    at = find_node(facts, subject, within=domain)
+    if at is None or rollout.owner not in path_to(facts, domain):
+        return False, False
+    columns = NodeColumns()
+    columns.put(subject.partition("/")[2], summarise(facts, DriftAnalyzer(facts, now_ms), at))
+    row = Snapshot(columns, now_ms, {})
+    is_selected, is_able = (
+        not text or bool(compile_filter(text)(row, ALL_ROWS)[0])
+        for text in (rollout.spec.node_filter, rollout.spec.condition)
+    )
+    return is_selected, is_able
+
+
+def _content(artifact: artifact_pb2.ArtifactSpec) -> tuple[object, ...]:
+    return artifact.kind, artifact.component, artifact.version, artifact.digest
+
+
+def _is_replaced(held: artifact_pb2.ArtifactSpec, new: artifact_pb2.ArtifactSpec) -> bool:
+    is_same_version = (held.component, held.version) == (new.component, new.version)
+    return is_same_version and held.digest != new.digest
+
+
+def _names(level: Level, artifact: artifact_pb2.ArtifactSpec) -> bool:
+    """Tells whether an artifact can be the content of a version that a level declares."""
+    return any(
+        covers(artifact, version, field.component) for field, version in versions_in(level).items()
+    )
+
+
+def _artifacts_ever(facts: Facts, domain: str) -> Iterator[artifact_pb2.ArtifactSpec]:
+    """Yields the artifacts of a domain and above, also deleted ones."""
+    for at in path_to(facts, domain):
+        for subject in state_of(facts).subjects_of(at, "artifacts"):
+            spec = body_of(facts, Key(at, subject, "artifact"))
+            if spec is not None:
+                yield spec

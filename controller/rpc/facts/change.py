@@ -1,0 +1,92 @@
+"""One change of a fact by a client, as the checks of `fact_rules.py` see it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from typing import Any, NamedTuple, TypeVar
+
+from google.protobuf.message import Message
+
+from controller.auth.authorizer import Authorizer
+from controller.auth.caller import Caller
+from controller.auth.methods import method_of
+from controller.auth.roles import Role
+from controller.fleet.facts import Facts, Home, home_of
+from controller.readmodel.live_columns import LiveColumns
+from controller.replica.writes import WriteContext
+from federation.events.codec import Write
+from federation.events.identifiers import Key
+from federation.events.merge import Siblings, winner_of
+from federation.writes.proposal import Mark, Proposal
+
+T = TypeVar("T")
+
+
+class FactsAtMark:
+    """The facts of a proposal without what was drafted since a mark (`Facts`)."""
+
+    def __init__(self, proposal: Proposal, mark: Mark) -> None:
+        self.state = proposal.state
+        self._proposal = proposal
+        #: The keys that were written since, in order, each with its earlier values.
+        self.replaced = proposal.replaced_since(mark)
+
+    def siblings(self, key: Key) -> Siblings:
+        """Returns the concurrent values that a key had."""
+        held = self.replaced.get(key)
+        return held if held is not None else self._proposal.siblings(key)
+
+    def winner(self, key: Key) -> Write | None:
+        """Returns the winning write that a key had, or None."""
+        held = self.siblings(key)
+        return winner_of(key, held, self.state.rank) if held else None
+
+
+class FactChange(NamedTuple):
+    """A change that is drafted and not committed yet. At least one of `old` and `new` is set."""
+
+    key: Key
+    #: The value so far. None: there was none, or its resource was deleted.
+    old: Any
+    #: The value from now on. None: its resource is deleted.
+    new: Any
+    #: All facts without the drafts of this request, or of this item of a batch.
+    before: Facts
+    #: For checks that draft more. What they draft is not checked.
+    draft: WriteContext
+    caller: Caller
+    #: For an item of a batch: the batch.
+    request: Message
+    authorizer: Authorizer
+    #: The rows of the committed nodes.
+    nodes: LiveColumns
+    #: What `once` has computed for this request.
+    computed: dict[Hashable, Any]
+
+    @property
+    def after(self) -> Proposal:
+        """All facts with the drafts of this request."""
+        return self.draft.proposal
+
+    @property
+    def former_home(self) -> Home | None:
+        """Where the node lived before, if it has ever been in the key's domain. Another node may own its id."""
+        return home_of(self.before, self.key.subject, lived_in=self.key.domain)
+
+    def has_role(self, role: Role, domain: str) -> bool:
+        """Tells whether the caller has a role over a domain. True if roles are not enforced."""
+        return self.authorizer.allows(role, self.caller, domain)
+
+    def require(self, role: Role, domain: str, doing: str) -> None:
+        """Raises `AccessDenied` unless the caller has a role. `doing` is such as "writing a policy"."""
+        if not self.has_role(role, domain):
+            self.authorizer.require(
+                role, f"{method_of(self.request)} ({doing})", self.caller, domain
+            )
+
+    def once(self, question: Hashable, compute: Callable[[], T]) -> T:
+        """Returns what `compute` returned when this request first asked. The items of a batch share it."""
+        if question not in self.computed:
+            self.computed[question] = compute()
+        answer: T = self.computed[question]
+        return answer

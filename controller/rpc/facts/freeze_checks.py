@@ -1,0 +1,52 @@
+"""Checks of `fact_rules.py` for freezes: who overrides one, or takes a node out of one, needs a role in its domain.
+
+Whether a change waits for a freeze is decided when it is sent: `controller/fleet/twin/change_rules.py`.
+"""
+
+from __future__ import annotations
+
+from controller.auth.roles import Role
+from controller.fleet.command.messages import changes_node
+from controller.fleet.twin.change_rules import (
+    Level,
+    freezes_above,
+    judge_levels,
+)
+from controller.fleet.twin.domain_rules import path_to
+from controller.rpc.facts.change import FactChange
+
+#: The role with which a person overrides the freezes of a domain.
+OVERRIDING_ROLE = Role.OPERATOR
+
+
+def check_command(change: FactChange) -> None:
+    """Refuses an emergency that a freeze would hold back. Raises `AccessDenied`."""
+    command = change.new
+    if command.override_constraints and changes_node(command.action):
+        check_override(change, command.override_domain)
+
+
+def check_override(change: FactChange, override_domain: str) -> None:
+    """Raises `AccessDenied` if a domain above `override_domain` is frozen now, and allows no local emergencies.
+
+    The change would wait in any case. But in an emergency, people must learn this at once.
+    """
+    for level in freezes_above(change.after, change.key.domain, override_domain):
+        _require_role_if_frozen(change, level, "overriding a freeze without local emergencies")
+
+
+def check_move(change: FactChange) -> None:
+    """Refuses to take a node out of a frozen domain without a role there. Raises `AccessDenied`."""
+    if change.new.domain == change.key.domain:
+        return
+    staying = {f"domains/{at}" for at in path_to(change.after, change.new.domain)}
+    for level in freezes_above(change.after, change.key.domain):
+        if level.name not in staying:
+            _require_role_if_frozen(change, level, "moving a node out of a freeze")
+
+
+def _require_role_if_frozen(change: FactChange, level: Level, doing: str) -> None:
+    reasons = judge_levels([level], change.after.wall_ms).reasons
+    if reasons:
+        domain = level.name.removeprefix("domains/")
+        change.require(OVERRIDING_ROLE, domain, f"{doing}; {reasons[0]}")

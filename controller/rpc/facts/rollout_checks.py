@@ -1,0 +1,69 @@
+"""Checks of `fact_rules.py` for rollouts: each edit is a new revision, which only another person approves."""
+
+from __future__ import annotations
+
+from controller.errors.exceptions import AccessDenied
+from controller.fleet.facts import resource_name, timestamp
+from controller.fleet.rollout.demands import declaration_of
+from controller.fleet.rollout.orders import approved, next_revision, target_of
+from controller.replica.writes import audit_override
+from controller.rpc.facts.change import FactChange
+from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE, check_override
+from federation.errors import InvalidField, WrongState
+from souverix.internal.v1 import facts_pb2
+
+
+def check_edit(change: FactChange) -> None:
+    """Drafts the order with the new revision of a rollout. Raises `AccessDenied`, `WrongState`."""
+    old, new, (domain, subject, _) = change.old, change.new, change.key
+    if new is None or new == old:
+        return
+    name = resource_name(domain, subject)
+    if old is not None and old.needs_approval and not new.needs_approval:
+        raise WrongState(
+            f"{name} needs an approval, and that cannot be cleared; ask another person to approve it",
+            subject=name,
+        )
+    override_domain = ""
+    if new.override_constraints:
+        override_domain = change.authorizer.topmost(OVERRIDING_ROLE, change.caller, domain)
+        check_override(change, override_domain)
+        audit_override(change.draft, domain, name, new.override_constraints)
+    held = declaration_of(change.before, domain, subject)
+    earlier = held.revision if old is not None else facts_pb2.RolloutRevision()
+    order = facts_pb2.RolloutOrder(
+        number=held.order.number,
+        target_time=timestamp(change.after.wall_ms),
+        revision=next_revision(earlier, new, change.caller.principal, override_domain),
+    )
+    if old is not None and target_of(old) == target_of(new):
+        order.action, order.reason = held.order.action, held.order.reason
+        order.target_time.CopyFrom(held.order.target_time)
+    change.draft.write(domain, subject, "rollout_order", order)
+
+
+def check_undo(change: FactChange) -> None:
+    """Refuses to undo a rollout of a command. Raises `InvalidField`."""
+    if change.new is not None and change.new.undoes:
+        _, owner, subject = change.new.undoes.split("/", 2)
+        if declaration_of(change.after, owner, subject).spec.HasField("action"):
+            raise InvalidField("spec.undoes", "is a rollout of a command, which cannot be undone")
+
+
+def check_order(change: FactChange) -> None:
+    """Lets an order keep the revision, or add the caller's own approval. Raises `AccessDenied`, `WrongState`."""
+    domain, subject, _ = change.key
+    name, principal = resource_name(domain, subject), change.caller.principal
+    held = declaration_of(change.before, domain, subject)
+    if change.new.revision == approved(held.revision, principal):
+        if principal in held.revision.authors:
+            raise AccessDenied(
+                f"{principal} has written {name}: another person must approve it",
+                principal=principal,
+            )
+    elif change.new.revision not in (held.revision, held.order.revision):
+        raise WrongState(
+            f"this order is for another revision of {name}, or lacks its approval; pause, resume or approve the "
+            "rollout anew",
+            subject=name,
+        )

@@ -1,0 +1,72 @@
+"""The supply gate for writes: the checks of `fact_rules.py` for facts that name a version. Each raises `NotVerified`.
+
+`controller/fleet/supply/admission_policy.py` decides what is verified.
+"""
+
+from __future__ import annotations
+
+from controller.fleet.supply.admission_policy import AdmissionPolicy
+from controller.fleet.supply.admitted_content import names_software, why_not_admitted
+from controller.fleet.twin.effective import Level, component_type_of, versions_in
+from controller.rpc.facts.change import FactChange
+from federation.errors import NotVerified
+from federation.state.scan import Scan
+from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
+from souverix.v1.command_pb2 import ApplyConfig
+
+
+def check_desired_state(change: FactChange) -> None:
+    """Refuses a new version for a node that its domain does not admit."""
+    domain, subject, _ = change.key
+    if _gate(change).mode(domain) == ENFORCEMENT_MODE_ENFORCE:
+        _check_versions(
+            change, change.old, change.new, component_type_of(change.after, domain, subject)
+        )
+
+
+def check_policy(change: FactChange) -> None:
+    """Refuses a new version in a policy that its domain does not admit."""
+    _check_versions(change, change.old, change.new)
+
+
+def check_rollout(change: FactChange) -> None:
+    """Refuses a rollout of a version or a content that its domain does not admit."""
+    if change.new is not None:
+        _check_versions(change, None, change.new.target)
+        _check_content(change, change.new.action.apply_config, "")
+
+
+def check_command(change: FactChange) -> None:
+    """Refuses a command with a version or a content that is not admitted for one of its nodes."""
+    if names_software(change.new.action):
+        domain, facts = change.key.domain, Scan(change.after.state)
+        own = {component_type_of(facts, domain, f"nodes/{node}") for node in change.new.nodes}
+        for component in sorted(own):
+            _check_content(change, change.new.action.apply_config, component)
+
+
+def _check_content(change: FactChange, apply: ApplyConfig, own_component: str) -> None:
+    if why := why_not_admitted(_gate(change), change.key.domain, own_component, apply):
+        raise NotVerified(why, domain=change.key.domain)
+
+
+def _check_versions(
+    change: FactChange, old: Level | None, new: Level | None, own_type: str = ""
+) -> None:
+    """A version that is declared already may stay: it is held back where it would apply."""
+    gate, domain = _gate(change), change.key.domain
+    kept = versions_in(old) if old is not None else {}
+    for declared, version in versions_in(new).items() if new is not None else ():
+        component = declared.component or own_type
+        if kept.get(declared) != version and not gate.admits(domain, version, component):
+            standing = gate.standing(domain, version, component)
+            raise NotVerified(
+                f"the gate of domain {domain} is closed to what is not verified: {standing.words}",
+                domain=domain,
+                version=version,
+                artifact=standing.artifact,
+            )
+
+
+def _gate(change: FactChange) -> AdmissionPolicy:
+    return change.once(AdmissionPolicy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))

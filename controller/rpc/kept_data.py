@@ -1,0 +1,39 @@
+"""Holds callers to the data policies of domains (`DomainSpec.kept_data`)."""
+
+from __future__ import annotations
+
+from controller.auth.caller import Caller
+from controller.errors.exceptions import DataKept
+from controller.replica.replica import Replica
+from federation.state.data_policy import OBSERVATIONS, keeper_of
+from federation.state.state import State
+from souverix.v1 import data_policy_pb2, node_pb2
+
+
+def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKind) -> None:
+    """Raises `DataKept` if this controller's domain keeps such data from the domain that issued the caller's identity.
+
+    Callers without a certificate or token are not refused: they only exist on loopback.
+    """
+    own, issuer = replica.config.controller.domain, caller.issued_by
+    keeper = keeper_of(replica.state, kind, own, issuer) if issuer else ""
+    if keeper:
+        words = data_policy_pb2.DataKind.Name(kind).removeprefix("DATA_KIND_").lower()
+        raise DataKept(
+            f"{words} are kept in {keeper} by its data policy, and {caller.principal} belongs to {issuer}: use a "
+            f"certificate or token of {keeper}",
+            principal=caller.principal,
+            domain=keeper,
+        )
+
+
+def leave_out_kept(state: State, node: node_pb2.Node, caller: Caller) -> None:
+    """Removes the observations of a node from the reply to a forwarded write, if they must not reach its client."""
+    for controller in caller.via:
+        reader = state.authority.domain_served_by(controller) or ""
+        keeper = keeper_of(state, OBSERVATIONS, node.domain, reader)
+        if keeper:
+            for field in ("inventory", "observations", "supply_chain"):
+                node.ClearField(field)
+            node.kept_data.add(kind=OBSERVATIONS, domain=keeper)
+            return

@@ -1,0 +1,88 @@
+"""Creates gRPC servers: message limits, ports, and how services are added."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import grpc
+
+from controller.rpc.calls import CallInterceptor
+from controller.scheduling.tasks import finish
+from souverix.settings.addresses import NOT_BOUND
+
+#: Maximum message size of any call, in bytes. Large enough for the largest event, a page of resources, or a
+#: frame of several runs of events.
+MAX_MESSAGE_BYTES = 4 * 1024 * 1024
+
+#: Maximum streams per connection. A relay or a simulator may carry many nodes on one connection.
+MAX_STREAMS_A_CONNECTION = 10_000
+
+#: Minimum interval between client pings, in ms. Our clients wait at least 10 s between pings. gRPC's default of five
+#: minutes would disconnect quiet watches.
+MIN_PING_INTERVAL_MS = 5_000
+
+#: How far a caller may send ahead of what is read. With a round trip of 50 ms, this allows 50 MB/s on one stream.
+#: gRPC would otherwise measure what each path carries, by pings that cost a quarter of the bytes of an idle link.
+READ_AHEAD_BYTES = 4 * 1024 * 1024
+
+
+class GenericRegistration:
+    """Registers services as generic handlers, which are found by name for each call.
+
+    For registered methods, gRPC's asyncio server sets up a separate wait for each method, and does so again
+    for every call. With 70 methods this is a quarter of the cost of an empty call.
+    """
+
+    def __init__(self, servers: Sequence[grpc.aio.Server]) -> None:
+        self._servers = servers
+
+    def add_generic_rpc_handlers(self, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
+        """Adds the handlers to all servers."""
+        for server in self._servers:
+            server.add_generic_rpc_handlers(handlers)
+
+    def add_registered_method_handlers(
+        self, service_name: str, handlers: Mapping[str, Any]
+    ) -> None:
+        """Does nothing: generated code also adds the same handlers as generic ones."""
+
+
+def new_server(interceptor: CallInterceptor) -> grpc.aio.Server:
+    """Returns a server without ports or services."""
+    return grpc.aio.server(
+        interceptors=[interceptor],
+        options=[
+            ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+            ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+            ("grpc.max_concurrent_streams", MAX_STREAMS_A_CONNECTION),
+            ("grpc.http2.min_ping_interval_without_data_ms", MIN_PING_INTERVAL_MS),
+            ("grpc.http2.bdp_probe", 0),
+            ("grpc.http2.lookahead_bytes", READ_AHEAD_BYTES),
+            ("grpc.so_reuseport", 0),
+        ],
+    )
+
+
+async def listen(
+    server: grpc.aio.Server,
+    setting: str,
+    address: str,
+    credentials: grpc.ServerCredentials | None = None,
+) -> None:
+    """Binds a port and starts the server. Raises `OSError` if the port cannot be bound.
+
+    The server starts at once, because gRPC releases a port only if its server was started, and a restarting
+    replica needs the port again. Depending on its version, gRPC reports a failure by an exception or by
+    port 0.
+    """
+    try:
+        if credentials is None:
+            bound = server.add_insecure_port(address) != 0
+        else:
+            bound = server.add_secure_port(address, credentials) != 0
+    except RuntimeError:
+        bound = False
+    if not bound:
+        raise OSError(f"{setting} {address} {NOT_BOUND}")
+    await finish(server.start())

@@ -1,0 +1,468 @@
+"""Reads the past from the log: events, newest first, and facts as they were at a given time.
+
+`controller/readmodel/lineage.py` finds the events that an event replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
+from typing import Any, NamedTuple
+
+import grpc
+
+from controller.auth.authorizer import Sees
+from controller.errors.exceptions import ServiceError
+from controller.fleet.facts import domains_of
+from controller.fleet.resource import POLICY
+from controller.fleet.twin.domain import DOMAIN_ASPECTS
+from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.hops import PEER_LINK
+from controller.fleet.twin.node import NODE_ASPECTS, find_node
+from controller.readmodel.columns import NodeColumns
+from controller.readmodel.lineage import Place, joined, places_of, seen_by
+from controller.readmodel.node_summary import summarise
+from controller.replica.node_rules import freshness_of
+from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidField
+from federation.events.codec import Write, stream_from_message
+from federation.events.identifiers import Key, StreamId
+from federation.events.merge import Siblings, concurrent_writes, winner_of
+from federation.rules.authority import AuthorityTable
+from federation.state.conflicts import ConflictLedger
+from federation.state.scan import Scan
+from federation.state.state import State
+from souverix.internal.v1 import event_pb2
+
+#: Maximum number of commits read for one answer. This takes some seconds; then the caller continues with a
+#: page token.
+MAX_LOOKS = 4096
+
+#: Maximum bytes of commits read for one answer.
+MAX_LOOK_BYTES = 256 * 1024 * 1024
+
+#: Maximum bytes of log read ahead for an answer about many nodes. This is some hundred thousand events.
+#: They take one or two seconds to read and stay in memory for that time.
+MAX_AHEAD_BYTES = 64 * 1024 * 1024
+
+#: Bytes of log in one read while reading ahead.
+AHEAD_BATCH_BYTES = 1024 * 1024
+
+#: Maximum number of nodes that a list of the past may read. This is about one zone, and takes some tenths of a second
+#: in addition to reading the log.
+MAX_PAST_NODES = 2_000
+
+#: Maximum number of other subjects for a list of the past that needs all facts: ten for each of these nodes.
+MAX_PAST_SUBJECTS = 20_000
+
+#: Number of keys followed back before other tasks may run.
+KEYS_A_SLICE = 64
+
+#: Number of commits cached while an answer is made. Events that were written together are in the same
+#: commit.
+KEPT_COMMITS = 16
+
+
+class PastEvent(NamedTuple):
+    """One event of the log. `time_ms` is the time at which it was committed here."""
+
+    place: Place
+    write: Write
+    event: event_pb2.Event
+    offset: int
+    time_ms: int
+
+
+class OutOfReach(Exception):
+    """Reading further would exceed the limits of one answer."""
+
+
+class PastReader:
+    """Reads events from the log for one answer. If it is not `limited`, it can read for minutes."""
+
+    def __init__(self, replica: Replica, *, limited: bool = True) -> None:
+        self._is_limited = limited
+        self._replica = replica
+        self._state = replica.state
+        self._commits: OrderedDict[int, event_pb2.Commit] = OrderedDict()
+        self._ahead: dict[tuple[StreamId, int], bytes] = {}
+        #: Where histories are followed back from. This need not be the newest state, so others may write meanwhile.
+        self.present = Scan(replica.state)
+        self._looks = 0
+        self._bytes = 0
+        #: Number of events that other events refer to, but that are no longer in the log.
+        self.missing = 0
+
+    def time_ms(self, place: Place) -> int | None:
+        """Returns when an event was committed here, in ms since the epoch, or None if it is not held here."""
+        held = self._state.streams.get(place.stream)
+        return held.index.time_ms_of(place.dot.sequence) if held is not None else None
+
+    def offset(self, place: Place) -> int | None:
+        """Returns the offset of the commit that holds an event, or None if it is not held here."""
+        held = self._state.streams.get(place.stream)
+        return held.index.offset_of(place.dot.sequence) if held is not None else None
+
+    async def event(self, place: Place) -> PastEvent | None:
+        """Returns one event, or None if the log does not reach back to it. Raises `OutOfReach` or `LogError`."""
+        offset, time_ms = self.offset(place), self.time_ms(place)
+        raw = self._ahead.get((place.stream, place.dot.sequence))
+        if raw is not None and offset is not None and time_ms is not None:
+            return self._decoded(place, raw, offset, time_ms)
+        commit = await self._commit(offset) if offset is not None else None
+        if commit is None or offset is None or time_ms is None:
+            self.missing += 1
+            return None
+        for run in commit.runs:
+            at = place.dot.sequence - run.first_sequence
+            if 0 <= at < len(run.events) and stream_from_message(run.stream) == place.stream:
+                return self._decoded(place, run.events[at], offset, time_ms)
+        self.missing += 1
+        return None
+
+    async def read_ahead(self, time_ms: int, domains: Collection[str]) -> None:
+        """Reads all later commits of some domains, for answers about many nodes. Raises `OutOfReach`, `LogError`."""
+        offset, size = await self._first_after(time_ms), 0
+        while commits := await self._replica.read_commits(offset, AHEAD_BATCH_BYTES):
+            for commit in commits:
+                size += commit.ByteSize()
+                if size > MAX_AHEAD_BYTES:
+                    raise OutOfReach
+                for run in commit.runs:
+                    stream = stream_from_message(run.stream)
+                    if stream.domain in domains:
+                        for number, raw in enumerate(run.events, run.first_sequence):
+                            self._ahead[stream, number] = raw
+            offset = commits[-1].offset + 1
+            await asyncio.sleep(0)
+
+    async def _first_after(self, time_ms: int) -> int:
+        """Returns the offset of the first commit after a time, or of the log's first commit if the log starts later."""
+        low, high = 0, self._state.next_offset
+        while low < high:
+            middle = (low + high) // 2
+            found = await self._replica.read_commits(middle, 1)
+            if found and found[0].time_ms > time_ms:
+                high = middle
+            else:
+                low = middle + 1
+        return low
+
+    def _decoded(self, place: Place, raw: bytes, offset: int, time_ms: int) -> PastEvent | None:
+        write = self._state.decoder.decode(place.stream, place.dot.sequence, raw)
+        # A place can come from a page token, and the context of an event from a compromised controller.
+        if write is None or (write.subject, write.aspect) != (place.key.subject, place.key.aspect):
+            self.missing += 1
+            return None
+        return PastEvent(place, write, event_pb2.Event.FromString(raw), offset, time_ms)
+
+    async def _commit(self, offset: int) -> event_pb2.Commit | None:
+        commit = self._commits.get(offset)
+        if commit is not None:
+            self._commits.move_to_end(offset)
+            return commit
+        if self._is_limited and (self._looks >= MAX_LOOKS or self._bytes >= MAX_LOOK_BYTES):
+            raise OutOfReach
+        found = await self._replica.read_commits(offset, 1)
+        if not found or found[0].offset != offset:
+            return None
+        self._looks += 1
+        self._bytes += found[0].ByteSize()
+        self._commits[offset] = found[0]
+        if len(self._commits) > KEPT_COMMITS:
+            self._commits.popitem(last=False)
+        return found[0]
+
+
+class Walk:
+    """Follows events back to the events they replaced, newest commit first.
+
+    Events of domains that the caller does not see count as missing.
+    """
+
+    def __init__(self, reader: PastReader, starts: Iterable[Place], sees: Sees) -> None:
+        self._reader = reader
+        self._sees = sees
+        self._known: set[Place] = set()
+        self._heap: list[tuple[int, Place]] = []
+        self._push(starts)
+
+    @property
+    def left(self) -> list[Place]:
+        """Returns the places at which the walk continues."""
+        return [place for _, place in self._heap]
+
+    async def events(self) -> AsyncGenerator[PastEvent, None]:
+        """Yields events back to the log's start; `left` never includes them. Raises `OutOfReach` or `LogError`."""
+        while self._heap:
+            found = await self._reader.event(self._heap[0][1])
+            _, place = heapq.heappop(self._heap)
+            if found is not None:
+                self._push(seen_by(place, found.event))
+                yield found
+
+    def _push(self, places: Iterable[Place]) -> None:
+        for place in places:
+            offset = self._reader.offset(place) if self._sees(place.key.domain) else None
+            if offset is None:
+                self._reader.missing += 1
+            elif place not in self._known:
+                self._known.add(place)
+                heapq.heappush(self._heap, (-offset, place))
+
+
+class PastFacts:
+    """Facts of some keys, their recorded conflicts, the authority, and the links between controllers, at a past time.
+    Everything else comes from the current state.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        held: dict[Key, Siblings],
+        authority: AuthorityTable,
+        conflicts: ConflictLedger,
+    ) -> None:
+        self.state = state
+        self.authority = authority
+        self.conflicts = conflicts
+        self._held = held
+
+    def siblings(self, key: Key) -> Siblings:
+        """Returns the concurrent values of a key at the past time, like `State.siblings`."""
+        return self._held.get(key, ())
+
+    def winner(self, key: Key) -> Write | None:
+        """Returns the winning value of a key at the past time, ranked by the current state."""
+        held = self.siblings(key)
+        return winner_of(key, held, self.state.rank) if held else None
+
+
+async def facts_at(
+    replica: Replica, subjects: Sequence[str], time_ms: int, *, ahead: bool = False
+) -> PastFacts:
+    """Returns what was known here at a past time about some nodes, the policies that may govern them, and
+    the authority over them. With `ahead`, the log since then is read once for all nodes.
+
+    Raises `ServiceError` or `LogError`.
+    """
+    state = replica.state
+    domains = {d for subject in subjects for d in domains_of(state, subject)}
+    above = _with_those_above(state, domains)
+    told = subjects[0] if len(subjects) == 1 else f"one of {len(subjects)} nodes"
+    keys = _keys_behind(state, subjects, above)
+    return await _facts_of(replica, keys, above, time_ms, told, ahead=ahead)
+
+
+async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> PastFacts:
+    """Returns what was known here at a past time about some domains. Raises `ServiceError` or `LogError`."""
+    # A domain inherits rules of those above it.
+    above = _with_those_above(replica.state, domains)
+    keys = [
+        Key(domain, f"domains/{domain}", aspect) for domain in above for aspect in DOMAIN_ASPECTS
+    ]
+    return await _facts_of(replica, keys, above, time_ms, "one of these domains")
+
+
+async def conflicts_at(replica: Replica, domain: str, time_ms: int) -> PastFacts:
+    """Returns the conflicts that were recorded here at a past time, in one domain or in all, with their values. Raises
+    `ServiceError` or `LogError`.
+    """
+    recorded = replica.state.conflicts.recorded.values()
+    keys = dict.fromkeys(key for key, _ in recorded if domain in ("", key.domain))
+    await _require_begun(replica, time_ms)
+    domains = {key.domain for key in keys}
+    return await _facts_of(replica, keys, domains, time_ms, "a resource with a conflict")
+
+
+async def everything_at(replica: Replica, domains: Sequence[str], time_ms: int) -> PastFacts:
+    """Returns all that was known here at a past time about some domains: their nodes, and all else of them, of those
+    above and of those directly below. Raises `ServiceError` or `LogError`.
+    """
+    state, inside = replica.state, set(domains)
+    await _require_begun(replica, time_ms)
+    around = _with_those_above(state, domains)
+    around += [c for d in domains for c in state.authority.children_of(d) if c not in inside]
+    subjects = [
+        (domain, subject)
+        for (domain, kind), subjects in state.table.subjects.items()
+        if domain in (inside if kind == "nodes" else around)
+        for subject in subjects
+    ]
+    if sum(subject.startswith("nodes/") for _, subject in subjects) > MAX_PAST_NODES:
+        raise _too_wide(f"{MAX_PAST_NODES} nodes")
+    if len(subjects) > MAX_PAST_SUBJECTS:
+        raise _too_wide(f"{MAX_PAST_SUBJECTS} resources")
+    keys = (
+        Key(domain, subject, aspect)
+        for domain, subject in subjects
+        for aspect in state.table.glance(domain, subject)
+    )
+    return await _facts_of(replica, keys, around, time_ms, "one of these domains", ahead=True)
+
+
+async def _facts_of(
+    replica: Replica,
+    keys: Iterable[Key],
+    domains: Collection[str],
+    time_ms: int,
+    told: str,
+    *,
+    ahead: bool = False,
+) -> PastFacts:
+    """Returns some keys, and the authority over some domains, at a past time. `told` names them in an error."""
+    reader, state = PastReader(replica), replica.state
+    held: dict[Key, Siblings] = {}
+    try:
+        if ahead:
+            await reader.read_ahead(time_ms, set(domains))
+        for number, key in enumerate(keys, 1):
+            held[key] = await _siblings_at(reader, key, time_ms)
+            if number % KEYS_A_SLICE == 0:
+                await asyncio.sleep(0)
+        own_path = state.authority.path_of(replica.config.controller.domain) or ()
+        for domain in {*domains, *own_path}:
+            for peer in state.subjects_of(domain, "controllers"):
+                key = Key(domain, peer, PEER_LINK)
+                held[key] = await _siblings_at(reader, key, time_ms)
+        authority = await _authority_at(reader, state, domains, time_ms)
+    except OutOfReach as error:
+        raise _too_far(f"{told} was written too often since then to be read back") from error
+    if reader.missing:
+        raise _too_far(f"the log no longer reaches back to what {told} was then")
+    return PastFacts(state, held, authority, _conflicts_at(reader, state, held, time_ms))
+
+
+def _conflicts_at(
+    reader: PastReader, state: State, held: dict[Key, Siblings], time_ms: int
+) -> ConflictLedger:
+    """Returns the conflicts of some keys that had been recorded here by a given time, and which of them were open."""
+    conflicts = ConflictLedger()
+    for conflict_id, (key, write) in state.conflicts.recorded.items():
+        record = Place(Key(key.domain, write.subject, write.aspect), write.dot)
+        recorded_ms = reader.time_ms(record) if key in held else None
+        if recorded_ms is not None and recorded_ms <= time_ms:
+            conflicts.recorded[conflict_id] = (key, write)
+            conflicts.saw_rivals(key, concurrent_writes(key, held[key], state.rank))
+    return conflicts
+
+
+async def _require_begun(replica: Replica, time_ms: int) -> None:
+    """Raises `ServiceError` if the log begins later. An empty list would say that there were no problems."""
+    first = await replica.read_commits(0, 1)
+    if not first or first[0].time_ms > time_ms:
+        raise _too_far("the log of this controller begins later")
+
+
+def _with_those_above(state: State, domains: Iterable[str]) -> list[str]:
+    """Returns some domains, and all on the paths to them."""
+    return list(dict.fromkeys(at for d in domains for at in state.authority.path_of(d) or (d,)))
+
+
+async def _authority_at(
+    reader: PastReader, state: State, domains: Iterable[str], time_ms: int
+) -> AuthorityTable:
+    """Returns the authority records of some domains at a past time. The record of the root never changes."""
+    table = AuthorityTable()
+    for domain in domains:
+        present = state.authority.records.get(domain)
+        key = Key(domain, f"domains/{domain}", "authority")
+        held = await _siblings_at(reader, key, time_ms)
+        if held:
+            table.put(winner_of(key, held, state.rank).body())
+        elif present is not None and not present.parent and not state.siblings(key):
+            table.put(present)
+    return table
+
+
+async def _siblings_at(reader: PastReader, key: Key, time_ms: int) -> Siblings:
+    """Returns the concurrent values of a key that had been committed here by a given time."""
+    now = reader.present.siblings(key)
+    by_dot = {write.dot: write for write in now}
+    left = places_of(key, now)
+    known = set(left)
+    found: list[Write] = []
+    while left:
+        place = left.pop()
+        at_ms = reader.time_ms(place)
+        if at_ms is not None and at_ms <= time_ms and place.dot in by_dot:
+            found.append(by_dot[place.dot])
+            continue
+        past = await reader.event(place)
+        if past is None:
+            continue
+        if past.time_ms <= time_ms:
+            found.append(past.write)
+            continue
+        earlier = [p for p in seen_by(place, past.event) if p.key == key and p not in known]
+        known.update(earlier)
+        left.extend(earlier)
+    return joined(found)
+
+
+def _keys_behind(state: State, subjects: Iterable[str], above: Iterable[str]) -> list[Key]:
+    """Returns the keys of nodes, in every domain they lived in, and those of the policies of some domains."""
+    keys = [
+        Key(domain, subject, aspect)
+        for subject in subjects
+        for domain in domains_of(state, subject)
+        for aspect in NODE_ASPECTS
+    ]
+    for domain in above:
+        for policy in state.subjects_of(domain, "policies"):
+            keys += POLICY.keys(domain, policy)
+    return keys
+
+
+def past_time_ms(request: Any) -> int:
+    """Returns the `as_of_time` of a request, in ms since the epoch. Raises `InvalidWrite` if it is in the future."""
+    time_ms: int = request.as_of_time.ToMilliseconds()
+    if time_ms > wall_clock_ms():
+        raise InvalidField("as_of_time", "has not come yet; leave it out for now")
+    return time_ms
+
+
+def _too_far(message: str) -> ServiceError:
+    return ServiceError(
+        grpc.StatusCode.OUT_OF_RANGE,
+        "HISTORY_OUT_OF_REACH",
+        f"{message}; ask for a later time",
+    )
+
+
+def _too_wide(most: str) -> ServiceError:
+    return ServiceError(
+        grpc.StatusCode.OUT_OF_RANGE,
+        "PAST_TOO_WIDE",
+        f"more than {most} may have been in these domains then; ask for a domain below them, or for single nodes by "
+        "GetNode",
+    )
+
+
+def freshness_at(replica: Replica, facts: PastFacts, time_ms: int) -> Freshness:
+    """Returns the freshness of an answer about a past time, from the facts of that time."""
+    own_domain = replica.config.controller.domain
+    unread_ms = max(0, time_ms - freshness_of(replica).known_ms)
+    return Freshness(replica.state, own_domain, time_ms, past=facts, log_age_ms=unread_ms)
+
+
+async def columns_at(
+    replica: Replica, domains: Iterable[str], time_ms: int
+) -> tuple[PastFacts, NodeColumns]:
+    """Returns facts and columns of the nodes that some domains may have had then. Raises `ServiceError`, `LogError`."""
+    subjects = list(
+        dict.fromkeys(s for domain in domains for s in replica.state.subjects_of(domain, "nodes"))
+    )
+    if len(subjects) > MAX_PAST_NODES:
+        raise _too_wide(f"{MAX_PAST_NODES} nodes")
+    facts = await facts_at(replica, subjects, time_ms, ahead=True)
+    columns, analyzer = NodeColumns(), DriftAnalyzer(facts, time_ms)
+    for subject in subjects:
+        at = find_node(facts, subject)
+        if at is not None:
+            columns.put(at.node_id, summarise(facts, analyzer, at))
+    return facts, columns

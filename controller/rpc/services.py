@@ -1,0 +1,159 @@
+"""Connects the services of the contract with their handlers.
+
+A handler takes a request and the caller, and returns the response, or yields the responses of a stream. The method
+`GetGraph` is handled by the attribute `get_graph` of one of the service's parts.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any
+
+import grpc
+from google.protobuf import message_factory
+from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
+from google.protobuf.message import DecodeError, Message
+
+from controller.auth.authorizer import Authorizer
+from controller.auth.caller import Caller
+from controller.errors.exceptions import AccessDenied, ServiceError
+from controller.replica.replica import Replica
+from controller.rpc.calls import RefusalAudit, caller_of, kind_of_call
+from controller.rpc.request_fields import check_known, check_times
+from federation.errors import FederationError
+
+Handler = Callable[[Any, Caller], Awaitable[Message] | AsyncIterator[Message]]
+
+
+def names_in(file: FileDescriptor) -> list[str]:
+    """Returns the full names of the services in a file of the contract."""
+    return [service.full_name for service in file.services_by_name.values()]
+
+
+class Part:
+    """Handles some methods of a service."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._state = replica.state
+        self._own_domain = replica.config.controller.domain
+
+    def handler(self, method: str) -> Handler | None:
+        """Returns the handler of a method, such as "GetGraph", or None if this part does not handle it."""
+        return getattr(self, re.sub(r"(?<!^)(?=[A-Z])", "_", method).lower(), None)
+
+
+class Services:
+    """The services of one replica that take requests of users and programs."""
+
+    def __init__(self) -> None:
+        self._methods: dict[str, tuple[MethodDescriptor, Handler]] = {}
+
+    def add(self, file: FileDescriptor, *parts: Part, to: Sequence[grpc.aio.Server]) -> None:
+        """Adds the service of a file to servers. Raises `NotImplementedError` if no part handles one of its methods."""
+        handlers = {}
+        (service,) = file.services_by_name.values()
+        for method in service.methods:
+            found = next(filter(None, (part.handler(method.name) for part in parts)), None)
+            if found is None:
+                raise NotImplementedError(f"{service.full_name}/{method.name} has no handler")
+            self._methods[f"/{service.full_name}/{method.name}"] = (method, found)
+            handlers[method.name] = _rpc_handler(method, found)
+        for server in to:
+            server.add_generic_rpc_handlers(
+                [grpc.method_handlers_generic_handler(service.full_name, handlers)]
+            )
+
+    @property
+    def names(self) -> list[str]:
+        """The full names of the services."""
+        return list(dict.fromkeys(name.split("/")[1] for name in self._methods))
+
+    def write(self, name: str) -> tuple[type[Message], Callable[..., Awaitable[Message]]] | None:
+        """Returns the type of the request and the handler of a write, which controllers forward to each other.
+
+        A write is a unary method whose request has a `request_id`. Returns None for other methods.
+        """
+        method, handler = self._methods.get(name, (None, None))
+        if method is None or method.client_streaming or method.server_streaming:
+            return None
+        if "request_id" not in method.input_type.fields_by_name:
+            return None
+        unary: Any = handler
+        return message_factory.GetMessageClass(method.input_type), unary
+
+
+def _rpc_handler(method: MethodDescriptor, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
+    if method.server_streaming:
+
+        async def stream(request: Any, context: Any) -> AsyncIterator[Message]:
+            async for response in handler(request, caller_of(context)):
+                yield response
+
+        call: Any = stream
+    else:
+
+        async def unary(request: Any, context: Any) -> Message:
+            return await handler(request, caller_of(context))
+
+        call = unary
+    kind = kind_of_call(method.client_streaming, method.server_streaming)
+    return getattr(grpc, f"{kind}_rpc_method_handler")(
+        call,
+        request_deserializer=message_factory.GetMessageClass(method.input_type).FromString,
+        response_serializer=_encoded,
+    )
+
+
+def _encoded(response: Message | bytes) -> bytes:
+    """Returns the wire form of a response. One that many callers get may have it already."""
+    return response if isinstance(response, bytes) else response.SerializeToString()
+
+
+class LocalCalls:
+    """Executes writes that other controllers forwarded, with the same handlers that serve clients."""
+
+    def __init__(self, audit: RefusalAudit, gate: Authorizer, services: Services) -> None:
+        self._audit = audit
+        self._gate = gate
+        self._services = services
+
+    async def note_refusal(
+        self, method: str, caller: Caller, error: ServiceError | AccessDenied
+    ) -> None:
+        """Audits that a peer's write or request for data was refused."""
+        await self._audit.note(method, caller, error)
+
+    async def execute(self, method: str, request: bytes, caller: Caller) -> bytes:
+        """Executes a call and returns the serialised response.
+
+        Raises the handler's errors, and `ServiceError` if the method cannot be called.
+
+        Refusals are audited here, because the forwarding controllers do not know the reason.
+        """
+        found = self._services.write(method)
+        if found is None:
+            raise ServiceError(
+                grpc.StatusCode.UNIMPLEMENTED,
+                "METHOD_UNKNOWN",
+                f"{method} is not known to this controller; the controllers' versions differ",
+            )
+        request_type, handler = found
+        try:
+            parsed = request_type.FromString(request)
+        except DecodeError as error:
+            raise ServiceError(
+                grpc.StatusCode.INVALID_ARGUMENT,
+                "MALFORMED",
+                f"the request of {method} is malformed",
+            ) from error
+        check_known(parsed)
+        try:
+            check_times(parsed)
+            self._gate.admit(method, parsed, caller)
+            response = await handler(parsed, caller)
+        except FederationError as error:
+            await self._audit.note(method, caller, error, parsed)
+            raise
+        return response.SerializeToString()

@@ -1,0 +1,241 @@
+"""Watches: send the current state, a bookmark, and then changes.
+
+A resume token names a commit; everything before that commit was shown. A resumed watch shows every item
+that a later commit touched, in its current state. So a watch never misses a change, but may repeat one.
+Tokens are bound to the log and to the query. A token of another log, or from beyond this replica's end of
+the log, ends in OUT_OF_RANGE; the client then starts the watch again without a token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Container, Iterable
+from dataclasses import dataclass
+from typing import Any, Generic, Protocol, TypeVar
+
+import grpc
+from google.protobuf.message import Message
+
+from controller.errors.exceptions import ServiceError, SlowWatcher
+from controller.readmodel.changes import Changes, Subscription
+from controller.rpc.paging import encode_token, query_digest, read_token
+from federation.events.codec import ASPECTS
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.state.state import Applied, State
+
+R = TypeVar("R")
+T = TypeVar("T")
+Reply = TypeVar("Reply")
+Seen_co = TypeVar("Seen_co", covariant=True)
+
+#: Age in seconds at which a stream ends with a token. The client reconnects, which spreads load over the replicas and
+#: renews the permission check.
+MAX_WATCH_AGE_S = 3600.0
+
+#: Longest time between bookmarks, in seconds. A client that is disconnected repeats at most this much.
+BOOKMARK_INTERVAL_S = 10.0
+
+#: Time between two looks for changes that no commit tells, in seconds.
+LOOK_INTERVAL_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Step(Generic[R]):
+    """One step of a watch. A bookmark has no item; an item that is no longer visible has no resource."""
+
+    token: str
+    item: str = ""
+    resource: R | None = None
+
+
+def reply_of(step: Step[Any], response: type[Reply]) -> Reply:
+    """Converts a step to a response with `resume_token` and one of `bookmark`, `deleted` (a name) and `changed`."""
+    kind: Any = response
+    reply: Any = kind(resume_token=step.token)
+    if not step.item:
+        reply.bookmark = True
+    elif step.resource is None:
+        reply.deleted = step.item
+    else:
+        reply.changed.CopyFrom(step.resource)
+    return reply
+
+
+class View(Protocol[Seen_co]):
+    """Defines what a watch shows. Items are identified by strings."""
+
+    def items(self) -> Iterable[str]:
+        """Returns all items that may be visible now, in display order."""
+
+    def touched(self, applied: Applied) -> Iterable[str]:
+        """Returns the items that a commit may have changed."""
+
+    def keys(self, item: str) -> Iterable[Key]:
+        """Returns the keys that make up an item."""
+
+    def show(self, item: str) -> Seen_co | None:
+        """Returns the current state of the item, or None if it is not visible."""
+
+
+class Watch(Generic[R]):
+    """One watch over the state of one replica. `log` is the nonce that identifies the log.
+
+    `look` is called every second. It returns items that may have changed without a commit that touched them.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        changes: Changes,
+        view: View[R],
+        request: Message,
+        log: bytes,
+        look: Callable[[], Awaitable[Iterable[str]]] | None = None,
+    ) -> None:
+        self._look = look
+        self._state = state
+        self._changes = changes
+        self._view = view
+        self._tokens = ResumeTokens(state, request, log)
+        self._shown: set[str] = set()
+        self._hidden: set[str] = set()
+        self._resumed = False
+
+    async def steps(
+        self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
+    ) -> AsyncGenerator[Step[R], None]:
+        """Yields steps until the stream is too old. Raises `InvalidWrite`, `ServiceError`, `SlowWatcher`."""
+        with self._changes.subscribe(views=True) as subscription:
+            since = self._tokens.offset_of(resume_token) if resume_token else None
+            token = self._tokens.at()
+            if since is None:
+                for item in self._view.items():
+                    resource = self._view.show(item)
+                    if resource is not None:
+                        self._shown.add(item)
+                        yield Step("", item, resource)
+            else:
+                self._resumed = True
+                for item in self._changed_since(since):
+                    step = self._step(item, resume_token)
+                    if step is not None:
+                        yield step
+            yield Step(token)
+            async for step in self._follow(subscription, token, max_age_s):
+                yield step
+
+    async def _follow(
+        self, subscription: Subscription, token: str, max_age_s: float
+    ) -> AsyncGenerator[Step[R], None]:
+        now = asyncio.get_running_loop().time
+        end = now() + max_age_s
+        bookmark = now() + BOOKMARK_INTERVAL_S
+        look = now() if self._look is not None else end
+        while now() < end:
+            try:
+                applied = await subscription.next(max(0.0, min(bookmark, look, end) - now()))
+            except SlowWatcher:
+                yield Step(token)
+                raise
+            if applied is not None:
+                for item in dict.fromkeys(self._view.touched(applied)):
+                    step = self._step(item, token)
+                    if step is not None:
+                        yield step
+                token = self._tokens.at(applied.offset + 1)
+            if self._look is not None and now() >= look:
+                for item in await self._look():
+                    step = self._step(item, token)
+                    if step is not None:
+                        yield step
+                        bookmark = now()  # It tells that these changes are complete.
+                look = now() + LOOK_INTERVAL_S
+            if now() >= bookmark:
+                bookmark = now() + BOOKMARK_INTERVAL_S
+                yield Step(token)
+        yield Step(token)
+
+    def _step(self, item: str, token: str) -> Step[R] | None:
+        resource = self._view.show(item)
+        if resource is not None:
+            self._shown.add(item)
+            self._hidden.discard(item)
+            return Step(token, item, resource)
+        # A resumed watch does not know which items it showed before. So it reports each invisible item as
+        # removed once.
+        was_shown = item in self._shown or (self._resumed and item not in self._hidden)
+        self._shown.discard(item)
+        self._hidden.add(item)
+        return Step(token, item) if was_shown else None
+
+    def _changed_since(self, offset: int) -> list[str]:
+        return [
+            i
+            for i in self._view.items()
+            if any(self._is_newer(k, offset) for k in self._view.keys(i))
+        ]
+
+    def _is_newer(self, key: Key, offset: int) -> bool:
+        """Tells whether a key may have changed since a commit. A timestamp cap can decide between concurrent values."""
+        held = self._state.siblings(key)
+        if len(held) > 1:
+            return True
+        lane = ASPECTS[key.aspect].lane
+        for write in held:
+            stream = self._state.streams.get(StreamId(key.domain, write.origin, lane))
+            written = stream.index.offset_of(write.sequence) if stream is not None else None
+            if written is None or written >= offset:
+                return True
+        return False
+
+
+class ResumeTokens:
+    """Resume tokens of one watch. A token is an offset in the log, bound to the log (by its nonce) and to the query."""
+
+    def __init__(
+        self, state: State, request: Message, log: bytes, lanes: Collection[Lane] = tuple(Lane)
+    ) -> None:
+        self._state = state
+        self._query = query_digest(request, scope=log)
+        self._lanes = lanes
+
+    def at(self, offset: int | None = None) -> str:
+        """Returns a token for a commit, or the log's end, but before all events that are not in effect yet."""
+        settled = settled_offset(self._state, self._lanes)
+        return self.of(settled if offset is None else min(settled, offset))
+
+    def of(self, offset: int) -> str:
+        """Returns a token for a commit. The caller must know that everything before it was shown."""
+        return encode_token(self._query, offset)
+
+    def offset_of(self, token: str) -> int:
+        """Returns the offset at which a watch resumes. Raises `InvalidWrite` or `ServiceError`."""
+        return place_in(token, self._query, int, range(self._state.next_offset + 1))
+
+
+def place_in(token: str, query: str, kind: type[T], known: Container[T] | None = None) -> T:
+    """Returns the place that a resume token holds.
+
+    `query` is the digest of the watch, `known` are the places that can be resumed from; None: any. Raises
+    `InvalidWrite` or `ServiceError`.
+    """
+    asked, place = read_token(token, "resume_token", kind)
+    if asked != query or (known is not None and place not in known):
+        raise ServiceError(
+            grpc.StatusCode.OUT_OF_RANGE,
+            "RESUME_TOKEN_EXPIRED",
+            "resume_token is too old, or belongs to another log or process or to a watch with other fields; begin anew "
+            "without it",
+        )
+    return place
+
+
+def settled_offset(state: State, lanes: Collection[Lane] = tuple(Lane)) -> int:
+    """Returns the offset before which everything in these lanes is in effect. Ignores quarantined streams."""
+    settled = state.next_offset
+    for stream, held in state.streams.items():
+        if stream.lane in lanes and held.waiting and not held.quarantine_reason:
+            first = held.index.offset_of(held.applied + 1)
+            if first is not None and first < settled:
+                settled = first
+    return settled

@@ -1,0 +1,128 @@
+"""Makes the writes of all services: one path from a checked request to its response."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Callable
+from typing import Any
+
+from controller.auth.caller import Caller
+from controller.auth.methods import method_of, response_to
+from controller.fleet.facts import Facts
+from controller.replica.node_rules import OPERATE, Permissions, check_autonomy
+from controller.replica.replica import Replica
+from controller.replica.writes import Forwarded, WriteCall, WriteContext
+from controller.rpc.facts.rules import RuleCheck
+from controller.rpc.request_fields import check_enums
+from federation.errors import AuthorityError, WrongState
+from federation.state.state import State
+
+
+async def write(
+    replica: Replica,
+    request: Any,
+    caller: Caller,
+    domain: str,
+    resource: str,
+    decide: Callable[[WriteContext], None],
+    show: Callable[[Facts, Any], None] = lambda facts, reply: None,
+    *,
+    permissions: Permissions = OPERATE,
+) -> Any:
+    """Makes a write, here or at the master-of-record of `domain`, and returns the response to the request.
+
+    `decide` drafts the events, and raises a core error to refuse the write. Then they must pass the rules of
+    their kinds (`fact_rules.py`).
+
+    `show` fills the response from the facts
+    after the write. With `validate_only`, nothing is written: `show` gets the facts as they would be, and the response
+    has no receipt. `permissions` are what an autonomous controller needs to write in place of the master-of-record;
+    without permissions, no authority is needed. `resource` is named in the audit log.
+
+    Raises core errors, journal errors, `ServiceError`, `ForwardedStatus`.
+    """
+    check_enums(request)
+    reply, previewed = response_to(request), False
+
+    def decide_and_preview(draft: WriteContext) -> None:
+        nonlocal previewed
+        check_autonomy(draft, permissions)
+        check_rules = RuleCheck(replica, caller, request, draft.proposal)
+        decide(draft._replace(check_rules=check_rules))
+        check_rules(draft)
+        if request.validate_only:
+            reply.Clear()  # The journal may decide again.
+            show(draft.proposal, reply)
+            previewed = True
+
+    result = await replica.writer.execute(
+        WriteCall(
+            caller=caller,
+            method=method_of(request),
+            request=request,
+            domain=domain,
+            resource=resource,
+            permission=permissions[0] if permissions else None,
+            decide=decide_and_preview,
+            request_id=request.request_id,
+            validate_only=request.validate_only,
+            durable_at=request.durable_at,
+        )
+    )
+    if isinstance(result, Forwarded):
+        reply.ParseFromString(result.response)
+        return reply
+    if not previewed:
+        show(replica.state, reply)
+    if not request.validate_only:
+        # The reply of a batch has a receipt for each item.
+        for written in getattr(reply, "results", (reply,)):
+            written.receipt.CopyFrom(result.receipt)
+    return reply
+
+
+async def write_as_parent(
+    replica: Replica,
+    request: Any,
+    caller: Caller,
+    parent: str,
+    resource: str,
+    decide: Callable[[WriteContext], None],
+    show: Callable[[Facts, Any], None] = lambda facts, reply: None,
+) -> Any:
+    """Makes a write that only the master-of-record of `parent` may make, such as one that revokes a controller.
+
+    Like `write`, but an autonomous controller never takes its place: two must not decide differently about one domain.
+    """
+
+    def decide_as_master(draft: WriteContext) -> None:
+        if draft.unconfirmed:
+            master = replica.state.authority.records[parent].master_of_record
+            raise AuthorityError(
+                f"only the master-of-record of {parent} ({master}) may do this, and it cannot be reached now; retry "
+                f"when the link is up, or transfer {parent} first",
+                domain=parent,
+                master=master,
+            )
+        decide(draft)
+
+    return await write(replica, request, caller, parent, resource, decide_as_master, show)
+
+
+def made_id(caller: Caller, request_id: str, digits: int, *more: object) -> str:
+    """Returns a hexadecimal id: random, but the same if a request is repeated. `more` tells a request's ids apart."""
+    if not request_id:
+        return secrets.token_hex(digits // 2)
+    told = "\0".join(map(str, (caller.principal, request_id, *more)))
+    return hashlib.sha256(told.encode()).hexdigest()[:digits]
+
+
+def parent_of(state: State, domain: str) -> str:
+    """Returns the parent of a domain. Raises `WrongState` for the root."""
+    record = state.authority.records.get(domain)
+    if record is None or not record.parent:
+        raise WrongState(
+            f"no domain above {domain} is known here; ask the controller of the root", domain=domain
+        )
+    return record.parent

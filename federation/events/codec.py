@@ -1,0 +1,437 @@
+"""Decodes event bytes into `Write`s and encodes new events.
+
+Bytes of received events are never changed, because hashes and signatures cover them.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from federation.errors import InvalidWrite
+from federation.events.causality import EMPTY, Context
+from federation.events.identifiers import LANES, Dot, Lane, Origin, StreamId, as_dot
+from federation.events.invalid_values import remove_invalid
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import stream_pb2
+
+Term = tuple[int, ...]
+
+#: Stream names kept between messages, because they come with every run and acknowledgement.
+STREAMS_KEPT: Final = 16_384
+
+#: Events that are remembered as valid: those of some thousand nodes, in about 4 MiB.
+VALID_EVENTS_KEPT: Final = 65_536
+
+
+class AspectRule(NamedTuple):
+    """The properties of one aspect."""
+
+    lane: Lane
+    #: True if concurrent values are a conflict for operators. False if one writer owns the key, or if a later value
+    #: replaces all earlier ones.
+    contested: bool
+    #: The kind under which the replication lag counts it: message, config, policy or version.
+    backlog_kind: str
+
+
+#: Aspects of events whose bodies only later releases know, by lane. They are merged, stored and passed on like others,
+#: so that nothing is lost, but have no effect. The audit lane has none: its events are not merged.
+UNKNOWN_ASPECTS: Final = {
+    Lane.CONTROL: "unknown_control",
+    Lane.STATE: "unknown_state",
+    Lane.TELEMETRY: "unknown_telemetry",
+}
+
+#: Every body of `Event`, by field name, and `UNKNOWN_ASPECTS`. Each aspect belongs to one lane.
+ASPECTS: Final[dict[str, AspectRule]] = {
+    "genesis": AspectRule(Lane.CONTROL, False, "policy"),
+    "authority": AspectRule(Lane.CONTROL, True, "policy"),
+    "authority_release": AspectRule(Lane.CONTROL, False, "policy"),
+    "key_grant": AspectRule(Lane.CONTROL, False, "policy"),
+    "key_succession": AspectRule(Lane.CONTROL, False, "policy"),
+    "stream_sealed": AspectRule(Lane.CONTROL, False, "policy"),
+    "run_decision": AspectRule(Lane.CONTROL, False, "policy"),
+    "root_succession": AspectRule(Lane.CONTROL, False, "policy"),
+    "certificate_authority": AspectRule(Lane.CONTROL, False, "policy"),
+    "admission": AspectRule(Lane.CONTROL, False, "message"),
+    "domain_spec": AspectRule(Lane.CONTROL, True, "config"),
+    "placement": AspectRule(Lane.CONTROL, True, "config"),
+    "existence": AspectRule(Lane.CONTROL, True, "config"),
+    "name_clash": AspectRule(Lane.CONTROL, False, "message"),
+    "policy": AspectRule(Lane.CONTROL, True, "policy"),
+    "command": AspectRule(Lane.CONTROL, False, "message"),
+    "command_cancel": AspectRule(Lane.CONTROL, False, "message"),
+    "delivery": AspectRule(Lane.CONTROL, False, "message"),
+    "node_spec": AspectRule(Lane.STATE, True, "config"),
+    "desired_state": AspectRule(Lane.STATE, True, "version"),
+    "actual_state": AspectRule(Lane.STATE, False, "message"),
+    "link_state": AspectRule(Lane.STATE, False, "message"),
+    "lifecycle": AspectRule(Lane.STATE, True, "config"),
+    "conflict": AspectRule(Lane.STATE, False, "message"),
+    "drift_waiver": AspectRule(Lane.STATE, True, "config"),
+    "agent_key": AspectRule(Lane.STATE, False, "config"),
+    "return_incident": AspectRule(Lane.STATE, False, "message"),
+    "dropped_reports": AspectRule(Lane.STATE, False, "message"),
+    "trust_chain": AspectRule(Lane.STATE, False, "message"),
+    "attention_mark": AspectRule(Lane.STATE, False, "message"),
+    "relationship": AspectRule(Lane.STATE, True, "config"),
+    "peer_link": AspectRule(Lane.STATE, False, "message"),
+    "log_set_back": AspectRule(Lane.STATE, False, "message"),
+    "dropped_events": AspectRule(Lane.STATE, False, "message"),
+    "controller_outage": AspectRule(Lane.STATE, False, "message"),
+    "confirmation": AspectRule(Lane.STATE, False, "message"),
+    "inventory": AspectRule(Lane.TELEMETRY, False, "message"),
+    "local_event": AspectRule(Lane.TELEMETRY, False, "message"),
+    "audit": AspectRule(Lane.AUDIT, False, "message"),
+    "artifact": AspectRule(Lane.STATE, True, "version"),
+    "artifact_verdict": AspectRule(Lane.STATE, False, "message"),
+    "role_binding": AspectRule(Lane.CONTROL, True, "policy"),
+    "join_token": AspectRule(Lane.CONTROL, False, "policy"),
+    "enrollment": AspectRule(Lane.CONTROL, False, "message"),
+    "revocation": AspectRule(Lane.CONTROL, False, "policy"),
+    "node_sbom": AspectRule(Lane.STATE, False, "message"),
+    "supply_policy": AspectRule(Lane.CONTROL, True, "policy"),
+    "attestation_policy": AspectRule(Lane.CONTROL, True, "policy"),
+    "attestation": AspectRule(Lane.STATE, False, "message"),
+    "attestation_baseline": AspectRule(Lane.STATE, True, "config"),
+    "attestation_demand": AspectRule(Lane.STATE, False, "message"),
+    "rollout": AspectRule(Lane.CONTROL, True, "version"),
+    "rollout_order": AspectRule(Lane.CONTROL, True, "policy"),
+    "rollout_run": AspectRule(Lane.CONTROL, False, "message"),
+    "rollout_attempt": AspectRule(Lane.CONTROL, False, "message"),
+    **{name: AspectRule(lane, False, "message") for lane, name in UNKNOWN_ASPECTS.items()},
+}
+
+#: Aspects whose conflicts follow the domain's conflict strategy. Authority records rank by their terms.
+STRATEGY_ASPECTS: Final = frozenset(
+    aspect for aspect, rule in ASPECTS.items() if rule.contested and aspect != "authority"
+)
+
+BACKLOG_KINDS: Final = ("message", "config", "policy", "version")
+
+
+class Write(NamedTuple):
+    """One event, as the merge sees it. A tuple for speed: a backlog creates hundreds of thousands per second."""
+
+    origin: Origin
+    sequence: int
+    stamp: int
+    subject: str
+    aspect: str
+    context: Context
+    term: Term
+    request_id: str
+    principal: str
+    unconfirmed: bool
+    resolves: Context
+    raw: bytes
+    #: Digest of the method and content of the request that caused the write; empty if there was no request.
+    request_digest: bytes = b""
+
+    @property
+    def dot(self) -> Dot:
+        """The id of the write among the writes of its key."""
+        return Dot(self.origin, self.sequence)
+
+    @property
+    def last_write_wins(self) -> bool:
+        """Whether its writer marked it with that strategy. Only ranks need this, so it is decoded on demand."""
+        return self.aspect in STRATEGY_ASPECTS and self.event().last_write_wins
+
+    @property
+    def beside_master(self) -> bool:
+        """Whether it is marked last-write-wins, and its writer did not claim to be the master-of-record."""
+        return self.last_write_wins and self.event().beside_master
+
+    def event(self) -> event_pb2.Event:
+        """Returns the whole event."""
+        return event_pb2.Event.FromString(self.raw)
+
+    def body(self) -> Any:
+        """Returns the value: the body message of the aspect, without invalid values."""
+        body, known_as = getattr(_parse(self.raw), self.aspect), hash(self.raw)
+        if known_as not in _valid_events and not remove_invalid(body):
+            if len(_valid_events) >= VALID_EVENTS_KEPT:
+                _valid_events.clear()
+            _valid_events.add(known_as)
+        return body
+
+
+#: Hashes of events that have no invalid values. Most events are read several times, and a search costs more than
+#: parsing. The hash has 64 bits and a key that only this process knows.
+_valid_events: Final[set[int]] = set()
+
+
+_parse = event_pb2.Event.FromString
+_parse_run = event_pb2.RunEvents.FromString
+_parse_rare_fields = event_pb2.RunRareFields.FromString
+_new: Final[Callable[[type, tuple[Any, ...]], Any]] = tuple.__new__
+
+#: The names of the bodies of each lane. Writes share these strings.
+_ASPECTS_OF_LANE: Final[dict[Lane, dict[str | None, str]]] = {
+    lane: {name: name for name, rule in ASPECTS.items() if rule.lane is lane} for lane in Lane
+}
+
+#: Smallest number of events in a run that are parsed together. For fewer, it costs more than it saves.
+TOGETHER: Final = 4
+
+#: Builds a `Write` from a tuple of its fields, in their order.
+as_write: Final[Callable[[tuple[Any, ...]], Write]] = functools.partial(tuple.__new__, Write)
+
+
+class EventDecoder:
+    """Decodes events of many streams. Equal origins share one object."""
+
+    def __init__(self) -> None:
+        self._origins: dict[tuple[str, int], Origin] = {}
+
+    def decode(self, stream: StreamId, sequence: int, raw: bytes) -> Write | None:
+        """Returns the write of an event, or None for a removed event and for an unknown body in the audit lane. Raises
+        `InvalidWrite` if the bytes are not an event, or if the aspect belongs to another lane.
+        """
+        try:
+            event = _parse(raw)
+        except DecodeError as error:
+            raise InvalidWrite(f"event {sequence} of {stream} is not a protobuf Event") from error
+        aspect = aspect_in(stream, event)
+        return None if aspect is None else self._write(stream[1], sequence, event, aspect, raw)
+
+    def decode_run(
+        self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]
+    ) -> list[Write | None]:
+        """Decodes the events of a run, like `decode`, but together: that takes a third of the time per event."""
+        first = run.first_sequence
+        if len(events) < TOGETHER:
+            return [self.decode(stream, number, raw) for number, raw in enumerate(events, first)]
+        data = run.SerializeToString()
+        try:
+            parsed = _parse_run(data).events[:]
+            # Reading a field costs as much as building the write. So fields that no event has are not read.
+            used = _parse_rare_fields(data).events
+        except DecodeError:
+            # One of them is not a valid event, or it has the maximum nesting depth. Check each one separately.
+            return [self.decode(stream, number, raw) for number, raw in enumerate(events, first)]
+        origin, of_lane = stream[1], _ASPECTS_OF_LANE[stream[2]]
+        has_others, has_request = bool(used.context), bool(used.request_id or used.request_digest)
+        is_usual = not (used.resolves or used.unconfirmed)
+        writes: list[Write | None] = []
+        term: Term = ()
+        term_list: list[int] = []
+        for number, event, raw in zip(count(first), parsed, events, strict=False):
+            aspect = of_lane.get(event.WhichOneof("body"))
+            if aspect is None or not is_usual or (has_others and event.context):
+                aspect = aspect_in(stream, event)
+                writes.append(self._write(origin, number, event, aspect, raw) if aspect else None)
+                continue
+            if event.term != term_list:
+                term_list = event.term[:]
+                term = tuple(term_list)
+            own_seen = event.own_seen
+            fields = (
+                origin,
+                number,
+                event.stamp,
+                event.subject,
+                aspect,
+                (_new(Dot, (origin, own_seen)),) if own_seen else EMPTY,
+                term,
+                event.request_id if has_request else "",
+                event.principal,
+                False,
+                EMPTY,
+                raw,
+                event.request_digest if has_request else b"",
+            )
+            writes.append(_new(Write, fields))
+        return writes
+
+    def decode_stored(
+        self, origin: Origin, sequence: int, raw: bytes, lane: int = 0
+    ) -> Write | None:
+        """Like `decode`, for an event that already took effect earlier. Only an unknown body needs its `lane`."""
+        event = _parse(raw)
+        aspect = event.WhichOneof("body") or UNKNOWN_ASPECTS.get(LANES.get(lane, Lane.AUDIT), "")
+        return self._write(origin, sequence, event, aspect, raw) if aspect in ASPECTS else None
+
+    def origin(self, controller: str, incarnation: int) -> Origin:
+        """Returns the shared object for an origin."""
+        name = (controller, incarnation)
+        known = self._origins.get(name)
+        if known is None:
+            known = self._origins[name] = Origin(*name)
+        return known
+
+    def _write(
+        self, origin: Origin, sequence: int, event: event_pb2.Event, aspect: str, raw: bytes
+    ) -> Write:
+        others, own_seen, resolves = event.context, event.own_seen, event.resolves
+        context = self._dots(others) if others else EMPTY
+        if own_seen:
+            own = as_dot((origin, own_seen))
+            context = tuple(sorted((*context, own))) if context else (own,)
+        return as_write(
+            (
+                origin,
+                sequence,
+                event.stamp,
+                event.subject,
+                aspect,
+                context,
+                tuple(event.term[:]),
+                event.request_id,
+                event.principal,
+                event.unconfirmed,
+                self._dots(resolves) if resolves else EMPTY,
+                raw,
+                event.request_digest,
+            ),
+        )
+
+    def _dots(self, messages: Any) -> Context:
+        origins = self._origins
+        dots = []
+        for message in messages:
+            name = (message.controller, message.incarnation)
+            origin = origins.get(name)
+            if origin is None:
+                origin = origins[name] = Origin(*name)
+            dots.append(as_dot((origin, message.sequence)))
+        return tuple(dots)
+
+
+def aspect_in(stream: StreamId, event: event_pb2.Event) -> str | None:
+    """Returns the aspect of an event, or None for a removed event and for an unknown body in the audit lane.
+
+    Raises `InvalidWrite` if the aspect belongs to another lane.
+    """
+    aspect: str | None = event.WhichOneof("body")
+    if aspect is None:
+        # A removed event (see `federation.storage.retention`) is empty, and has no subject either.
+        return UNKNOWN_ASPECTS.get(stream[2]) if event.subject else None
+    rule = ASPECTS[aspect]
+    if rule[0] != stream[2]:
+        raise InvalidWrite(
+            f"aspect {aspect} belongs in lane {rule.lane.name}, not {stream.lane.name}"
+        )
+    return aspect
+
+
+def encode_event(
+    origin: Origin,
+    subject: str,
+    aspect: str,
+    body: Any,
+    *,
+    stamp: int,
+    context: Context,
+    term: Term,
+    request_id: str,
+    principal: str,
+    unconfirmed: bool,
+    resolves: Context,
+    report: tuple[str, int, int] | None,
+    moved_from: event_pb2.MovedFrom | None,
+    request_digest: bytes = b"",
+    deletes: Context | None = None,
+    last_write_wins: bool = False,
+    is_master: bool = True,
+) -> bytes:
+    """Returns the bytes of a new event. `deletes` is given for a deletion only.
+
+    The body is serialised separately and appended, which saves a copy.
+    """
+    head = event_pb2.Event(stamp=stamp, subject=subject, term=term, principal=principal)
+    _put_context(head, origin, context)
+    if request_id:
+        head.request_id = request_id
+        head.request_digest = request_digest
+    if unconfirmed:
+        head.unconfirmed = True
+    if resolves:
+        head.resolves.extend(dot_to_message(dot) for dot in resolves)
+    if last_write_wins:
+        head.last_write_wins = True
+        head.beside_master = unconfirmed or not is_master
+    if deletes is not None:
+        head.deletes_cover_all = True
+        head.deletes.extend(dot_to_message(dot) for dot in deletes)
+    if report is not None:
+        head.report_source, head.report_sequence, head.report_paid_until_ms = report
+    if moved_from is not None:
+        head.moved_from.CopyFrom(moved_from)
+    value: bytes = body.SerializeToString()
+    return b"".join((head.SerializeToString(), BODY_TAGS[aspect], _varint(len(value)), value))
+
+
+def with_context(raw: bytes, origin: Origin, context: Context, resolves: Context) -> bytes:
+    """Returns the bytes of an event with another writer, context and `resolves`."""
+    event = _parse(raw)
+    del event.context[:]
+    del event.resolves[:]
+    event.own_seen = 0
+    _put_context(event, origin, context)
+    event.resolves.extend(dot_to_message(dot) for dot in resolves)
+    return event.SerializeToString()
+
+
+def _put_context(event: event_pb2.Event, origin: Origin, context: Context) -> None:
+    for dot in context:
+        if dot[0] == origin:
+            event.own_seen = dot[1]
+        else:
+            event.context.append(dot_to_message(dot))
+
+
+def _varint(number: int) -> bytes:
+    """Encodes a length as a protobuf varint: seven bits per byte, lowest first."""
+    encoded = bytearray()
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)
+
+
+#: The tag before each body on the wire: field number and wire type.
+_LENGTH_DELIMITED: Final = 2
+BODY_TAGS: Final = {
+    field.name: _varint(field.number << 3 | _LENGTH_DELIMITED)
+    for field in event_pb2.Event.DESCRIPTOR.oneofs_by_name["body"].fields
+}
+
+
+def stream_to_message(stream: StreamId) -> stream_pb2.StreamId:
+    """Converts a stream name to its wire form."""
+    return stream_pb2.StreamId(
+        domain=stream.domain,
+        controller=stream.origin.controller,
+        incarnation=stream.origin.incarnation,
+        lane=int(stream.lane),  # type: ignore[arg-type]
+    )
+
+
+def stream_from_message(message: stream_pb2.StreamId) -> StreamId:
+    """Converts the wire form to a stream name. Raises `InvalidWrite` if a part is missing or the lane is unknown."""
+    return _stream_named(message.domain, message.controller, message.incarnation, message.lane)
+
+
+@functools.lru_cache(STREAMS_KEPT)
+def _stream_named(domain: str, controller: str, incarnation: int, number: int) -> StreamId:
+    lane = LANES.get(number)
+    if lane is None:
+        raise InvalidWrite(f"lane {number} is not known")
+    if not domain or not controller or incarnation < 1:
+        raise InvalidWrite("a stream needs a domain, a controller and an incarnation from 1")
+    return StreamId(domain, Origin(controller, incarnation), lane)
+
+
+def dot_to_message(dot: Dot) -> event_pb2.Dot:
+    """Converts a dot to its wire form."""
+    return event_pb2.Dot(
+        controller=dot.origin.controller, incarnation=dot.origin.incarnation, sequence=dot.sequence
+    )

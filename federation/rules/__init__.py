@@ -1,0 +1,1 @@
+"""Which events count: authority, keys and validity."""

@@ -1,0 +1,217 @@
+"""Decides whether a received run may take effect.
+
+The decision depends on positions in the log, never on the time of arrival. A run takes effect when three things are in
+effect here: the key that signed it, the grant of its writer, and the terms that it names. Until then it is PENDING. It
+is QUARANTINED if no fact that is still on its way to everyone can make it valid. In both cases it is kept without
+effect and checked again whenever control facts change. So the result depends on the facts, not on their order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from federation.events.chain import key_id_of
+from federation.events.codec import Write
+from federation.events.identifiers import LANES, Lane, StreamId
+from federation.rules.authority import AuthorityTable
+from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing, ends_of
+from federation.rules.root_succession import ROOT_UNKNOWN
+from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.v1 import authority_pb2, controller_pb2, signing_key_pb2
+
+#: Facts that only a controller above the domain may write. The exception is the root's own certificate authority, which
+#: the root's controller writes.
+GRANTING_ASPECTS = frozenset(
+    {"authority", "key_grant", "certificate_authority", "stream_sealed", "run_decision"}
+)
+
+#: The granting aspects that are about a controller. The writer must be above that controller.
+BATCH_DECISION_ASPECTS = frozenset({"stream_sealed", "run_decision"})
+
+
+#: Reasons for which a run is pending. For every other reason, it is quarantined.
+PENDING_REASONS = frozenset(
+    {
+        KEY_UNKNOWN,
+        ROOT_UNKNOWN,
+        "DOMAIN_UNKNOWN",
+        "TERM_UNKNOWN",
+        KEY_NOT_VALID,
+        "DECISION_AHEAD",
+    }
+)
+
+
+def adopt_genesis(
+    write: Write | None, stream: StreamId, keys: KeyRing, table: AuthorityTable
+) -> bool:
+    """Puts the root's key and authority record in force. Returns whether `write` is the valid genesis."""
+    if write is None or write.aspect != "genesis" or write.sequence != 1:
+        return False
+    genesis: facts_pb2.Genesis = write.body()
+    if genesis.domain != stream.domain or genesis.key.controller != stream.origin.controller:
+        return False
+    if not keys.roots.genesis_is_good(genesis):
+        return False
+    keys.roots.adopt(genesis)
+    keys.put(genesis.key)
+    table.put(genesis.authority)
+    return True
+
+
+def judge_run(
+    stream: StreamId,
+    seal: event_pb2.Seal,
+    first: Write | None,
+    first_sequence: int,
+    keys: KeyRing,
+    table: AuthorityTable,
+    *,
+    verified: bool,
+) -> str:
+    """Returns why a run may not take effect, by its key and its writer's grant, or an empty string if it may.
+
+    `first` is its first event that is not in effect yet, with number `first_sequence`. `verified` says that the seal
+    was verified before.
+    """
+    controller = stream.origin.controller
+    if not keys.knows(controller, seal.key_id):
+        adopt_genesis(first, stream, keys, table)
+        if not keys.knows(controller, seal.key_id):
+            begins = first is not None and first.aspect == "genesis"
+            return ROOT_UNKNOWN if begins else KEY_UNKNOWN
+    if not verified and not keys.seal_is_good(stream, seal):
+        return "SEAL_INVALID"
+    domain = stream.domain
+    if table.path_of(domain) is None:
+        parent = _parent_of_new(stream, first)
+        if not parent or not _is_within_any(
+            table, parent, keys.domains_of_key(controller, seal.key_id)
+        ):
+            return "DOMAIN_UNKNOWN"
+        domain = parent
+    return keys.standing(stream, domain, first_sequence, seal.sequence, seal.key_id, table)
+
+
+def _parent_of_new(stream: StreamId, first: Write | None) -> str:
+    """Returns the parent in the authority record that begins a new domain's control stream, or ""."""
+    if stream.lane is not Lane.CONTROL or first is None or first.aspect != "authority":
+        return ""
+    record: authority_pb2.AuthorityRecord = first.body()
+    return record.parent if record.domain == stream.domain else ""
+
+
+def judge_event(
+    stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing, table: AuthorityTable
+) -> str:
+    """Returns why an event of a valid run may not take effect, or an empty string if it may.
+
+    Checks its term, and whether its writer may state this kind of fact. `seal` is the seal of the run.
+    """
+    reason = ""
+    if write.aspect in GRANTING_ASPECTS:
+        reason = judge_decision(stream, write, keys, table)
+    elif write.aspect == "admission":
+        reason = _judge_admission(stream, write.body(), keys, table)
+    elif write.aspect == "key_succession":
+        reason = _judge_succession(stream, write, seal)
+    elif write.aspect == "root_succession":
+        reason = _judge_root_succession(stream, write.body(), keys, table)
+    if not reason and not table.is_known(stream.domain, write.term):
+        return "TERM_UNKNOWN"
+    return reason
+
+
+def judge_decision(stream: StreamId, write: Write, keys: KeyRing, table: AuthorityTable) -> str:
+    """Returns why the writer of a fact of `GRANTING_ASPECTS` may not state it, or an empty string if it may."""
+    author = stream.origin.controller
+    if stream.domain in keys.domains_of(author) and not _speaks_for_root(stream, write, table):
+        return "SELF_GRANT"
+    body = write.body()
+    if body.domain != stream.domain:
+        return "WRONG_DOMAIN"
+    if write.aspect == "authority":
+        known = table.records.get(stream.domain)
+        if known is not None and known.parent != body.parent:
+            return "PARENT_CHANGED"
+    elif write.aspect in BATCH_DECISION_ASPECTS:
+        if not _rules_over(author, body.controller, stream.domain, keys, table):
+            return "NOT_ABOVE_ORIGIN"
+        if write.aspect == "run_decision" and not _is_decision(body):
+            return "DECISION_INVALID"
+    return ""
+
+
+def _speaks_for_root(stream: StreamId, write: Write, table: AuthorityTable) -> bool:
+    """Tells whether the root's controller names its own certificate authority, because no other could."""
+    return write.aspect == "certificate_authority" and table.path_of(stream.domain) == (
+        stream.domain,
+    )
+
+
+def _rules_over(
+    author: str, controller: str, domain: str, keys: KeyRing, table: AuthorityTable
+) -> bool:
+    """Tells whether `author` is above `controller` in a domain: no grant to `controller` is as high or higher. Grants
+    above a domain are known here before anything that is written below them.
+    """
+    below = keys.domains_of(controller)
+    return any(
+        table.is_within(domain, above) and not any(table.is_within(above, d) for d in below)
+        for above in keys.domains_of(author)
+    )
+
+
+def _is_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
+    return (
+        body.lane in LANES
+        and body.decision
+        in (controller_pb2.BATCH_DECISION_ACCEPT, controller_pb2.BATCH_DECISION_DISCARD)
+        and 0 < body.first_sequence <= body.last_sequence
+    )
+
+
+def _judge_succession(stream: StreamId, write: Write, seal: event_pb2.Seal) -> str:
+    """Only the controller itself may name its next key. It must also name the last event signed with the old key."""
+    body: facts_pb2.KeySuccession = write.body()
+    end = ends_of(body.controller, body.ends).get(stream)
+    honest = (
+        StreamId(body.domain, stream.origin, stream.lane) == stream
+        and (body.controller, body.incarnation) == stream.origin
+        and body.old_key_id == seal.key_id != body.key_id
+        and body.key_id == key_id_of(body.public_key)
+        and end is not None
+        and end.last_sequence == write.sequence == seal.sequence
+    )
+    return "" if honest else "SUCCESSION_INVALID"
+
+
+def _judge_root_succession(
+    stream: StreamId, body: signing_key_pb2.RootSuccession, keys: KeyRing, table: AuthorityTable
+) -> str:
+    """Any writer may state a change of the root key in the root domain, because both roots sign it."""
+    if table.path_of(stream.domain) != (stream.domain,):
+        return "WRONG_DOMAIN"
+    objection = keys.roots.objection(body)
+    return objection.value if objection is not None else ""
+
+
+def _judge_admission(
+    stream: StreamId, record: facts_pb2.Admission, keys: KeyRing, table: AuthorityTable
+) -> str:
+    """Only the origin and controllers above it may cap its timestamps: others could win every conflict."""
+    if record.lane not in LANES:
+        return "LANE_UNKNOWN"
+    if record.controller == stream.origin.controller:
+        return ""
+    above = keys.domains_of(stream.origin.controller)
+    below = keys.domains_of(record.controller)
+    if not below:
+        return "KEY_UNKNOWN"
+    if not any(_is_within_any(table, domain, above - {domain}) for domain in below):
+        return "NOT_ABOVE_ORIGIN"
+    return ""
+
+
+def _is_within_any(table: AuthorityTable, domain: str, ancestors: Iterable[str]) -> bool:
+    return any(table.is_within(domain, ancestor) for ancestor in ancestors)

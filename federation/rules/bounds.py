@@ -1,0 +1,162 @@
+"""Facts that limit the effect of events: stream revocations and decisions on held runs.
+
+A controller above can revoke the streams of a controller below (`StreamSealed`), or decide on events that are held
+without effect. `federation.rules.acceptance` checks who may state such a fact.
+
+These facts apply to events whenever they arrive, also before the fact. If a replay applies events before it finds the
+fact that invalidates them, the state is *outdated*. It is then rebuilt with these facts *foreknown*, so that the result
+does not depend on the order of arrival.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.rules.keys import ends_of
+from federation.rules.truncation import Truncation
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import controller_pb2
+
+#: Reasons why a stream continues no further.
+STREAM_SEALED = "STREAM_SEALED"
+CHAIN_CONTRADICTED = "CHAIN_CONTRADICTED"
+
+#: Facts that limit the effect of other events, by aspect. Each applies to all events, also to those that arrived before
+#: it.
+BOUNDING_FACTS: Final[dict[str, Any]] = {
+    "stream_sealed": facts_pb2.StreamSealed,
+    "run_decision": facts_pb2.UnappliedBatchDecision,
+    "key_succession": facts_pb2.KeySuccession,
+}
+
+#: Tells whether the first domain equals the second one or is below it.
+IsWithin = Callable[[str, str], bool]
+
+
+class Limit(NamedTuple):
+    """Up to which event a stream counts."""
+
+    last: int
+    #: Chain hash after that event; empty if none is given.
+    chain_hash: bytes
+    reason: str = STREAM_SEALED
+
+
+class Decision(NamedTuple):
+    """A decision on the events `first` to `last` of a stream. It applies only if the chain hash matches."""
+
+    first: int
+    last: int
+    chain_hash: bytes
+    discards: bool
+
+
+class _Sealed(NamedTuple):
+    domain: str
+    incarnation: int
+    positions: dict[StreamId, facts_pb2.StreamEnd]
+
+
+@dataclass(slots=True)
+class KnownInvalidations:
+    """Invalidating facts that are known before a replay reaches their events, as serialised bodies by aspect."""
+
+    facts: dict[str, set[bytes]] = field(default_factory=dict)
+    #: Streams whose version here differs from the one of the controller above.
+    contradicted: set[StreamId] = field(default_factory=set)
+    #: Truncated streams of this log, which continue with other events than it first held.
+    truncations: set[Truncation] = field(default_factory=set)
+
+    def add(self, aspect: str, body: bytes) -> None:
+        """Adds a fact."""
+        self.facts.setdefault(aspect, set()).add(body)
+
+    def covers(self, other: KnownInvalidations) -> bool:
+        """Tells whether this includes everything in `other`."""
+        return (
+            other.contradicted <= self.contradicted
+            and other.truncations <= self.truncations
+            and all(
+                bodies <= self.facts.get(aspect, set()) for aspect, bodies in other.facts.items()
+            )
+        )
+
+    def bodies(self, aspect: str) -> Iterator[Any]:
+        """Returns the facts of an aspect, in an order that is the same everywhere."""
+        for body in sorted(self.facts.get(aspect, ())):
+            yield BOUNDING_FACTS[aspect].FromString(body)
+
+
+class Bounds:
+    """The stream revocations and decisions that a replay applies."""
+
+    def __init__(self) -> None:
+        self._sealed: dict[str, list[_Sealed]] = {}
+        self._decisions: dict[StreamId, list[Decision]] = {}
+        self._contradicted: set[StreamId] = set()
+
+    def seal(self, fact: facts_pb2.StreamSealed) -> None:
+        """Adds a revocation: up to where the streams of a controller count."""
+        entry = _Sealed(fact.domain, fact.incarnation, ends_of(fact.controller, fact.streams))
+        sealed = self._sealed.setdefault(fact.controller, [])
+        if entry not in sealed:
+            sealed.append(entry)
+
+    def decide(self, fact: facts_pb2.UnappliedBatchDecision) -> StreamId:
+        """Adds a decision on events and returns their stream."""
+        stream = decided_stream(fact)
+        entry = Decision(
+            fact.first_sequence,
+            fact.last_sequence,
+            fact.chain_hash,
+            fact.decision == controller_pb2.BATCH_DECISION_DISCARD,
+        )
+        decisions = self._decisions.setdefault(stream, [])
+        if entry not in decisions:
+            decisions.append(entry)
+        return stream
+
+    def contradict(self, stream: StreamId) -> None:
+        """Marks a stream whose version here differs from the one above. None of its events count here."""
+        self._contradicted.add(stream)
+
+    def concern(self, stream: StreamId) -> bool:
+        """Tells whether a revocation, decision or contradiction affects this stream."""
+        return (
+            stream[1][0] in self._sealed
+            or stream in self._decisions
+            or stream in self._contradicted
+        )
+
+    def limit(self, stream: StreamId, is_within: IsWithin) -> Limit | None:
+        """Returns up to which event a stream counts, or None if it has no limit."""
+        if stream in self._contradicted:
+            return Limit(0, b"", CHAIN_CONTRADICTED)
+        sealed = self._sealed.get(stream[1][0])
+        if sealed is None:
+            return None
+        lowest: Limit | None = None
+        for fact in sealed:
+            if stream[1][1] > fact.incarnation or not is_within(stream[0], fact.domain):
+                continue
+            end = fact.positions.get(stream)
+            found = Limit(end.last_sequence, end.chain_hash) if end is not None else Limit(0, b"")
+            lowest = found if lowest is None else min(lowest, found)
+        return lowest
+
+    def sealed_incarnation(self, controller: str) -> int:
+        """Returns the highest revoked incarnation of a controller, or 0."""
+        return max((fact.incarnation for fact in self._sealed.get(controller, ())), default=0)
+
+    def decisions(self, stream: StreamId) -> list[Decision]:
+        """Returns the decisions on events of a stream. Discards come first, because they take precedence."""
+        found = self._decisions.get(stream)
+        return sorted(found, key=lambda d: (not d.discards, d)) if found else []
+
+
+def decided_stream(fact: facts_pb2.UnappliedBatchDecision) -> StreamId:
+    """Returns the stream to which a decision applies. Raises `ValueError` for an unknown lane."""
+    return StreamId(fact.domain, Origin(fact.controller, fact.incarnation), Lane(fact.lane))

@@ -1,0 +1,279 @@
+"""Decides which key may sign which part of which stream.
+
+A key is valid through a grant or a succession. A controller above writes a grant; it applies to one domain and all
+domains below it. With a succession, a controller names its own next key, and the old key ends. After a revocation, a
+key cannot sign later incarnations unless it was granted for them. All this depends on positions in streams, never on
+time, and not on the order in which the facts arrive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from federation.events.chain import Verifier, key_id_of, seal_message
+from federation.events.identifiers import LANES, Origin, StreamId
+from federation.rules.authority import AuthorityTable
+from federation.rules.root_succession import RootChain
+from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.v1 import signing_key_pb2
+
+#: Reasons why a seal does not count.
+OUT_OF_REACH = "OUT_OF_REACH"
+KEY_UNKNOWN = "KEY_UNKNOWN"
+KEY_NOT_VALID = "KEY_NOT_VALID"
+KEY_SUPERSEDED = "KEY_SUPERSEDED"
+
+_Key = tuple[str, str]
+
+
+class Title(NamedTuple):
+    """One entitlement of a key: it may sign streams of this domain and below it."""
+
+    domain: str
+    #: First incarnation of the controller for which it is valid.
+    first_incarnation: int
+    #: Last event signed with the previous key, by stream of that first incarnation; None if there was no previous key.
+    ends: Mapping[StreamId, int] | None = None
+
+
+class _Succession(NamedTuple):
+    domain: str
+    incarnation: int
+    old_key_id: str
+    ends: Mapping[StreamId, int]
+
+
+class KeyRing:
+    """The public keys of controllers and their entitlements, according to control facts.
+
+    Grants only add rights. A domain may also grant a key that belongs to a controller of another domain. The key then
+    gains rights in the granting domain's subtree and loses none elsewhere. The order of the grants does not matter.
+    """
+
+    def __init__(
+        self,
+        verifier: Verifier,
+        root_key: bytes,
+        root_chain: Sequence[signing_key_pb2.RootSuccession] = (),
+    ) -> None:
+        self.verifier = verifier
+        #: Verifies the genesis.
+        self.roots = RootChain(verifier, root_key, root_chain)
+        self._keys: dict[_Key, bytes] = {}
+        self._granted: dict[_Key, set[tuple[str, int]]] = {}
+        self._domains: dict[str, frozenset[str]] = {}
+        #: Successions by their new key.
+        self._successions: dict[_Key, dict[bytes, facts_pb2.KeySuccession]] = {}
+        #: Successions by their old key.
+        self._ended: dict[_Key, list[_Succession]] = {}
+        #: controller -> (domain, highest revoked incarnation).
+        self._sealed: dict[str, set[tuple[str, int]]] = {}
+        #: Controllers with limits on their keys: successions, revocations, or grants from a certain incarnation on.
+        self._bounded: set[str] = set()
+        self._titles: dict[_Key, tuple[Title, ...]] = {}
+
+    # Adding facts.
+
+    def put(self, grant: facts_pb2.KeyGrant) -> None:
+        """Adds a granted key. Ignores the grant if its key_id does not match the key."""
+        if grant.key_id != key_id_of(grant.public_key):
+            return
+        controller = grant.controller
+        key = (controller, grant.key_id)
+        self._keys[key] = grant.public_key
+        self._granted.setdefault(key, set()).add((grant.domain, grant.first_incarnation))
+        self._domains[controller] = self.domains_of(controller) | {grant.domain}
+        if grant.first_incarnation:
+            self._bounded.add(controller)
+        self._titles.clear()
+
+    def succeed(self, succession: facts_pb2.KeySuccession) -> None:
+        """Adds a controller's next key. `end` ends the old one."""
+        if succession.key_id != key_id_of(succession.public_key):
+            return
+        key = (succession.controller, succession.key_id)
+        self._keys[key] = succession.public_key
+        digest = succession.SerializeToString(deterministic=True)
+        self._successions.setdefault(key, {})[digest] = succession
+        self._bounded.add(succession.controller)
+        self._titles.clear()
+
+    def end(self, succession: facts_pb2.KeySuccession) -> None:
+        """Ends the old key of a succession."""
+        key = (succession.controller, succession.old_key_id)
+        entry = _succession(succession)
+        ended = self._ended.setdefault(key, [])
+        if entry not in ended:
+            ended.append(entry)
+        self._bounded.add(succession.controller)
+
+    def seal(self, controller: str, domain: str, incarnation: int) -> None:
+        """Adds a revocation of a controller's streams, in a domain and below it, up to an incarnation."""
+        self._sealed.setdefault(controller, set()).add((domain, incarnation))
+        self._bounded.add(controller)
+
+    # Reading.
+
+    def grants(self) -> Iterator[facts_pb2.KeyGrant]:
+        """Returns all granted keys, once per domain and incarnation for which they were granted."""
+        for (controller, key_id), granted in self._granted.items():
+            for domain, incarnation in sorted(granted):
+                yield facts_pb2.KeyGrant(
+                    controller=controller,
+                    domain=domain,
+                    key_id=key_id,
+                    public_key=self._keys[controller, key_id],
+                    first_incarnation=incarnation,
+                )
+
+    def successions(self) -> Iterator[facts_pb2.KeySuccession]:
+        """Returns all successions in effect."""
+        for by_digest in self._successions.values():
+            yield from by_digest.values()
+
+    def domain_of(self, controller: str) -> str | None:
+        """Returns the domain that a controller serves (the first by name, if several), or None without a grant."""
+        return min(self.domains_of(controller), default=None)
+
+    def domains_of(self, controller: str) -> frozenset[str]:
+        """Returns the domains in which a controller was granted keys."""
+        return self._domains.get(controller, frozenset())
+
+    def domains_of_key(self, controller: str, key_id: str) -> frozenset[str]:
+        """Returns the domains in which one key of a controller is valid."""
+        return frozenset(title.domain for title in self.titles(controller, key_id))
+
+    def knows(self, controller: str, key_id: str) -> bool:
+        """Tells whether a key of a controller is known."""
+        return (controller, key_id) in self._keys
+
+    def is_bounded(self, controller: str) -> bool:
+        """Tells whether a controller's keys have limits, such as a succession or a revocation."""
+        return controller in self._bounded
+
+    def has_ended(self, controller: str, key_id: str) -> bool:
+        """Tells whether a controller changed from this key to another one."""
+        return (controller, key_id) in self._ended
+
+    def public_key(self, controller: str, key_id: str) -> bytes | None:
+        """Returns a controller's public key, or None if it is unknown."""
+        return self._keys.get((controller, key_id))
+
+    def titles(self, controller: str, key_id: str) -> tuple[Title, ...]:
+        """Returns all entitlements of a key."""
+        key = (controller, key_id)
+        found = self._titles.get(key)
+        if found is None:
+            found = self._titles[key] = tuple(self._find_titles(key))
+        return found
+
+    def standing(
+        self,
+        stream: StreamId,
+        domain: str,
+        first: int,
+        last: int,
+        key_id: str,
+        table: AuthorityTable,
+    ) -> str:
+        """Returns why a known key may not sign the events `first` to `last` of a stream, or an empty string if it may.
+
+        `domain` is the stream's domain, or the nearest domain above it that has a place in the tree.
+        """
+        controller, incarnation = stream[1]
+        titles = self.titles(controller, key_id)
+        reaching = [t for t in titles if table.is_within(domain, t.domain)]
+        if not reaching:
+            return OUT_OF_REACH
+        if controller not in self._bounded:
+            return ""
+        if self._is_ended(stream, domain, last, key_id, table):
+            return KEY_SUPERSEDED
+        sealed = self._sealed.get(controller, ())
+        for title in reaching:
+            begins = title.first_incarnation
+            if begins > incarnation:
+                continue
+            before = title.ends.get(stream, 0) if title.ends is not None else 0
+            if begins == incarnation and first <= before:
+                continue
+            if not any(
+                begins <= at < incarnation and table.is_within(title.domain, within)
+                for within, at in sealed
+            ):
+                return ""
+        return KEY_NOT_VALID
+
+    def _is_ended(
+        self, stream: StreamId, domain: str, last: int, key_id: str, table: AuthorityTable
+    ) -> bool:
+        """Tells whether a key ended before event `last` of a stream."""
+        controller, incarnation = stream[1]
+        for ended in self._ended.get((controller, key_id), ()):
+            if not table.is_within(domain, ended.domain):
+                continue
+            at = ended.incarnation
+            if incarnation > at or (incarnation == at and last > ended.ends.get(stream, 0)):
+                return True
+        return False
+
+    def seal_is_good(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
+        """Tells whether a seal was signed with a known key."""
+        key = self._keys.get((stream.origin.controller, seal.key_id))
+        if key is None:
+            return False
+        message = seal_message(stream, seal.sequence, seal.chain_hash)
+        return self.verifier.verify(key, message, seal.signature)
+
+    def _find_titles(self, key: _Key) -> Iterator[Title]:
+        controller = key[0]
+        for domain, incarnation in sorted(self._granted.get(key, ())):
+            yield Title(domain, incarnation)
+        for fact in self._successions.get(key, {}).values():
+            if self._rests_on_a_grant(controller, fact):
+                yield Title(fact.domain, fact.incarnation, _succession(fact).ends)
+
+    def _rests_on_a_grant(self, controller: str, fact: facts_pb2.KeySuccession) -> bool:
+        """Follows successions back and tells whether they begin with a key that was granted in their domain."""
+        seen = {fact.old_key_id}
+        waiting = [(fact.old_key_id, fact.incarnation)]
+        while waiting:
+            key_id, incarnation = waiting.pop()
+            granted = self._granted.get((controller, key_id), ())
+            if any(domain == fact.domain and first <= incarnation for domain, first in granted):
+                return True
+            for before in self._successions.get((controller, key_id), {}).values():
+                if (
+                    before.domain == fact.domain
+                    and before.incarnation <= incarnation
+                    and before.old_key_id not in seen
+                ):
+                    seen.add(before.old_key_id)
+                    waiting.append((before.old_key_id, before.incarnation))
+        return False
+
+
+def ends_of(
+    controller: str, ends: Iterable[facts_pb2.StreamEnd]
+) -> dict[StreamId, facts_pb2.StreamEnd]:
+    """Returns stream ends by stream. Of two for one stream, the lower counts. Unknown lanes are ignored."""
+    found: dict[StreamId, facts_pb2.StreamEnd] = {}
+    for end in ends:
+        lane = LANES.get(end.lane)
+        if lane is not None:
+            stream = StreamId(end.domain, Origin(controller, end.incarnation), lane)
+            known = found.get(stream)
+            if known is None or end.last_sequence < known.last_sequence:
+                found[stream] = end
+    return found
+
+
+def _succession(succession: facts_pb2.KeySuccession) -> _Succession:
+    ends = ends_of(succession.controller, succession.ends)
+    return _Succession(
+        succession.domain,
+        succession.incarnation,
+        succession.old_key_id,
+        {stream: end.last_sequence for stream, end in ends.items()},
+    )

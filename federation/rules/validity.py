@@ -1,0 +1,277 @@
+"""Decides whether events that are in effect are still valid, and how far a stream may take effect.
+
+Some facts invalidate events, whether these events arrive before or after the fact. If such a fact is found after its
+events took effect, the state is `outdated`: a rebuild is required. The log is then replayed with the invalidations
+already known (`foreknown`). The result is final once the invalidations known beforehand equal those found in the log
+(see docs/protocol.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from federation.events.codec import Write
+from federation.events.identifiers import StreamId
+from federation.events.merge import Siblings
+from federation.rules.authority import AuthorityTable
+from federation.rules.bounds import (
+    BOUNDING_FACTS,
+    CHAIN_CONTRADICTED,
+    STREAM_SEALED,
+    Bounds,
+    Decision,
+    KnownInvalidations,
+    Limit,
+)
+from federation.rules.keys import KeyRing
+from federation.rules.streams import ReceivedRun, StreamState
+from federation.rules.truncation import Overlooked, Truncation, Truncations
+
+#: Reasons that no later fact can remove. The following events of such a stream are not kept in memory.
+FINAL_REASONS = frozenset({STREAM_SEALED, CHAIN_CONTRADICTED})
+
+
+class Part(NamedTuple):
+    """What happens to the events of a run up to event `last`."""
+
+    last: int = 0
+    #: Why they may not take effect now; empty if they may.
+    reason: str = ""
+    #: True if the events are skipped.
+    skipped: bool = False
+    #: True if a controller above confirms who wrote the events.
+    vouched: bool = False
+
+
+class Validity:
+    """Checks whether the events in effect are valid, apart from keys and authority."""
+
+    def __init__(
+        self,
+        controller: str,
+        keys: KeyRing,
+        authority: AuthorityTable,
+        streams: Mapping[StreamId, StreamState],
+    ) -> None:
+        self.bounds = Bounds()
+        #: Events of the log that no longer count, because their streams continue with other events.
+        self.truncations = Truncations()
+        #: Streams whose truncation was found late. Their next events do not follow the events held here.
+        self.truncated_late: set[StreamId] = set()
+        #: Invalidations known before the replay reaches their events.
+        self.foreknown = KnownInvalidations()
+        #: Invalidations found in the log.
+        self.knows = KnownInvalidations()
+        #: True if something in effect was invalidated by a fact found later: a rebuild is required.
+        self.outdated = False
+        self._controller = controller
+        self._keys = keys
+        self._authority = authority
+        self._streams = streams
+
+    # Known invalidations.
+
+    def foreknow(self, foreknown: KnownInvalidations) -> None:
+        """Sets the invalidations known beforehand. Call it before anything is applied."""
+        self.foreknown = foreknown
+        self.knows.contradicted.update(foreknown.contradicted)
+        self._put_all(foreknown)
+
+    def restore(self, knows: KnownInvalidations, *, outdated: bool) -> None:
+        """Restores the invalidations that were found before the state was stored."""
+        self.knows = knows
+        self.outdated = outdated
+        self._put_all(knows)
+
+    def take(self, aspect: str, body: Any) -> None:
+        """Applies a fact of `BOUNDING_FACTS` that took effect."""
+        raw = body.SerializeToString(deterministic=True)
+        self.knows.add(aspect, raw)
+        if aspect == "key_succession":
+            self._keys.succeed(body)
+        if raw not in self.foreknown.facts.get(aspect, ()):
+            self._put(aspect, body)
+            self.outdated = self.outdated or self._voids(body.controller)
+
+    def truncate(self, truncations: Iterable[Truncation]) -> None:
+        """Applies truncations: streams continue after an earlier event, or with events in earlier commits."""
+        for truncation in truncations:
+            self.knows.truncations.add(truncation)
+            if truncation in self.foreknown.truncations:
+                continue
+            held = self._streams.get(truncation.stream)
+            is_dropped = held is not None and held.received > truncation.last_sequence
+            if is_dropped or truncation.adopted_offset is not None:
+                self.outdated = True
+                self.truncated_late.add(truncation.stream)
+
+    def overlooked(
+        self, stream: StreamId, merged: Siblings, siblings: Siblings
+    ) -> Iterator[Overlooked]:
+        """Returns own writes that a merge has dropped by mistake after a truncation.
+
+        `merged` are the writes of a key before the merge, and `siblings` those that it kept. After a truncation, one
+        event number can stand for two events: the dropped one and the present one. A write that has seen the dropped
+        event then seems to have seen the present one.
+        """
+        for gone in merged:
+            if gone in siblings or gone.origin.controller != self._controller:
+                continue
+            own = StreamId(stream.domain, gone.origin, stream.lane)
+            for other in siblings:
+                if other.origin == gone.origin:
+                    continue
+                seen = dict(other.context).get(gone.origin, 0)
+                beside = [s for s in siblings if s is not other]
+                for dropped in self.truncations.of_other_event(own, gone.sequence, seen):
+                    if self._may_have_seen(dropped, own, gone, other, beside):
+                        yield Overlooked(own, gone, dropped.last_sequence)
+
+    def _may_have_seen(
+        self, dropped: Truncation, own: StreamId, present: Write, other: Write, beside: list[Write]
+    ) -> bool:
+        """Tells whether the writer of `other` may have seen the dropped event instead of the present one.
+
+        Controllers pass on an event before the writes that have seen it. So what was received before the truncation, or
+        before the present event, has seen the dropped one. What was received later may have seen either, if the dropped
+        version wrote this key too. Then its write was appended again, and is concurrent with `other`.
+        """
+        theirs = own._replace(origin=other.origin)
+        received = self._streams[theirs].index.offset_holding(other.sequence)
+        replaced = self._streams[own].index.offset_holding(present.sequence)
+        # A truncation comes last in its commit.
+        came_before = received <= dropped.offset or received < replaced
+        # A truncated stream may have come from the peer together with the present event.
+        if theirs not in self.truncations and came_before:
+            return True
+        return any(each.origin.controller == self._controller for each in beside)
+
+    @property
+    def stand(self) -> bool:
+        """Tells whether the state is final at the end of the log: it depends only on what the log holds."""
+        return not self.outdated and self.knows.covers(self.foreknown)
+
+    def to_foreknow(self) -> KnownInvalidations:
+        """Returns the invalidations to know beforehand in the next replay, if the state is not final.
+
+        If the facts changed, contradictions to them are searched again.
+        """
+        same = self.knows.facts == self.foreknown.facts
+        contradicted = self.knows.contradicted if same else set()
+        return KnownInvalidations(self.knows.facts, contradicted, self.knows.truncations)
+
+    # Limits of streams.
+
+    def limit(self, stream: StreamId) -> Limit | None:
+        """Returns up to which event a stream counts, or None if it has no limit."""
+        bounds, is_within = self.bounds, self._authority.is_within
+        if not bounds.concern(stream) or self._authority.path_of(stream.domain) is not None:
+            return bounds.limit(stream, is_within)
+        # A domain without a place in the tree yet counts as below the domains that its writer serves. This controller's
+        # own events are always limited, because they were written before the tree was known.
+        own = stream.origin.controller == self._controller
+        served = self._keys.domains_of(stream.origin.controller)
+        return bounds.limit(
+            stream,
+            lambda _, above: own or (bool(served) and all(is_within(d, above) for d in served)),
+        )
+
+    def next_part(self, stream: StreamId, held: StreamState, run: ReceivedRun) -> Part:
+        """Decides what happens to the next part of the first waiting run of a stream with a limit or decisions."""
+        at, end = held.applied + 1, run.seal.sequence
+        limit, vouched = self.limit(stream), False
+        if limit is not None:
+            reason = self._judge_limit(stream, held, run, limit)
+            if reason:
+                return Part(reason=reason)
+            end = min(end, limit.last)
+            # The chain hash at the limit equals the one of the controller above. So that controller confirms the events
+            # up to there, with their keys.
+            vouched = held.chain_hash_at(limit.last, limit.chain_hash) == limit.chain_hash
+        decision = self._decision_on(stream, held, at)
+        if decision is not None and decision.discards:
+            if held.chain_hash_at(decision.last, decision.chain_hash) is None:
+                return Part(reason="DECISION_AHEAD")
+            return Part(min(end, decision.last), skipped=True)
+        if decision is not None:
+            return Part(min(end, decision.last), vouched=True)
+        starts = [d.first - 1 for d in self.bounds.decisions(stream) if d.first > at]
+        return Part(min([end, *starts]), vouched=vouched)
+
+    def _judge_limit(
+        self, stream: StreamId, held: StreamState, run: ReceivedRun, limit: Limit
+    ) -> str:
+        """Returns why a stream may not go on: it has reached its limit, or is not the version to which the controller
+        above refers. Returns an empty string if it may.
+        """
+        if held.applied >= limit.last:
+            return limit.reason
+        if limit.chain_hash and run.seal.sequence >= limit.last:
+            found = held.chain_hash_at(limit.last, limit.chain_hash)
+            if found is not None and found != limit.chain_hash:
+                self.bounds.contradict(stream)
+                self.knows.contradicted.add(stream)
+                self.outdated = self.outdated or held.applied > 0
+                return CHAIN_CONTRADICTED
+        return ""
+
+    def _decision_on(self, stream: StreamId, held: StreamState, sequence: int) -> Decision | None:
+        """Returns the decision on an event if its chain hash matches.
+
+        A discard is also returned while the hash is not known yet.
+        """
+        for decision in self.bounds.decisions(stream):
+            if decision.first <= sequence <= decision.last:
+                found = held.chain_hash_at(decision.last, decision.chain_hash)
+                if found == decision.chain_hash or (found is None and decision.discards):
+                    return decision
+        return None
+
+    # Invalidated events.
+
+    def _put_all(self, known: KnownInvalidations) -> None:
+        self.truncations.add(known.truncations)
+        for aspect in BOUNDING_FACTS:
+            for body in known.bodies(aspect):
+                self._put(aspect, body)
+        for stream in known.contradicted:
+            self.bounds.contradict(stream)
+
+    def _put(self, aspect: str, body: Any) -> None:
+        if aspect == "key_succession":
+            self._keys.end(body)
+        elif aspect == "stream_sealed":
+            self.bounds.seal(body)
+            self._keys.seal(body.controller, body.domain, body.incarnation)
+        else:
+            self.bounds.decide(body)
+
+    def _voids(self, controller: str) -> bool:
+        """Tells whether an event of a controller is in effect that would not take effect now."""
+        return any(
+            self._falls(stream, held)
+            for stream, held in self._streams.items()
+            if stream.origin.controller == controller and held.applied
+        )
+
+    def _falls(self, stream: StreamId, held: StreamState) -> bool:
+        limit = self.limit(stream)
+        if limit is not None and (
+            held.applied > limit.last
+            or (limit.chain_hash and not held.is_at(limit.last, limit.chain_hash))
+        ):
+            return True
+        if any(
+            d.discards
+            and d.first <= held.applied
+            and not held.has_skipped(d.first)
+            # Memory holds the hash of the last event only. For earlier events, a replay finds it.
+            and held.chain_hash_at(d.last, d.chain_hash) in (None, d.chain_hash)
+            for d in self.bounds.decisions(stream)
+        ):
+            return True
+        return stream.origin.controller != self._controller and any(
+            self._keys.standing(stream, stream.domain, first, last, key_id, self._authority)
+            for first, last, key_id in held.key_ranges()
+        )

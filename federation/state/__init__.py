@@ -1,0 +1,1 @@
+"""The merged state of all valid events."""

@@ -1,0 +1,115 @@
+"""Tells of events that a log dropped in a repair, and that have not come back.
+
+A truncation also drops events of other controllers (see `federation.rules.truncation`). Their writer appends them
+again, if it still holds them. After a second restore of its log it may not. Then they are lost, although they were
+durable here.
+
+A controller cannot know which case it is in. So it records what it dropped, and corrects the record as the events
+come back.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, NamedTuple
+
+from federation.events.codec import ASPECTS, Write
+from federation.events.identifiers import Key
+from souverix.internal.v1 import facts_pb2, snapshot_pb2
+
+if TYPE_CHECKING:
+    from federation.state.state import State
+
+ASPECT = "dropped_events"
+
+#: Largest number of dropped events that are remembered per domain, the newest ones. They take about 4 MB.
+MAX_REMEMBERED = 10_000
+
+#: Largest number of events that one record names, so that it fits into an audit entry that people read.
+MAX_NAMED = 20
+
+
+class EventName(NamedTuple):
+    """What stays the same when an event is appended again under another number."""
+
+    controller: str
+    stamp: int
+    subject: str
+    aspect: str
+    principal: str
+
+
+def _name_of(write: Write) -> EventName:
+    return EventName(
+        write.origin.controller, write.stamp, write.subject, write.aspect, write.principal
+    )
+
+
+class DroppedEvents:
+    """The events of other controllers that a log dropped, and that have not come back."""
+
+    def __init__(self) -> None:
+        #: domain -> its events, in the order in which they were dropped. A domain stays when all its events are back.
+        self.missing: dict[str, dict[EventName, None]] = {}
+        #: Number of changes, so that a checkpoint sees whether there are new ones.
+        self.changes = 0
+
+    def add(self, domain: str, writes: Iterable[Write | None]) -> None:
+        """Remembers events that a truncation drops."""
+        missing = self.missing.setdefault(domain, {})
+        for write in filter(None, writes):
+            missing[_name_of(write)] = None
+            if len(missing) > MAX_REMEMBERED:
+                del missing[next(iter(missing))]
+        self.changes += 1
+
+    def came(self, domain: str, writes: Iterable[Write | None]) -> None:
+        """Forgets the dropped events that are among these new ones."""
+        missing = self.missing.get(domain)
+        if missing:
+            for name in missing.keys() & map(_name_of, filter(None, writes)):
+                del missing[name]
+                self.changes += 1
+
+    def record(self, domain: str) -> facts_pb2.DroppedEvents:
+        """Returns the record of a domain. It names up to `MAX_NAMED` events: declared values first, then new ones."""
+        missing = self.missing[domain]
+        named = heapq.nlargest(
+            MAX_NAMED, missing, key=lambda each: (ASPECTS[each.aspect].contested, each.stamp)
+        )
+        return _record(domain, len(missing), named)
+
+    def stored(self) -> bytes:
+        """Returns all missing events, for a checkpoint."""
+        domains = [_record(domain, len(names), names) for domain, names in self.missing.items()]
+        return snapshot_pb2.AllDroppedEvents(domains=domains).SerializeToString()
+
+    def restore(self, stored: snapshot_pb2.AllDroppedEvents) -> None:
+        """Reverses `stored`."""
+        for record in stored.domains:
+            self.missing[record.domain] = dict.fromkeys(
+                EventName(each.controller, each.stamp, each.subject, each.aspect, each.principal)
+                for each in record.events
+            )
+
+
+def _record(domain: str, count: int, named: Iterable[EventName]) -> facts_pb2.DroppedEvents:
+    events = [facts_pb2.DroppedEvent(**name._asdict()) for name in named]
+    return facts_pb2.DroppedEvents(domain=domain, count=count, events=events)
+
+
+def drops_due(state: State, own_domain: str) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
+    """Returns the records that the controller of `own_domain` must write, because its last ones say something else.
+
+    A record stands in the domain of its events, or in `own_domain` if the controller may not write there.
+    """
+    if state.authority.path_of(own_domain) is None:
+        return
+    for domain in state.dropped.missing:
+        at = domain if state.authority.is_within(domain, own_domain) else own_domain
+        key = Key(at, f"drops/{state.controller}/{domain}", ASPECT)
+        record, written = state.dropped.record(domain), state.winner(key)
+        told = written.body() if written is not None else facts_pb2.DroppedEvents(domain=domain)
+        if told != record:
+            yield key, record

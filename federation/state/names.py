@@ -1,0 +1,84 @@
+"""The facts that say who owns an id that two subtrees have given.
+
+Siblings do not know each other's ids, and creating does not wait for the root. So ids clash. The controller that finds
+a clash records it as a `NameClash` on the side that lost. The fact does not say where the owner is. It counts by its
+existence, so no later write takes it back.
+
+A domain that lost its id, or the id of its controller, is *declined* on one link: its streams do not travel there. The
+fact is in the domain of the link's child. Only the two ends of the link and the controllers above can write there.
+
+`federation.sync.name_claims` finds the clashes of domains and controllers, and `federation.writes.node_chains` those of
+nodes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from federation.events.identifiers import Key, StreamId
+
+if TYPE_CHECKING:
+    from federation.state.state import State
+
+ASPECT = "name_clash"
+
+#: The kind of the facts' subjects: "names/domains/{id}" and "names/nodes/{id}".
+COLLECTION = "names"
+
+
+def clash_key(domain: str, subject: str) -> Key:
+    """Returns the key of the fact, in a domain, that "domains/{id}" or "nodes/{id}" has lost its id."""
+    return Key(domain, f"{COLLECTION}/{subject}", ASPECT)
+
+
+def lost_in(state: State, subject: str) -> tuple[str, ...]:
+    """Returns the domains with a fact that "domains/{id}" or "nodes/{id}" has lost its id."""
+    return state.domains_of_subject.get(f"{COLLECTION}/{subject}", ())
+
+
+def placements_that_may_turn(state: State, clash: Key) -> list[Key]:
+    """Returns the placement that a new fact is about, if any. The id of that node may mean another node from now on."""
+    placement = Key(clash.domain, clash.subject.partition("/")[2], "placement")
+    return [placement] if state.siblings(placement) else []
+
+
+def reaches(state: State, controller: str, domain: str) -> bool:
+    """Tells whether a controller has a key for a domain: it serves the domain, or one above it."""
+    is_within = state.authority.is_within
+    return any(is_within(domain, served) for served in state.keys.domains_of(controller))
+
+
+def is_declined(state: State, link: str, domain: str) -> bool:
+    """Tells whether a domain, or one above it, is declined on the link between the domain `link` and its parent."""
+    if (link, COLLECTION) not in state.table.subjects:
+        return False
+    path_of = state.authority.path_of
+    needed = path_of(link) or (link,)
+    return any(
+        at not in needed and link in lost_in(state, f"domains/{at}")
+        for at in path_of(domain) or (domain,)
+    )
+
+
+def means_another(state: State, writer: str, domain: str) -> bool:
+    """Tells whether a controller means another domain by this id than this one does: a declined link is between."""
+    is_within = state.authority.is_within
+
+    def is_below(controller: str, link: str) -> bool:
+        return any(is_within(served, link) for served in state.keys.domains_of(controller))
+
+    return any(
+        is_below(writer, link)
+        and not is_below(state.controller, link)
+        and is_declined(state, link, domain)
+        for link in lost_in(state, f"domains/{domain}")
+    )
+
+
+def is_stranded(state: State, stream: StreamId) -> bool:
+    """Tells whether a stream of a declined domain was stored here before the clash was known. It has no effect."""
+    return (
+        stream in state.blocked
+        and not state.streams[stream].applied
+        and means_another(state, stream.origin.controller, stream.domain)
+    )

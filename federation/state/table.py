@@ -1,0 +1,168 @@
+"""The merged keys of all domains: subjects, their aspects, and the concurrent values of each aspect.
+
+The aspects of a *hot* subject are in memory. Those of a *cold* subject are in a store behind the port `ColdSubjects`;
+memory holds only its name and a *mark*, a small number that the caller of `cool` derived from its aspects. The first
+read of a cold subject makes it hot again, but `glance` does not. Without a store every subject is hot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Protocol
+
+from federation.errors import CorruptStore
+from federation.events.identifiers import Key, as_key
+from federation.events.merge import Siblings
+
+#: The current values of one subject in one domain, by aspect.
+Aspects = dict[str, Siblings]
+
+
+class ColdSubjects(Protocol):
+    """The store for subjects that are not in memory."""
+
+    def load(self, domain: str, subject: str) -> Aspects:
+        """Returns the stored aspects of a cold subject. It is hot from now on."""
+
+    def glance(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
+        """Returns the stored aspects of some subjects, which stay cold."""
+
+
+class _NothingIsCold:
+    """The default without a store: no subject may become cold."""
+
+    def load(self, domain: str, subject: str) -> Aspects:
+        raise CorruptStore(f"{subject} of {domain} was cooled, and no store holds it")
+
+    def glance(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
+        return {subject: self.load(domain, subject) for subject in subjects}
+
+
+class Table:
+    """Maps keys to concurrent values, with an index of subjects.
+
+    Memory per subject: about 250 bytes for its name and three index entries, plus 0.9 KB per aspect if it is hot.
+    """
+
+    def __init__(self) -> None:
+        #: domain -> subject -> its aspects, or the mark of a cold subject.
+        self._held: dict[str, dict[str, Aspects | int]] = {}
+        self._cold: ColdSubjects = _NothingIsCold()
+        #: (domain, kind) -> subjects, in the order in which they first appeared.
+        self.subjects: dict[tuple[str, str], list[str]] = {}
+        #: subject -> domains that hold a write about it. Equal tuples are one object.
+        self.domains_of_subject: dict[str, tuple[str, ...]] = {}
+        self._domains_shared: dict[tuple[str, ...], tuple[str, ...]] = {}
+
+    def attach(self, cold: ColdSubjects) -> None:
+        """Sets the store that holds the cold subjects."""
+        self._cold = cold
+
+    # Reading.
+
+    def siblings(self, key: Key) -> Siblings:
+        """Returns the concurrent values of a key. Empty if it was never written. Makes the subject hot."""
+        domain, subject, aspect = key
+        subjects = self._held.get(domain)
+        if subjects is None:
+            return ()
+        aspects = subjects.get(subject)
+        if not isinstance(aspects, dict):
+            if aspects is None:
+                return ()
+            aspects = self._warm(domain, subject)
+        return aspects.get(aspect, ())
+
+    def hot(self, domain: str, subject: str) -> Aspects | None:
+        """Returns the aspects of a hot subject, or None if it is cold or unknown. Do not modify the result."""
+        subjects = self._held.get(domain)
+        aspects = subjects.get(subject) if subjects is not None else None
+        return aspects if isinstance(aspects, dict) else None
+
+    def mark(self, domain: str, subject: str) -> int | None:
+        """Returns the mark of a cold subject, or None if it is hot or unknown."""
+        subjects = self._held.get(domain)
+        mark = subjects.get(subject) if subjects is not None else None
+        return mark if isinstance(mark, int) else None
+
+    def glance(self, domain: str, subject: str) -> Aspects:
+        """Returns the aspects of a subject, empty if unknown. A cold subject stays cold. Do not modify the result."""
+        aspects = self.hot(domain, subject)
+        if aspects is not None:
+            return aspects
+        if subject not in self._held.get(domain, ()):
+            return {}
+        return self._cold.glance(domain, [subject])[subject]
+
+    def glance_all(self, subjects: Iterable[str]) -> dict[tuple[str, str], Aspects]:
+        """Returns the aspects of those subjects that are cold, by domain and subject. They are read together, and stay
+        cold. Do not modify the result.
+        """
+        cold: dict[str, list[str]] = {}
+        for subject in subjects:
+            for domain in self.domains_of_subject.get(subject, ()):
+                if isinstance(self._held[domain].get(subject), int):
+                    cold.setdefault(domain, []).append(subject)
+        return {
+            (domain, subject): aspects
+            for domain, some in cold.items()
+            for subject, aspects in self._cold.glance(domain, some).items()
+        }
+
+    def items(self) -> Iterator[tuple[Key, Siblings]]:
+        """Returns every key with its concurrent values. Cold subjects stay cold."""
+        for (domain, _), subjects in self.subjects.items():
+            for subject in subjects:
+                for aspect, siblings in self.glance(domain, subject).items():
+                    yield as_key((domain, subject, aspect)), siblings
+
+    # Changing.
+
+    def aspects_to_change(self, domain: str, subject: str) -> Aspects:
+        """Returns the aspects of a subject for the caller to modify. Makes the subject hot, or adds it."""
+        subjects = self._held.get(domain)
+        if subjects is None:
+            subjects = self._held[domain] = {}
+        aspects = subjects.get(subject)
+        if isinstance(aspects, dict):
+            return aspects
+        if aspects is not None:
+            return self._warm(domain, subject)
+        aspects = subjects[subject] = {}
+        self._note_subject(domain, subject)
+        return aspects
+
+    def put_cold(self, domain: str, subject: str, mark: int = 0) -> None:
+        """Adds a cold subject by name. Its aspects are in the store."""
+        subjects = self._held.setdefault(domain, {})
+        if subject not in subjects:
+            subjects[subject] = mark
+            self._note_subject(domain, subject)
+
+    def cool(self, domain: str, subject: str, mark: int = 0) -> bool:
+        """Removes a subject's aspects from memory and returns whether it is cold now.
+
+        The store must hold the current aspects. A subject with concurrent values stays hot, because its winner may
+        still change and open conflicts are read often. `mark` is from 0 to 255, because Python keeps such small numbers
+        once for all uses.
+        """
+        aspects = self.hot(domain, subject)
+        if aspects is None:
+            return self.mark(domain, subject) is not None
+        if any(len(siblings) > 1 for siblings in aspects.values()):
+            return False
+        self._held[domain][subject] = mark
+        return True
+
+    def _warm(self, domain: str, subject: str) -> Aspects:
+        aspects = self._held[domain][subject] = self._cold.load(domain, subject)
+        return aspects
+
+    def _note_subject(self, domain: str, subject: str) -> None:
+        kind = subject.partition("/")[0]
+        subjects = self.subjects.get((domain, kind))
+        if subjects is None:
+            subjects = self.subjects[domain, kind] = []
+        subjects.append(subject)
+        domains = (*self.domains_of_subject.get(subject, ()), domain)
+        self.domains_of_subject[subject] = self._domains_shared.setdefault(domains, domains)

@@ -1,0 +1,197 @@
+"""Caps on the timestamps of events from clocks that ran ahead.
+
+A controller above the origin may receive events with timestamps further ahead than normal clock skew explains. It then
+writes one cap (`Admission`) into the events' domain, in the commit that receives them. If it does not know yet who
+wrote the events, it remembers them with the time of receipt and writes the cap later.
+
+A controller whose own clock was set back caps its own events. It does so once a peer's clock confirms that its clock
+had run ahead and is not behind now.
+
+The effective time of an event is the minimum of its timestamp and all caps. Caps are replicated, so it is the same
+everywhere.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from federation.events.clock import MAX_AHEAD_MS, stamp_of
+from federation.events.codec import Write
+from federation.events.identifiers import Key, Lane, Origin, StreamId
+from federation.rules.authority import AuthorityTable
+from federation.rules.streams import StreamState
+from souverix.internal.v1 import facts_pb2
+
+if TYPE_CHECKING:
+    from federation.state.state import State
+
+#: Largest number of runs of one stream that wait for a cap. Later runs are added to the last of these.
+MAX_UNADMITTED_A_STREAM = 1000
+
+
+def admission_key(domain: str, record: facts_pb2.Admission) -> Key:
+    """Returns the key under which a cap is written."""
+    origin = f"{record.controller}.{record.incarnation}.{record.lane}.{record.first_sequence}"
+    return Key(domain, f"admissions/{origin}", "admission")
+
+
+def admission_of(
+    stream: StreamId, ahead: Sequence[int], chain_hash: bytes, received_stamp: int
+) -> facts_pb2.Admission:
+    """Returns the cap for events of a run. `ahead` holds the numbers of the events that are ahead, in order."""
+    return facts_pb2.Admission(
+        controller=stream.origin.controller,
+        incarnation=stream.origin.incarnation,
+        lane=int(stream.lane),
+        first_sequence=ahead[0],
+        last_sequence=ahead[-1],
+        chain_hash=chain_hash,
+        received_stamp=received_stamp,
+    )
+
+
+def stands_above(
+    table: AuthorityTable, own_domain: str, served: str | None, stream: StreamId
+) -> bool:
+    """Tells whether the controller of `own_domain` may cap a stream whose origin serves the domain `served`.
+
+    Its domain must include the domain of the events and be above the domain of the origin.
+    """
+    return (
+        served is not None
+        and served != own_domain
+        and table.is_within(served, own_domain)
+        and table.is_within(stream.domain, own_domain)
+    )
+
+
+def admissions_due(
+    state: State, own_domain: str, latest_ms: int | None = None
+) -> list[tuple[Key, facts_pb2.Admission]]:
+    """Returns the caps that the controller of `own_domain` must still write.
+
+    They are for events that arrived before their writer was known, and for own events that are ahead of every clock.
+    `latest_ms` is the latest time shown by its own clock or a linked peer's clock. It is None if no peer is linked: the
+    own clock may then be behind.
+    """
+    table, keys = state.authority, state.keys
+
+    def is_due(stream: StreamId, record: facts_pb2.Admission) -> bool:
+        writer = stream.origin.controller
+        if writer != state.controller:
+            return stands_above(table, own_domain, keys.domain_of(writer), stream)
+        made_ms = state.streams[stream].index.time_ms_of(record.last_sequence) or 0
+        return latest_ms is not None and made_ms > latest_ms + MAX_AHEAD_MS
+
+    due = [
+        (stream, record)
+        for stream, waiting in state.admissions.unadmitted.items()
+        for record in waiting
+        if is_due(stream, record)
+    ]
+    if latest_ms is not None and state.clock > stamp_of(latest_ms + MAX_AHEAD_MS):
+        # Nothing was written since the clock was set back.
+        due += _ahead(state.own_streams(), latest_ms)
+    return [(admission_key(stream.domain, record), record) for stream, record in due]
+
+
+def _ahead(
+    own: Mapping[StreamId, StreamState], time_ms: int
+) -> Iterator[tuple[StreamId, facts_pb2.Admission]]:
+    """Returns the caps for the last events of each stream that were all committed after a time."""
+    for stream, held in own.items():
+        first = held.index.first_after(time_ms + MAX_AHEAD_MS)
+        if first <= held.received:
+            ahead = (first, held.received)
+            yield stream, admission_of(stream, ahead, held.chain_hash, stamp_of(time_ms))
+
+
+class TimestampCaps:
+    """The recorded caps by stream, and the events that wait for a cap."""
+
+    def __init__(self) -> None:
+        #: Recorded caps: (first event, last event, timestamp).
+        self.ranges: dict[StreamId, list[tuple[int, int, int]]] = {}
+        #: Caps still to be written. It may not be known yet whether this controller must write them.
+        self.unadmitted: dict[StreamId, list[facts_pb2.Admission]] = {}
+
+    def put(self, domain: str, record: facts_pb2.Admission) -> StreamId:
+        """Adds a recorded cap and returns the stream to which it applies."""
+        stream = StreamId(domain, Origin(record.controller, record.incarnation), Lane(record.lane))
+        entry = (record.first_sequence, record.last_sequence, record.received_stamp)
+        ranges = self.ranges.setdefault(stream, [])
+        if entry not in ranges:
+            ranges.append(entry)
+        self._settle(stream, *entry)
+        return stream
+
+    def note_ahead(
+        self,
+        stream: StreamId,
+        chain_hash: bytes,
+        writes: Sequence[Write | None],
+        time_ms: int,
+        clock: int,
+    ) -> None:
+        """Remembers events of a received run that are ahead of both the commit's time and its clock."""
+        limit = max(clock, stamp_of(time_ms + MAX_AHEAD_MS))
+        ahead = [write[1] for write in writes if write is not None and write[2] > limit]
+        if not ahead:
+            return
+        received_stamp = max(clock, stamp_of(time_ms))
+        waiting = self.unadmitted.setdefault(stream, [])
+        if len(waiting) < MAX_UNADMITTED_A_STREAM:
+            waiting.append(admission_of(stream, ahead, chain_hash, received_stamp))
+        else:
+            waiting[-1].last_sequence = ahead[-1]
+            waiting[-1].received_stamp = received_stamp
+
+    def note_clock_set_back(self, own: Mapping[StreamId, StreamState], time_ms: int) -> None:
+        """Handles a clock that was set back to `time_ms`.
+
+        Either own events of later commits were ahead, or the clock is behind now. Events made no later than `time_ms`
+        were not ahead.
+        """
+        for stream, held in own.items():
+            waiting = [
+                record
+                for record in self.unadmitted.pop(stream, ())
+                if (held.index.time_ms_of(record.last_sequence) or 0) > time_ms
+            ]
+            if waiting:
+                self.unadmitted[stream] = waiting
+        for stream, record in _ahead(own, time_ms):
+            waiting = self.unadmitted.setdefault(stream, [])
+            if len(waiting) < MAX_UNADMITTED_A_STREAM:
+                waiting.append(record)
+
+    def effective_stamp(self, domain: str, lane: Lane, write: Write) -> int:
+        """Returns the write's timestamp, limited by all caps that cover it."""
+        if not self.ranges:
+            return write.stamp
+        ranges = self.ranges.get(StreamId(domain, write.origin, lane))
+        if not ranges:
+            return write.stamp
+        return min(
+            [write.stamp, *(cap for first, last, cap in ranges if first <= write.sequence <= last)]
+        )
+
+    def _settle(self, stream: StreamId, first: int, last: int, cap: int) -> None:
+        """Removes waiting entries that this cap covers with an equal or lower timestamp."""
+        waiting = self.unadmitted.get(stream)
+        if waiting is None:
+            return
+        left = [
+            record
+            for record in waiting
+            if not (
+                first <= record.first_sequence
+                and record.last_sequence <= last
+                and cap <= record.received_stamp
+            )
+        ]
+        if left:
+            self.unadmitted[stream] = left
+        else:
+            del self.unadmitted[stream]

@@ -1,0 +1,409 @@
+"""Divides the state, except its table, into named parts for a store.
+
+`federation.storage.restoring` rebuilds a state from them.
+
+Data that grows with the log (positions of runs, requests, audit entries) is divided into parts that fill up one after
+another. So a checkpoint writes only the new parts and the last part again. Invariant: the restored parts and subjects,
+followed by the later commits, give the same state as a replay of the whole log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple
+
+from federation.events.codec import dot_to_message, stream_to_message
+from federation.events.identifiers import Key, StreamId
+from federation.rules.bounds import KnownInvalidations
+from federation.rules.streams import StreamState
+from federation.state.applied import Applied, AuditItem
+from federation.state.confirmations import Confirmations
+from federation.state.conflicts import DueConflict
+from federation.state.requests import RememberedRequests
+from federation.state.state import State
+from federation.storage.stored_writes import pack_writes
+from souverix.internal.v1 import event_pb2, snapshot_pb2
+from souverix.v1 import signing_key_pb2
+
+#: Entries per part. Each checkpoint writes the last part again, about ten kilobytes on average.
+RUNS_A_PART = 512
+OFFSETS_A_PART = 4_096
+REQUESTS_A_PART = 256
+AUDITS_A_PART = 64
+
+
+class Parts(NamedTuple):
+    """The changes since the previous checkpoint."""
+
+    #: Encoded parts, by name.
+    put: dict[str, bytes]
+    #: Parts that are copied but not encoded yet, by name. Any thread may encode them.
+    encode: dict[str, Callable[[], bytes]]
+    #: Names of parts that no longer exist.
+    dropped: list[str]
+
+
+class CheckpointRecorder:
+    """Follows a state commit by commit and returns its changes."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._numbers: dict[StreamId, int] = {}
+        self._changed: set[StreamId] = set(state.streams)
+        self._indexed: dict[StreamId, int] = {}
+        self._waiting: dict[StreamId, set[int]] = {}
+        self._blocked: frozenset[StreamId] = frozenset()
+        self._authority_changed = True
+        self._evidence_changed = bool(state.evidence)
+        self._admissions = b""
+        self._offsets = 0
+        self._records = 0
+        self._due: dict[str, tuple[int, int]] = {}
+        self._open: dict[Key, str] = {}
+        self._confirmations = 0
+        self._lost_changes: set[tuple[str, str]] = set()
+        self._dropped = 0
+        self._requests = 0
+        self._requests_dropped = 0
+        self._audits = 0
+        self._audits_dropped = 0
+
+    def take_note(self, applied: Applied) -> None:
+        """Records the changes of one commit after it was applied."""
+        self._changed |= applied.streams
+        self._changed |= self._blocked
+        self._blocked = frozenset(self._state.blocked)
+        self._authority_changed |= applied.authority_changed
+        if applied.quarantined:
+            self._evidence_changed = True
+            self._changed.update(stream for stream, _ in applied.quarantined)
+
+    def is_stored(self, numbers: dict[StreamId, int]) -> None:
+        """Marks the state as stored after it was restored. `numbers` are the stream numbers in the parts' names."""
+        state = self._state
+        self._numbers = numbers
+        self._changed.clear()
+        self._indexed = {stream: len(held.index) for stream, held in state.streams.items()}
+        self._waiting = {
+            stream: {run.seal.sequence for run in held.waiting}
+            for stream, held in state.streams.items()
+            if held.waiting
+        }
+        self._blocked = frozenset(state.blocked)
+        self._authority_changed = self._evidence_changed = False
+        self._admissions = _admissions(state)
+        self._offsets = len(state.control_offsets)
+        self._records = state.conflicts.records_seen
+        self._due = {i: _fill(due) for i, due in state.conflicts.due.items()}
+        self._open = dict(state.conflicts.open_keys)
+        self._confirmations = state.confirmations.changes
+        self._lost_changes = set(state.lost_changes)
+        self._dropped = state.dropped.changes
+        self._requests = state.requests.seen
+        self._requests_dropped = state.requests.forgotten // REQUESTS_A_PART
+        self._audits = state.audits_seen
+        self._audits_dropped = (state.audits_seen - len(state.audits)) // AUDITS_A_PART
+
+    def changed(self) -> Parts:
+        """Returns the changes since the last call."""
+        state = self._state
+        parts = Parts({}, {}, [])
+        position = snapshot_pb2.Position(next_offset=state.next_offset, clock=state.clock)
+        parts.put["position"] = position.SerializeToString()
+        for stream in self._changed:
+            held = state.streams.get(stream)
+            if held is not None:
+                self._put_stream(parts, stream, held)
+        self._changed.clear()
+        if self._authority_changed:
+            # A new decision can change the evidence.
+            self._evidence_changed = self._evidence_changed or bool(state.evidence)
+            parts.put["authority"] = _authorities(state)
+        if self._evidence_changed:
+            parts.put["evidence"] = _evidence(state)
+        self._authority_changed = self._evidence_changed = False
+        admissions = _admissions(state)
+        if admissions != self._admissions:
+            self._admissions = parts.put["admissions"] = admissions
+        self._put_control_offsets(parts)
+        self._put_conflicts(parts)
+        if state.confirmations.changes != self._confirmations:
+            self._confirmations = state.confirmations.changes
+            parts.put["confirmations"] = _confirmations(state.confirmations)
+        if state.lost_changes != self._lost_changes:
+            self._lost_changes = set(state.lost_changes)
+            subjects = [
+                snapshot_pb2.DeletedSubject(domain=domain, subject=subject)
+                for domain, subject in sorted(self._lost_changes)
+            ]
+            parts.put["lost"] = snapshot_pb2.LostChanges(subjects=subjects).SerializeToString()
+        if state.dropped.changes != self._dropped:
+            self._dropped = state.dropped.changes
+            parts.put["dropped"] = state.dropped.stored()
+        self._put_requests(parts)
+        self._put_audits(parts)
+        return parts
+
+    def _put_stream(self, parts: Parts, stream: StreamId, held: StreamState) -> None:
+        number = self._numbers.setdefault(stream, len(self._numbers))
+        parts.put[f"stream/{number:08}"] = snapshot_pb2.StoredPosition(
+            stream=stream_to_message(stream),
+            received=held.received,
+            chain_hash=held.chain_hash,
+            applied=held.applied,
+            waiting_reason=held.waiting_reason,
+            quarantine_reason=held.quarantine_reason,
+            blocked=stream in self._state.blocked,
+            keys=[snapshot_pb2.KeyUse(first_sequence=n, key_id=key_id) for n, key_id in held.keys],
+            skipped=[
+                snapshot_pb2.SkippedEvents(first_sequence=first, last_sequence=last)
+                for first, last in held.skipped
+            ],
+        ).SerializeToString()
+        self._put_waiting(parts, stream, held, number)
+        end = len(held.index)
+        for first in _firsts(self._indexed.get(stream, 0), end, RUNS_A_PART):
+            columns = held.index.columns(first, min(end, first + RUNS_A_PART))
+            name = f"index/{number:08}/{first:012}"
+            parts.encode[name] = partial(_index_part, stream, first, columns)
+        self._indexed[stream] = end
+
+    def _put_waiting(self, parts: Parts, stream: StreamId, held: StreamState, number: int) -> None:
+        before = self._waiting.pop(stream, set())
+        if not held.waiting and not before:
+            return
+        now = {run.seal.sequence: run for run in held.waiting}
+        for sequence, run in now.items():
+            if sequence not in before:
+                parts.put[f"waiting/{number:08}/{sequence:012}"] = snapshot_pb2.WaitingRun(
+                    stream=stream_to_message(stream),
+                    seal=run.seal,
+                    events=run.events,
+                    verified=run.verified,
+                    follows=run.follows,
+                ).SerializeToString()
+        parts.dropped.extend(f"waiting/{number:08}/{s:012}" for s in before - now.keys())
+        if now:
+            self._waiting[stream] = set(now)
+
+    def _put_control_offsets(self, parts: Parts) -> None:
+        offsets = self._state.control_offsets
+        for first in _firsts(self._offsets, len(offsets), OFFSETS_A_PART):
+            parts.put[f"control/{first:012}"] = snapshot_pb2.ControlOffsetsPart(
+                first=first, offsets=offsets[first : first + OFFSETS_A_PART]
+            ).SerializeToString()
+        self._offsets = len(offsets)
+
+    def _put_conflicts(self, parts: Parts) -> None:
+        conflicts = self._state.conflicts
+        fresh = conflicts.records_seen - self._records
+        for conflict_id in islice(reversed(conflicts.recorded), fresh):
+            key, write = conflicts.recorded[conflict_id]
+            parts.put[f"recorded/{conflict_id}"] = snapshot_pb2.RecordedConflict(
+                key=_conflict_key(conflict_id, key), record=pack_writes([write])
+            ).SerializeToString()
+        self._records = conflicts.records_seen
+        now = {conflict_id: _fill(due) for conflict_id, due in conflicts.due.items()}
+        if now != self._due:
+            for conflict_id, fill in now.items():
+                if self._due.get(conflict_id) != fill:
+                    parts.put[f"due/{conflict_id}"] = _due_part(conflicts.due[conflict_id])
+            parts.dropped.extend(f"due/{i}" for i in self._due.keys() - now.keys())
+            self._due = now
+        if conflicts.open_keys != self._open:
+            self._open = dict(conflicts.open_keys)
+            keys = [_conflict_key(i, key) for key, i in self._open.items()]
+            parts.put["open"] = snapshot_pb2.OpenConflicts(keys=keys).SerializeToString()
+
+    def _put_requests(self, parts: Parts) -> None:
+        requests = self._state.requests
+        if requests.seen == self._requests:
+            return
+        begin = max(self._requests // REQUESTS_A_PART * REQUESTS_A_PART, requests.forgotten)
+        entries = requests.packed(requests.seen - begin)
+        for first, end in _cuts(begin, requests.seen, REQUESTS_A_PART):
+            some = entries[first - begin : end - begin]
+            name = f"requests/{first // REQUESTS_A_PART:012}"
+            parts.encode[name] = partial(_requests_part, requests, first, some)
+        self._requests = requests.seen
+        gone = requests.forgotten // REQUESTS_A_PART
+        parts.dropped.extend(f"requests/{n:012}" for n in range(self._requests_dropped, gone))
+        self._requests_dropped = gone
+
+    def _put_audits(self, parts: Parts) -> None:
+        seen, held = self._state.audits_seen, self._state.audits
+        if seen == self._audits:
+            return
+        forgotten = seen - len(held)
+        begin = max(self._audits // AUDITS_A_PART * AUDITS_A_PART, forgotten)
+        entries = [*islice(reversed(held), seen - begin)][::-1]
+        for first, end in _cuts(begin, seen, AUDITS_A_PART):
+            some = entries[first - begin : end - begin]
+            name = f"audit/{first // AUDITS_A_PART:012}"
+            parts.encode[name] = partial(_audit_part, first, some)
+        self._audits = seen
+        gone = forgotten // AUDITS_A_PART
+        parts.dropped.extend(f"audit/{n:012}" for n in range(self._audits_dropped, gone))
+        self._audits_dropped = gone
+
+
+def _firsts(written: int, end: int, size: int) -> range:
+    """Returns the first positions of the parts that hold the entries from `written` to `end`."""
+    return range(written // size * size, end, size) if end > written else range(0)
+
+
+def _cuts(begin: int, end: int, size: int) -> Iterator[tuple[int, int]]:
+    """Splits the range from `begin` to `end` at multiples of `size`."""
+    while begin < end:
+        cut = min(end, (begin // size + 1) * size)
+        yield begin, cut
+        begin = cut
+
+
+def _number(numbers: dict[StreamId, int], streams: Any, stream: StreamId) -> int:
+    number = numbers.get(stream)
+    if number is None:
+        number = numbers[stream] = len(numbers)
+        streams.append(stream_to_message(stream))
+    return number
+
+
+def _index_part(stream: StreamId, first: int, columns: Sequence[Sequence[int]]) -> bytes:
+    last, offset, time_ms, stamp, *counts = columns
+    return snapshot_pb2.StreamIndexPart(
+        stream=stream_to_message(stream),
+        first=first,
+        last_sequence=last,
+        offset=offset,
+        time_ms=time_ms,
+        stamp=stamp,
+        counts=[snapshot_pb2.RunningCounts(events=each) for each in counts],
+    ).SerializeToString()
+
+
+def _requests_part(
+    requests: RememberedRequests, first: int, entries: Sequence[tuple[bytes, bytes]]
+) -> bytes:
+    part = snapshot_pb2.RequestsPart(first=first)
+    numbers: dict[StreamId, int] = {}
+    for digest, packed in entries:
+        outcome = requests.unpacked(packed)
+        part.requests.add(
+            digest=digest,
+            subject=outcome.subject,
+            aspect=outcome.aspect,
+            stream=_number(numbers, part.streams, outcome.stream),
+            sequence=outcome.sequence,
+            offset=outcome.offset,
+            request_digest=outcome.request_digest,
+        )
+    return part.SerializeToString()
+
+
+def _audit_part(first: int, entries: Sequence[AuditItem]) -> bytes:
+    part = snapshot_pb2.AuditPart(first=first)
+    numbers: dict[StreamId, int] = {}
+    for stream, sequence, raw in entries:
+        number = _number(numbers, part.streams, stream)
+        part.entries.add(origin=number, sequence=sequence, event=raw)
+    return part.SerializeToString()
+
+
+def _authorities(state: State) -> bytes:
+    return snapshot_pb2.Authorities(
+        records=state.authority.records.values(),
+        mastery_began=state.mastery_began,
+        highest_terms=state.authority.highest_terms,
+        grants=state.keys.grants(),
+        successions=state.keys.successions(),
+        bounds=_bounds(state.grounds.knows),
+        foreknown=_bounds(state.grounds.foreknown),
+        # Only the log tells which events must be appended again.
+        outdated=state.grounds.outdated or bool(state.reappending),
+        root_chain=signing_key_pb2.RootChain(successions=state.keys.roots.successions),
+        genesis_hash=state.keys.roots.genesis_hash,
+    ).SerializeToString()
+
+
+def _bounds(known: KnownInvalidations) -> snapshot_pb2.Bounds:
+    return snapshot_pb2.Bounds(
+        sealed=known.bodies("stream_sealed"),
+        decisions=known.bodies("run_decision"),
+        successions=known.bodies("key_succession"),
+        contradicted=[stream_to_message(stream) for stream in sorted(known.contradicted)],
+        truncations=[
+            snapshot_pb2.LoggedTruncation(
+                offset=each.offset,
+                truncation=event_pb2.Truncation(
+                    stream=stream_to_message(each.stream),
+                    last_sequence=each.last_sequence,
+                    dropped_sequence=each.dropped_sequence,
+                    dropped_hash=each.dropped_hash,
+                    adopted_offset=each.adopted_offset,
+                ),
+                incarnation=each.incarnation,
+                peer=each.peer,
+            )
+            for each in sorted(known.truncations, key=lambda each: each[:2])
+        ],
+    )
+
+
+def _evidence(state: State) -> bytes:
+    return snapshot_pb2.AllEvidence(
+        streams=[
+            snapshot_pb2.Evidence(stream=stream_to_message(stream), runs=runs.values())
+            for stream, runs in state.evidence.items()
+        ]
+    ).SerializeToString()
+
+
+def _confirmations(held: Confirmations) -> bytes:
+    return snapshot_pb2.Confirmations(
+        streams=[
+            snapshot_pb2.ConfirmedStream(
+                stream=stream_to_message(stream),
+                reached=held.reached.get(stream, 0),
+                waiting=[
+                    snapshot_pb2.UnconfirmedWrite(
+                        subject=key.subject, aspect=key.aspect, sequence=number
+                    )
+                    for key, number in held.waiting.get(stream, {}).items()
+                ],
+            )
+            for stream in sorted(held.reached.keys() | held.waiting.keys())
+        ]
+    ).SerializeToString()
+
+
+def _admissions(state: State) -> bytes:
+    ranges, unadmitted = state.admissions.ranges, state.admissions.unadmitted
+    every = snapshot_pb2.AllAdmissions()
+    for stream in dict.fromkeys([*ranges, *unadmitted]):
+        part = every.streams.add(stream=stream_to_message(stream))
+        part.unadmitted.extend(unadmitted.get(stream, ()))
+        for first, last, stamp in ranges.get(stream, ()):
+            part.ranges.add(first_sequence=first, last_sequence=last, received_stamp=stamp)
+    return every.SerializeToString()
+
+
+def _conflict_key(conflict_id: str, key: Key) -> snapshot_pb2.ConflictKey:
+    return snapshot_pb2.ConflictKey(
+        conflict_id=conflict_id, domain=key.domain, subject=key.subject, aspect=key.aspect
+    )
+
+
+def _fill(due: DueConflict) -> tuple[int, int]:
+    """Returns the number of values of an unrecorded conflict. It grows with each new value."""
+    return len(due.siblings), len(due.gone)
+
+
+def _due_part(due: DueConflict) -> bytes:
+    return snapshot_pb2.DueConflict(
+        key=_conflict_key(due.conflict_id, due.key),
+        dots=[dot_to_message(dot) for dot in due.dots],
+        siblings=pack_writes(due.siblings.values()),
+        gone=[dot_to_message(dot) for dot in sorted(due.gone)],
+    ).SerializeToString()

@@ -1,0 +1,1 @@
+"""How two controllers exchange events: sessions, flow control and bundles."""

@@ -1,0 +1,93 @@
+"""Compares what two sides hold at the start of a session: digests per domain, then positions per stream.
+
+Digests come first. If two controllers with ten thousand streams are in sync, they exchange only one digest per domain.
+Audit streams travel in one direction only. They are therefore not part of the digests and always part of the positions.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
+
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Lane, StreamId
+from federation.state.state import State
+from souverix.internal.v1 import sync_pb2
+
+T = TypeVar("T")
+
+#: Positions per frame. 1,000 positions of about 100 bytes stay far below gRPC's message limit.
+POSITIONS_A_FRAME = 1000
+
+
+class Comparison:
+    """The comparison of one session, from this side's point of view."""
+
+    def __init__(self, state: State, is_shared: Callable[[str], bool]) -> None:
+        self._state = state
+        self._is_shared = is_shared
+        self._digests: dict[str, bytes] = {}
+        #: The positions behind the digests. The log may grow before the peer's digests arrive.
+        self._positions: dict[StreamId, int] = {}
+        self._equal: set[str] = set()
+
+    def digests(self) -> list[sync_pb2.HaveDigests]:
+        """Returns this side's digests, in pages. Call it once."""
+        by_domain: dict[str, list[StreamId]] = {}
+        for stream in self._state.streams:
+            if stream.lane is not Lane.AUDIT and self._is_shared(stream.domain):
+                by_domain.setdefault(stream.domain, []).append(stream)
+        for domain, streams in by_domain.items():
+            digest = hashlib.sha256()
+            for stream in sorted(streams):
+                held = self._state.streams[stream]
+                self._positions[stream] = held.received
+                origin = stream.origin
+                digest.update(
+                    f"{origin.controller}/{origin.incarnation}/{int(stream.lane)}/{held.received}/".encode()
+                )
+                digest.update(held.chain_hash)
+            self._digests[domain] = digest.digest()
+        entries = [
+            sync_pb2.DomainDigest(domain=domain, digest=digest)
+            for domain, digest in sorted(self._digests.items())
+        ]
+        pages = _pages(entries)
+        return [sync_pb2.HaveDigests(digests=page, last=page is pages[-1]) for page in pages]
+
+    def take_digests(self, have: sync_pb2.HaveDigests) -> bool:
+        """Adds a page of the peer's digests. Returns True after the last page."""
+        self._equal.update(
+            entry.domain
+            for entry in have.digests
+            if self._digests.get(entry.domain) == entry.digest
+        )
+        return have.last
+
+    def equal_positions(self) -> Mapping[StreamId, int]:
+        """Returns the positions that both sides hold, according to equal digests."""
+        return {s: n for s, n in self._positions.items() if s.domain in self._equal}
+
+    def positions(self) -> list[sync_pb2.HavePositions]:
+        """Returns this side's positions of the domains whose digests differ, in pages."""
+        entries = [
+            sync_pb2.StreamPosition(
+                stream=stream_to_message(stream),
+                sequence=held.received,
+                chain_hash=held.chain_hash,
+                stamp=held.index.made_by(len(held.index) - 1),
+            )
+            for stream, held in self._state.streams.items()
+            if self._is_shared(stream.domain)
+            and (stream.lane is Lane.AUDIT or stream.domain not in self._equal)
+        ]
+        pages = _pages(entries)
+        return [sync_pb2.HavePositions(positions=page, last=page is pages[-1]) for page in pages]
+
+
+def _pages(entries: Sequence[T]) -> list[Sequence[T]]:
+    """Splits entries into pages. There is always at least one page, because the last one is marked."""
+    return [
+        entries[i : i + POSITIONS_A_FRAME] for i in range(0, len(entries), POSITIONS_A_FRAME)
+    ] or [[]]

@@ -1,0 +1,82 @@
+"""What one session could not decide when it met it: positions that differ, and events that it could not judge yet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from federation.events.identifiers import StreamId
+from federation.state.names import is_declined
+from federation.sync.fork_search import PeerPosition, is_compared, peer_position
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from souverix.internal.v1 import sync_pb2
+
+
+class Doubts:
+    """Collects the doubts of one session, and tells when a new session could settle them."""
+
+    def __init__(self, scope: LinkScope) -> None:
+        #: Positions that differ at the peer, of streams whose valid version this controller decides.
+        self.differing: list[PeerPosition] = []
+        #: Keys of this controller that are not known yet, but signed events that the peer returned.
+        self.awaited_keys: set[str] = set()
+        #: Streams that a child holds further than this log, by writers unknown here. A writer may be above or below the
+        #: child.
+        self._of_strangers: set[StreamId] = set()
+        #: True if runs were declined while this controller could not record the clash.
+        self._has_unrecorded_clash = False
+        self._scope = scope
+        self._state = scope.state
+
+    def note_position(self, stream: StreamId, position: sync_pb2.StreamPosition) -> None:
+        """Compares a position of the peer with the one held here."""
+        state = self._state
+        here = state.received(stream), state.chain_hash(stream)
+        with_parent = self._scope.peer_role is PeerRole.PARENT
+        is_known = bool(state.keys.domains_of(stream.origin.controller))
+        if not with_parent and position.sequence > here[0] and not is_known:
+            self._of_strangers.add(stream)
+        if (position.sequence, position.chain_hash) != here and is_compared(
+            state, stream, self._scope.peer, with_parent=with_parent
+        ):
+            self.differing.append(peer_position(stream, position))
+
+    def note_ingested(self, streams: Iterable[StreamId]) -> None:
+        """Looks at the streams of runs that the log has dealt with."""
+        scope = self._scope
+        self._has_unrecorded_clash |= any(
+            scope.is_foreign(stream.domain)
+            and not is_declined(self._state, scope.link, stream.domain)
+            for stream in streams
+        )
+
+    @property
+    def is_given_back(self) -> bool:
+        """Tells whether the log has reached all differing positions, except those of domains that are declined."""
+        return all(
+            self._state.received(stream) >= sequence or not self._scope.may_hold(stream.domain)
+            for stream, sequence, *_ in self.differing
+        )
+
+    def can_be_settled(self, *, tree_changed: bool) -> bool:
+        """Tells whether the log has got what was missing, so that the positions must be compared again."""
+        keys, me = self._state.keys, self._state.controller
+        return (
+            self._is_due_from_child()
+            or any(keys.knows(me, each) for each in self.awaited_keys)
+            or (tree_changed and self._has_unrecorded_clash)
+        )
+
+    def _is_due_from_child(self) -> bool:
+        """Tells whether a writer that was unknown is known now and is not below the child.
+
+        Then only the child's log may hold what that writer wrote.
+        """
+        state, of_strangers = self._state, self._of_strangers
+        known = {s for s in of_strangers if state.keys.domains_of(s.origin.controller)}
+        of_strangers -= known
+        return any(
+            self._scope.may_hold(stream.domain)
+            and is_compared(state, stream, self._scope.peer, with_parent=False)
+            for stream in known
+        )

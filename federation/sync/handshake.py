@@ -1,0 +1,54 @@
+"""The first frame of each side of a session, and the decision whether the peer may continue."""
+
+from __future__ import annotations
+
+from federation.state.state import State
+from federation.sync.effects import Close
+from federation.sync.settings import Settings
+from souverix.internal.v1 import sync_pb2
+
+#: Supported protocol versions, best first.
+VERSIONS = (2, 1)
+
+#: From this version on, runs may lack old events.
+REMOVED_EVENTS_VERSION = 2
+
+#: Bytes of runs that a peer may send before they are durable here. Eight frames keep the disks of both sides busy and
+#: limit memory.
+CREDIT_BYTES = 2 * 1024 * 1024
+
+
+def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
+    """Returns this side's hello."""
+    return sync_pb2.Hello(
+        versions=VERSIONS,
+        controller=settings.controller,
+        replica=settings.replica,
+        domain=settings.domain,
+        incarnation=settings.incarnation,
+        term=state.authority.term_of(settings.domain),
+        clock=clock,
+        credit_bytes=CREDIT_BYTES,
+        backlog_events=settings.backlog_events,
+    )
+
+
+def refusal_of(hello: sync_pb2.Hello, settings: Settings) -> Close | None:
+    """Returns why a peer with this hello may not continue, or None if it may."""
+    if not set(hello.versions) & set(VERSIONS):
+        return Close(sync_pb2.GOODBYE_REASON_VERSION, f"versions {VERSIONS} are spoken here")
+    expected = settings.peers.get(hello.controller)
+    if expected is None or (expected and expected != hello.domain):
+        return Close(
+            sync_pb2.GOODBYE_REASON_UNKNOWN_PEER,
+            f"{hello.controller} of domain {hello.domain} is not configured as a peer of "
+            f"{settings.controller}",
+        )
+    if why := settings.refused.get(hello.controller):
+        return Close(sync_pb2.GOODBYE_REASON_UNKNOWN_PEER, why)
+    if settings.admission is not None:
+        retry_after_ms = settings.admission.try_admit(hello.controller, hello.backlog_events)
+        if retry_after_ms is not None:
+            why = "too many peers replay at once"
+            return Close(sync_pb2.GOODBYE_REASON_BUSY, why, retry_after_ms)
+    return None

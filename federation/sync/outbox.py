@@ -1,0 +1,376 @@
+"""Selects the events that a peer still lacks and packs them into frames or runs.
+
+It keeps cursors on the log but does not read the log itself; a driver passes in the commits.
+
+Control events overtake others. Runs of other lanes are held back until no control event is left ahead in the log. Only
+a few of them are sent meanwhile, so that the line is not idle. If the runs held back reach the memory limit, a second
+cursor reads ahead for control events only, and the rest is read again later. A file needs none of this, because it
+arrives as a whole. It is written in the order of the log.
+
+Consecutive runs of a stream in one reading are joined into one run with the last seal. So a thousand commits of one
+event each are sent as one run with one signature to verify. A joined run is signed by one key only. The bytes of events
+never change.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import NamedTuple
+
+from federation.errors import PeerError
+from federation.events.chain import REMOVED
+from federation.events.codec import stream_from_message, stream_to_message
+from federation.events.identifiers import Lane, StreamId
+from federation.state.state import State
+from souverix.internal.v1 import event_pb2, sync_pb2
+
+#: Largest joined run, in bytes. It is half the largest run that a receiver accepts, so that one more commit's run still
+#: fits.
+MAX_JOINED_BYTES = 256 * 1024
+
+#: Runs per frame. For small runs of many streams, names and seals are larger than the events.
+MAX_RUNS_A_FRAME = 512
+
+#: Largest number of unacknowledged bytes of other lanes while control events are still ahead in the log. This is half a
+#: peer's credit. The peer can process it while the next part of the log is read, and an urgent fact waits for no more
+#: than this on a slow line.
+LEAD_BYTES = 1024 * 1024
+
+#: Smallest distance in bytes between two places where a joined run can be split. While new control facts are being
+#: written during a backlog, each fact waits for the bytes already on their way. The backlog is then sent in parts, one
+#: at a time. A receiver needs about ten milliseconds for one part.
+PART_BYTES = 32 * 1024
+
+#: If the next control fact is more than this number of commits ahead, it is read separately. For shorter distances,
+#: normal reading is as fast.
+FAR_COMMITS = 256
+
+#: Events in one joined run, unless the sync strategy sets another number. At 380 bytes per event this matches the size
+#: limit.
+DEFAULT_BATCH_EVENTS = 2000
+
+
+@dataclass(frozen=True, slots=True)
+class LogReading:
+    """Where the driver must read commits. With `control_only`, only runs of the control lane are used."""
+
+    first_offset: int
+    control_only: bool
+
+
+class _Cut(NamedTuple):
+    """A place where a joined run can be split: number and bytes of the events before it, and the last one's seal."""
+
+    events: int
+    size: int
+    seal: event_pb2.Seal
+
+
+@dataclass(slots=True)
+class _Joined:
+    """Consecutive events of one stream, with the seal of the last one."""
+
+    stream: StreamId
+    first_sequence: int
+    seal: event_pb2.Seal
+    events: list[bytes] = field(default_factory=list)
+    size: int = 0
+    #: In order, and at least `PART_BYTES` apart.
+    cuts: list[_Cut] = field(default_factory=list)
+    #: True if old events were removed from it. Only runs of the same kind are joined, because nothing proves what is
+    #: left of such a run.
+    lacks_events: bool = False
+    removed_stamp: int = 0
+
+    def append(self, events: list[bytes], size: int, run: event_pb2.Run) -> None:
+        """Appends the next events, the last ones of `run`."""
+        if (
+            not self.lacks_events
+            and self.size - (self.cuts[-1].size if self.cuts else 0) >= PART_BYTES
+        ):
+            self.cuts.append(_Cut(len(self.events), self.size, self.seal))
+        self.events += events
+        self.size += size
+        self.seal, self.removed_stamp = run.seal, run.removed_stamp
+
+    def take_part(self) -> _Joined:
+        """Removes and returns the part up to the first possible split."""
+        cut = self.cuts.pop(0)
+        part = _Joined(
+            self.stream, self.first_sequence, cut.seal, self.events[: cut.events], cut.size
+        )
+        self.first_sequence += cut.events
+        self.events = self.events[cut.events :]
+        self.size -= cut.size
+        self.cuts = [_Cut(c.events - cut.events, c.size - cut.size, c.seal) for c in self.cuts]
+        return part
+
+
+@dataclass(slots=True)
+class _Queue:
+    """Joined runs in the order in which they are sent."""
+
+    runs: deque[_Joined] = field(default_factory=deque)
+    size: int = 0
+
+    def put(self, run: _Joined) -> None:
+        self.runs.append(run)
+        self.size += run.size
+
+    def drop(self, lanes: frozenset[Lane]) -> None:
+        """Removes the runs of some lanes."""
+        self.runs = deque(run for run in self.runs if run.stream.lane not in lanes)
+        self.size = sum(run.size for run in self.runs)
+
+    def next_frames_runs(self) -> list[_Joined]:
+        """Removes and returns the runs that fit into one frame, at least one."""
+        taken = [self.runs.popleft()]
+        size = taken[0].size
+        while (
+            self.runs
+            and size + self.runs[0].size <= MAX_JOINED_BYTES
+            and len(taken) < MAX_RUNS_A_FRAME
+        ):
+            taken.append(self.runs.popleft())
+            size += taken[-1].size
+        self.size -= size
+        return taken
+
+    def next_part(self) -> list[_Joined]:
+        """Removes and returns the first part of the first run, or the whole run if it cannot be split."""
+        first = self.runs[0]
+        part = first.take_part() if first.cuts else self.runs.popleft()
+        self.size -= part.size
+        return [part]
+
+
+class Outbox:
+    """The sending direction of one session, or the content of one file.
+
+    Reading continues until `max_put_by_bytes` of events are held back. If it is None, nothing is held back, and
+    everything is sent in the order of the log.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        wanted: Callable[[StreamId], bool],
+        batch_events: int,
+        max_put_by_bytes: int | None,
+    ) -> None:
+        self.sent: dict[StreamId, int] = {}
+        #: False if the peer runs a release that refuses runs without their old events.
+        self.may_lack_events = True
+        self._ready = _Queue()
+        self._put_by = _Queue()
+        self._max_put_by_bytes = max_put_by_bytes
+        self.interned: list[StreamId] = []
+        self._index: dict[StreamId, int] = {}
+        self._state = state
+        self._wanted = wanted
+        self._batch_events = batch_events or DEFAULT_BATCH_EVENTS
+        #: Lanes that the peer does not accept now.
+        self.held_lanes: frozenset[Lane] = frozenset()
+        self._live_from = state.next_offset
+        self._control_cursor = state.next_offset
+        self._cursor = state.next_offset
+
+    def peer_holds(self, stream: StreamId, sequence: int) -> None:
+        """Records that the peer holds a stream up to this event, so that it is not sent again."""
+        if self.sent.get(stream, 0) < sequence:
+            self.sent[stream] = sequence
+
+    def reposition(self) -> None:
+        """Moves the cursors back to the first event that the peer lacks, at the start or when it needs more streams."""
+        for stream, held in self._state.streams.items():
+            sent = self.sent.get(stream, 0)
+            if sent >= held.received or sent >= self._last_sent(stream):
+                continue
+            offset = held.index.offset_of(sent + 1)
+            if offset is None:
+                continue
+            self._cursor = min(self._cursor, offset)
+            if stream.lane is Lane.CONTROL:
+                self._control_cursor = min(self._control_cursor, offset)
+
+    def hold_back(self, lanes: frozenset[Lane], acked: Mapping[StreamId, int]) -> None:
+        """Sends no events of these lanes until further notice, and continues with all others.
+
+        The peer may have dropped events that are not acknowledged, so they are sent again. `acked` holds the last
+        acknowledged event of each stream.
+        """
+        if lanes == self.held_lanes:
+            return
+        changed, self.held_lanes = self.held_lanes | lanes, lanes
+        for queue in (self._ready, self._put_by):
+            queue.drop(changed)
+        for stream in self.sent:
+            if stream.lane in changed:
+                self.sent[stream] = acked.get(stream, 0)
+        self.reposition()
+
+    @property
+    def exhausted(self) -> bool:
+        """Tells whether the whole log was read and every frame was taken."""
+        end = self._state.next_offset
+        return not (self._ready.runs or self._put_by.runs) and self._cursor >= end
+
+    def next_frame(
+        self, under_way_bytes: int, *, control_is_live: bool = False
+    ) -> tuple[sync_pb2.Frame, int] | None:
+        """Returns the next frame and its bytes of events, or None if there is none or it must wait for control events.
+
+        `under_way_bytes` are sent but not acknowledged. `control_is_live` says that new control events are expected at
+        any moment.
+        """
+        if self._ready.runs:
+            return self._frame(self._ready.next_frames_runs())
+        if not self._put_by.runs:
+            return None
+        if control_is_live:
+            return None if under_way_bytes else self._frame(self._put_by.next_part())
+        control_lies_ahead = self._control_position() < self._state.next_offset
+        waits = under_way_bytes >= LEAD_BYTES and control_lies_ahead
+        return None if waits else self._frame(self._put_by.next_frames_runs())
+
+    def ready_runs(self) -> Iterator[event_pb2.Run]:
+        """Removes and returns the runs that are ready, each with its stream's full name."""
+        while self._ready.runs:
+            for run in self._ready.next_frames_runs():
+                yield event_pb2.Run(
+                    stream=stream_to_message(run.stream),
+                    first_sequence=run.first_sequence,
+                    events=run.events,
+                    seal=run.seal,
+                    removed_stamp=run.removed_stamp,
+                )
+
+    def next_reading(self) -> LogReading | None:
+        """Returns what to read next, or None. Reads only control events if too many others are held back."""
+        end = self._state.next_offset
+        if self._ready.runs:
+            return None
+        if self._max_put_by_bytes is None:
+            return LogReading(self._cursor, control_only=False) if self._cursor < end else None
+        control = self._control_position()
+        may_put_by = self._cursor < end and self._put_by.size < self._max_put_by_bytes
+        if control < end and (not may_put_by or control - self._cursor > FAR_COMMITS):
+            self._control_cursor = control
+            return LogReading(control, control_only=True)
+        return LogReading(self._cursor, control_only=False) if may_put_by else None
+
+    def take(self, reading: LogReading, commits: Sequence[event_pb2.Commit]) -> bool:
+        """Turns commits into frames and advances the cursors, unless `reposition` has moved them meanwhile. Tells
+        whether control events written during the session overtake other events.
+
+        Raises `PeerError` if the peer lacks events that were removed, and cannot take what is left.
+        """
+        next_offset = commits[-1].offset + 1 if commits else reading.first_offset
+        if not reading.control_only and self._cursor == reading.first_offset:
+            self._cursor = next_offset
+        if reading.first_offset <= self._control_cursor < next_offset:
+            self._control_cursor = next_offset
+        overtaking = self._max_put_by_bytes is not None and (
+            bool(self._put_by.runs) or self._cursor < self._state.next_offset
+        )
+        joined: dict[StreamId, _Joined] = {}
+        lasts: dict[StreamId, float] = {}
+        control_only, control = reading.control_only, int(Lane.CONTROL)
+        for commit in commits:
+            for run in commit.runs:
+                if control_only and run.stream.lane != control:
+                    continue
+                stream = stream_from_message(run.stream)
+                last = lasts.get(stream)
+                if last is None:
+                    last = lasts[stream] = self._last_sent(stream)
+                self._join(stream, run, last, joined, overtaking)
+        for stream in list(joined):
+            self._flush(joined, stream, overtaking)
+        behind = bool(self._put_by.runs) or self._cursor < self._state.next_offset
+        return behind and bool(self._ready.runs) and next_offset > self._live_from
+
+    def _control_position(self) -> int:
+        """Returns the offset of the next commit with control runs, or the end of the log."""
+        offsets = self._state.control_offsets
+        at = bisect_left(offsets, self._control_cursor)
+        return offsets[at] if at < len(offsets) else self._state.next_offset
+
+    def _last_sent(self, stream: StreamId) -> float:
+        """Returns the last event of a stream that may be sent, or 0 for none.
+
+        Events beyond a stream's limit are invalid, and a peer that knows the limit would refuse them.
+        """
+        if stream.lane in self.held_lanes or not self._wanted(stream):
+            return 0
+        limit = self._state.limit(stream)
+        return math.inf if limit is None else limit.last
+
+    def _join(
+        self,
+        stream: StreamId,
+        run: event_pb2.Run,
+        last: float,
+        joined: dict[StreamId, _Joined],
+        overtaking: bool,
+    ) -> None:
+        sent, seal, first = self.sent.get(stream, 0), run.seal, run.first_sequence
+        sequence = seal.sequence
+        if sequence <= sent or sent >= last:
+            return
+        if first > sent + 1:
+            return  # The peer needs this stream only since now: `reposition` will return to its first event.
+        events = run.events[:]
+        if first <= sent:
+            events = events[sent + 1 - first :]
+            first = sent + 1
+        size = sum(map(len, events))
+        lacks_events = REMOVED in events
+        if lacks_events and not self.may_lack_events:
+            raise PeerError(
+                "it needs events that were removed here because they are old, and runs a release that cannot take what "
+                "is left of them; upgrade it"
+            )
+        held = joined.get(stream)
+        if held is not None and (
+            held.seal.key_id != seal.key_id
+            or held.lacks_events != lacks_events
+            or held.size + size > MAX_JOINED_BYTES
+            or len(held.events) + len(events) > self._batch_events
+        ):
+            # No run overtakes the declaration of its domain, by which the peer finds a clash of names.
+            earlier = takewhile(stream.__ne__, joined)
+            for each in [*(s for s in earlier if s.lane is Lane.CONTROL), stream]:
+                self._flush(joined, each, overtaking)
+            held = None
+        if held is None:
+            held = joined[stream] = _Joined(stream, first, seal, lacks_events=lacks_events)
+        held.append(events, size, run)
+        self.sent[stream] = sequence
+
+    def _flush(self, joined: dict[StreamId, _Joined], stream: StreamId, overtaking: bool) -> None:
+        waits = overtaking and stream.lane is not Lane.CONTROL
+        (self._put_by if waits else self._ready).put(joined.pop(stream))
+
+    def _frame(self, joined: list[_Joined]) -> tuple[sync_pb2.Frame, int]:
+        """Returns a frame of runs. The first run of a stream in this session announces the stream's name and number."""
+        frame = sync_pb2.Frame()
+        for run in joined:
+            index = self._index.get(run.stream)
+            if index is None:
+                index = self._index[run.stream] = len(self.interned)
+                self.interned.append(run.stream)
+                frame.runs.interns.add(index=index, stream=stream_to_message(run.stream))
+            frame.runs.runs.add(
+                stream_index=index,
+                first_sequence=run.first_sequence,
+                events=run.events,
+                seal=run.seal,
+                removed_stamp=run.removed_stamp,
+            )
+        return frame, sum(run.size for run in joined)

@@ -1,0 +1,480 @@
+"""One sync session between two controllers, as a state machine.
+
+It decides the order of frames, credit, acknowledgements and the end of the session. It does no I/O: a driver executes
+the returned effects and reports the results.
+
+Both sides send a hello, compare one digest per domain, and exchange positions where the digests differ. Then each side
+sends the events that the other lacks. Received events are proposed to the log. Once they are durable, they are
+acknowledged and their credit is returned. A session resumes by position, so any replica, any parent and any connection
+can continue where another one stopped.
+
+    inputs                               effects
+    opened, received(frame), read,   ->  Send, LogReading, Ingest, Compare, Acknowledged, Passed, Close
+    compared, ingested, advanced, tick, values_compared, value_settled
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+
+from federation.errors import InvalidWrite, PeerError
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Lane, StreamId
+from federation.rules.stream_index import SyncDebt
+from federation.state.state import State
+from federation.sync.acknowledgement import Acknowledgements
+from federation.sync.child_limits import Wait
+from federation.sync.comparison import Comparison
+from federation.sync.credit import Credit
+from federation.sync.doubts import Doubts
+from federation.sync.effects import (
+    Acknowledged,
+    Close,
+    Compare,
+    Effect,
+    Ingest,
+    Live,
+    Passed,
+    Send,
+    sends,
+)
+from federation.sync.handshake import REMOVED_EVENTS_VERSION, hello_of, refusal_of
+from federation.sync.inbox import MAX_STREAMS, Inbox
+from federation.sync.intake import Intake, lanes_of, waits_in
+from federation.sync.link_scope import LinkScope
+from federation.sync.outbox import LogReading, Outbox
+from federation.sync.peer_clock import PeerClock
+from federation.sync.phases import ALLOWED, TRANSITIONS, Phase, Step
+from federation.sync.settings import PeerRole, Settings
+from souverix.internal.v1 import event_pb2, sync_pb2
+
+#: A peer that is silent for this many of its heartbeat intervals counts as gone.
+SILENT_HEARTBEATS = 3
+
+#: After a control fact, more are expected for this time, because an operator or a rollout usually writes several.
+CONTROL_LIVE_MS = 1_000
+
+#: Frames that are handled while the two sides compare differing streams.
+HEARD_WHILE_COMPARING = frozenset(
+    {"heartbeat", "find_fork", "fork_found", "truncate", "show_run", "run_shown"}
+)
+
+#: Largest number of bytes of events that are read but wait while control events overtake them. This is about a hundred
+#: thousand events for the one parent, and little for each child, because there may be hundreds of children.
+MAX_PUT_BY_BYTES = {PeerRole.PARENT: 32 * 1024 * 1024, PeerRole.CHILD: 1024 * 1024}
+
+
+class Session:
+    """The state machine. Inputs return effects in order. `now_ms` is monotonic time, `clock` the hybrid clock."""
+
+    def __init__(self, state: State, settings: Settings) -> None:
+        self.phase = Phase.HANDSHAKE
+        self.peer = ""
+        self.peer_domain = ""
+        self.peer_replica = ""
+        self.peer_level = False
+        #: What the parent does not accept from this controller now, and why.
+        self.waits: tuple[Wait, ...] = ()
+        self._clock = PeerClock(SILENT_HEARTBEATS * settings.peer_heartbeat_ms)
+        self.last_level_ms: int | None = None
+        self._state = state
+        self._settings = settings
+        #: Which streams travel on this link.
+        self.scope = LinkScope(state, settings.domain, settings.controller, settings.peer_role)
+        self._intake = Intake(state, self.scope, settings.budget_of)
+        self._comparison = Comparison(state, self.scope.is_shared)
+        self._outbox = Outbox(
+            state,
+            self._is_sent_now,
+            settings.batch_events,
+            MAX_PUT_BY_BYTES[settings.peer_role],
+        )
+        self._reading: LogReading | None = None
+        self._credit = Credit()
+        #: Until this time the backlog leaves room for control events, because more are expected.
+        self._control_live_until_ms = 0
+        #: Events still to come of the backlog that the peer announced. At 0 the peer's place among the replays is free.
+        self._replay_events = 0
+        self._inbox = Inbox(self.scope)
+        self._acknowledgements = Acknowledgements(
+            state,
+            settings.domain,
+            self.scope,
+            self._outbox,
+            self._inbox,
+            keeps_values=settings.keeps_values,
+        )
+        self._doubts = Doubts(self.scope)
+        #: Frames that arrived during the comparison; None if none is running. The peer's credit limits their size.
+        self._kept_frames: list[sync_pb2.Frame] | None = None
+        self._last_sent_ms = 0
+        self._last_received_ms = 0
+        self._pong_ms = 0
+        self._told_level = False
+        self._greeted = False
+
+    @property
+    def peer_role(self) -> PeerRole:
+        """The peer's role as seen from this controller."""
+        return self._settings.peer_role
+
+    # Inputs.
+
+    def opened(self, now_ms: int, clock: int) -> list[Effect]:
+        """Handles an open connection. The dialling side sends the first hello."""
+        self._last_sent_ms = self._last_received_ms = now_ms
+        if self._settings.peer_role is PeerRole.PARENT:
+            return self._out([self._hello(clock)], now_ms)
+        return []
+
+    def received(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
+        """Handles a frame. A frame that is not allowed in the current phase ends the session."""
+        if self.phase is Phase.CLOSED:
+            return []
+        self._last_received_ms = now_ms
+        kind = frame.WhichOneof("kind") or "none"
+        if kind == "goodbye":
+            self._take(Step.DISMISSED)
+            said = frame.goodbye
+            return [Close(said.reason, f"the peer said: {said.message}", said.retry_after_ms)]
+        if kind not in ALLOWED[self.phase]:
+            return self._protocol_error(f"frame {kind} is out of place while {self.phase.value}")
+        if self._kept_frames is not None and kind not in HEARD_WHILE_COMPARING:
+            self._kept_frames.append(frame)
+            return []
+        try:
+            effects = self._handle(kind, frame, now_ms, clock)
+        except (PeerError, InvalidWrite) as error:
+            return self._protocol_error(str(error))
+        return self._out(effects, now_ms)
+
+    def read(self, commits: Sequence[event_pb2.Commit], now_ms: int) -> list[Effect]:
+        """Handles the commits that a `LogReading` asked for."""
+        reading, self._reading = self._reading, None
+        if reading is None or self.phase is not Phase.SYNCING:
+            return []
+        try:
+            if self._outbox.take(reading, commits):
+                self._control_live_until_ms = now_ms + CONTROL_LIVE_MS
+        except PeerError as error:
+            return self._end(Step.BROKEN, Close(sync_pb2.GOODBYE_REASON_VERSION, str(error)))
+        return self._out(self._pump(now_ms), now_ms)
+
+    def advanced(self, now_ms: int, *, tree_changed: bool = False) -> list[Effect]:
+        """Handles new commits in the log."""
+        if self.phase is not Phase.SYNCING:
+            return []
+        if self._doubts.can_be_settled(tree_changed=tree_changed):
+            message = "who wrote what the peer holds is known now; positions are compared anew"
+            return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
+        if tree_changed:
+            self._outbox.reposition()
+        return self._out(self._pump(now_ms), now_ms)
+
+    def compared(self, now_ms: int, clock: int) -> list[Effect]:
+        """Continues after the comparison: the peer only has more or fewer events of the differing streams."""
+        frames, self._kept_frames = self._kept_frames or [], None
+        if self.phase is not Phase.SYNCING:
+            return []
+        effects = self._goes_live(now_ms)
+        for frame in frames:
+            effects.extend(self.received(frame, now_ms, clock))
+        return self._out(effects, now_ms)
+
+    def ingested(self, streams: Collection[StreamId], size: int, now_ms: int) -> list[Effect]:
+        """Acknowledges the runs of an `Ingest`, which are now durable here, and returns their credit."""
+        if self.phase is Phase.CLOSED:
+            return []
+        self._doubts.note_ingested(streams)
+        self._credit.gave_back(size)
+        credit = self._intake.credit(size, now_ms)
+        return self._out(sends([*self._acknowledgements.frames(streams), credit]), now_ms)
+
+    def await_key(self, key_id: str) -> None:
+        """Ends the session once this key of this controller is known, so that the peer sends again what it signed."""
+        self._doubts.awaited_keys.add(key_id)
+
+    def shares(self, domain: str) -> bool:
+        """Tells whether the data of a domain travels on this link."""
+        return self.scope.is_shared(domain)
+
+    def hold(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
+        """Delays the acknowledgement of a telemetry event until the missing chunks that it names are settled."""
+        self._acknowledgements.withheld.hold(stream, sequence, chunks)
+
+    def value_settled(self, chunk: Hashable, now_ms: int) -> list[Effect]:
+        """Handles a chunk that is now stored here, or that the peer has lost."""
+        streams = self._acknowledgements.withheld.settle(chunk)
+        if not streams or self.phase is not Phase.SYNCING:
+            return []
+        return self._out(sends(self._acknowledgements.frames(sorted(streams))), now_ms)
+
+    def values_compared(self, now_ms: int) -> list[Effect]:
+        """Starts acknowledging telemetry.
+
+        The driver calls this after it has reported the missing chunks of all telemetry received before this session.
+        """
+        self._acknowledgements.withheld.known = True
+        if self.phase is not Phase.SYNCING:
+            return []
+        return self._out(sends(self._acknowledgements.telemetry_frames()), now_ms)
+
+    def durable_above(
+        self, domain: str, positions: Mapping[StreamId, int], now_ms: int
+    ) -> list[Effect]:
+        """Tells a child which streams of its subtree a higher level has acknowledged."""
+        if self.phase is not Phase.SYNCING or self._settings.peer_role is not PeerRole.CHILD:
+            return []
+        frames = self._acknowledgements.frames_of_level(domain, positions, self.peer_domain)
+        return self._out(sends(frames), now_ms)
+
+    def tick(self, now_ms: int, clock: int) -> list[Effect]:
+        """Handles the passing of time: closes a silent session, sends waiting frames and heartbeats."""
+        if self.phase is Phase.CLOSED:
+            return []
+        silence = now_ms - self._last_received_ms
+        if silence >= SILENT_HEARTBEATS * self._settings.peer_heartbeat_ms:
+            self._take(Step.SILENT)
+            return [
+                Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"the peer was silent for {silence} ms")
+            ]
+        effects: list[Effect] = []
+        if self.phase is Phase.SYNCING:
+            effects = [*sends(self._intake.news(now_ms)), *self._pump(now_ms)]
+        if (
+            now_ms - self._last_sent_ms >= self._settings.heartbeat_ms
+            and self.phase is not Phase.HANDSHAKE
+        ):
+            effects.append(Send(self._heartbeat(clock, now_ms)))
+        return self._out(effects, now_ms)
+
+    def level_told(self, now_ms: int, clock: int) -> list[Effect]:
+        """Tells the peer at once that this side has nothing more to send."""
+        if self.phase is not Phase.SYNCING or self._told_level or not self.is_level:
+            return []
+        heartbeat = Send(self._heartbeat(clock, now_ms))
+        return self._out([heartbeat, *self._end_if_level(now_ms)], now_ms)
+
+    def close(self, reason: int, message: str, retry_after_ms: int = 0) -> list[Effect]:
+        """Ends the session. The peer may reconnect after `retry_after_ms`."""
+        if self.phase is Phase.CLOSED:
+            return []
+        return self._end(Step.ENDED, Close(reason, message, retry_after_ms))
+
+    # Status.
+
+    @property
+    def is_level(self) -> bool:
+        """Tells whether the peer has acknowledged everything that this side holds for it."""
+        return (
+            self.phase is Phase.SYNCING
+            and self._kept_frames is None
+            and self._outbox.exhausted
+            and self._acknowledgements.cover_all_sent
+        )
+
+    @property
+    def has_given_back(self) -> bool:
+        """Tells whether this controller has received all its own events that the peer held when the session began."""
+        is_live = self.phase is Phase.SYNCING and self._kept_frames is None
+        return is_live and self._doubts.is_given_back
+
+    @property
+    def acked(self) -> Mapping[StreamId, int]:
+        """How far the peer has acknowledged each stream."""
+        return self._acknowledgements.acked
+
+    def peer_clock_ms(self, now_ms: int) -> int | None:
+        """Returns the peer's current clock in milliseconds since the epoch, or None before the first sample."""
+        return self._clock.time_ms(now_ms)
+
+    def debt(self, now_ms: int) -> SyncDebt:
+        """Returns how far the peer is behind."""
+        return self._acknowledgements.debt(now_ms)
+
+    # Frames.
+
+    def _handle(self, kind: str, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
+        if kind == "hello":
+            return self._on_hello(frame.hello, now_ms, clock)
+        if kind == "have_digests":
+            return self._on_digests(frame.have_digests)
+        if kind == "have_positions":
+            return self._on_positions(frame.have_positions, now_ms)
+        if kind == "runs":
+            return self._on_runs(frame.runs, now_ms)
+        if kind == "ack":
+            return self._on_ack(frame.ack, now_ms)
+        if kind == "credit":
+            self._credit.came_back(frame.credit.bytes)
+            self._hold_back(frame.credit, now_ms)
+            return self._pump(now_ms)
+        if kind == "heartbeat":
+            self._pong_ms = frame.heartbeat.ping_ms
+            self._clock.note(frame.heartbeat.clock, now_ms)
+            self.peer_level = frame.heartbeat.level
+            if self.peer_level:
+                self._replay_ended()
+            return self._end_if_level(now_ms)
+        return [Passed(frame)]
+
+    def _hello(self, clock: int) -> Send:
+        self._greeted = True
+        return Send(sync_pb2.Frame(hello=hello_of(self._state, self._settings, clock)))
+
+    def _on_hello(self, hello: sync_pb2.Hello, now_ms: int, clock: int) -> list[Effect]:
+        refusal = refusal_of(hello, self._settings)
+        if refusal is not None:
+            return self._end(Step.REFUSED, refusal)
+        self.peer = hello.controller
+        self.peer_domain = hello.domain
+        self.peer_replica = hello.replica
+        self.scope.peer, self.scope.peer_domain = hello.controller, hello.domain
+        self._outbox.may_lack_events = REMOVED_EVENTS_VERSION in hello.versions
+        self._credit.opened(hello.credit_bytes)
+        self._intake.opened(hello.controller)
+        self._replay_events = hello.backlog_events
+        self._clock.note(hello.clock, now_ms)
+        self._take(Step.ADMITTED)
+        effects: list[Effect] = [] if self._greeted else [self._hello(clock)]
+        effects.extend(
+            Send(sync_pb2.Frame(have_digests=page)) for page in self._comparison.digests()
+        )
+        return effects
+
+    def _on_digests(self, have: sync_pb2.HaveDigests) -> list[Effect]:
+        if not self._comparison.take_digests(have):
+            return []
+        for stream, position in self._comparison.equal_positions().items():
+            self._acknowledgements.position(stream, position)
+        self._take(Step.COMPARED)
+        return [Send(sync_pb2.Frame(have_positions=page)) for page in self._comparison.positions()]
+
+    def _on_positions(self, have: sync_pb2.HavePositions, now_ms: int) -> list[Effect]:
+        for position in have.positions:
+            stream = stream_from_message(position.stream)
+            has_room = stream in self._state.streams or len(self._outbox.sent) < MAX_STREAMS
+            if has_room and self.scope.may_hold(stream.domain):
+                self._acknowledgements.position(stream, position.sequence)
+                self._doubts.note_position(stream, position)
+        if not have.last:
+            return []
+        self._take(Step.POSITIONED)
+        if self._doubts.differing:
+            self._kept_frames = []
+            return [Compare(self._doubts.differing)]
+        return self._goes_live(now_ms)
+
+    def _goes_live(self, now_ms: int) -> list[Effect]:
+        self._outbox.reposition()
+        held = Acknowledged(self.peer_domain, self._acknowledgements.of_sent())
+        telemetry = sends(self._acknowledgements.telemetry_frames())
+        return [Live(), held, *telemetry, *self._pump(now_ms)]
+
+    def _on_runs(self, runs: sync_pb2.Runs, now_ms: int) -> list[Effect]:
+        self.peer_level = False
+        taken = self._inbox.take(runs)
+        if not taken:
+            raise PeerError("a frame of runs holds none")
+        size = sum(sum(map(len, run.events[:])) for _, run in taken)
+        self._credit.received(size)
+        accepted = self._intake.accepted(taken, now_ms)
+        for stream, run in accepted:
+            self._acknowledgements.brought(stream, run.seal.sequence)
+        self._replay_events -= sum(len(run.events) for _, run in taken)
+        if self._replay_events <= 0 or len(accepted) < len(taken):
+            self._replay_ended()
+        if not accepted:
+            return self.ingested((), size, now_ms)
+        return [Ingest([run for _, run in accepted], size)]
+
+    def _hold_back(self, credit: sync_pb2.Credit, now_ms: int) -> None:
+        """Keeps what the parent does not accept now, and sends again what it accepts again."""
+        if self._settings.peer_role is PeerRole.PARENT:
+            self.waits = waits_in(credit, now_ms)
+            self._outbox.hold_back(lanes_of(self.waits), self._acknowledgements.acked)
+
+    def _on_ack(self, ack: sync_pb2.Ack, now_ms: int) -> list[Effect]:
+        known = len(self.acked)
+        positions = self._acknowledgements.take(ack, self.peer_domain, now_ms)
+        effects: list[Effect] = [Acknowledged(ack.durable_at, positions)]
+        if len(self.acked) > known and self.peer_role is PeerRole.PARENT:
+            self._outbox.reposition()
+            effects += self._pump(now_ms)
+        return effects
+
+    # Decisions.
+
+    def _is_sent_now(self, stream: StreamId) -> bool:
+        """The other lanes of a new domain wait until the parent has taken its declaration: it may decline it."""
+        return self.scope.is_sent(stream) and (
+            self.peer_role is PeerRole.CHILD
+            or stream.lane is Lane.CONTROL
+            or self._acknowledgements.agree_on(stream.domain)
+            or stream.domain in (self.scope.link, *self.scope.above)
+        )
+
+    def _pump(self, now_ms: int) -> list[Effect]:
+        """Sends what the credit allows. Reads more of the log when nothing urgent waits."""
+        effects: list[Effect] = []
+        if self._kept_frames is not None:
+            return effects
+        credit = self._credit
+        while credit.may_send:
+            taken = self._outbox.next_frame(
+                credit.under_way_bytes, control_is_live=now_ms < self._control_live_until_ms
+            )
+            if taken is None:
+                break
+            frame, size = taken
+            credit.sent(size)
+            self._told_level = False
+            effects.append(Send(frame))
+        if self._reading is None and credit.may_send:
+            self._reading = self._outbox.next_reading()
+            if self._reading is not None:
+                effects.append(self._reading)
+        return effects
+
+    def _replay_ended(self) -> None:
+        if self._settings.admission is not None:
+            self._settings.admission.replayed(self.peer)
+
+    def _end_if_level(self, now_ms: int) -> list[Effect]:
+        if not (self.is_level and self.peer_level):
+            return []
+        self.last_level_ms = now_ms
+        if self._settings.keep_open:
+            return []
+        close = Close(sync_pb2.GOODBYE_REASON_LEVEL, "both sides are level")
+        return self._end(Step.LEVEL, close)
+
+    def _heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:
+        self._told_level = self.is_level
+        return sync_pb2.Frame(
+            heartbeat=sync_pb2.Heartbeat(
+                clock=clock, ping_ms=now_ms, pong_ms=self._pong_ms, level=self._told_level
+            )
+        )
+
+    def _protocol_error(self, message: str) -> list[Effect]:
+        return self._end(Step.BROKEN, Close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, message))
+
+    def _end(self, step: Step, close: Close) -> list[Effect]:
+        self._take(step)
+        goodbye = sync_pb2.Goodbye(
+            reason=close.reason,  # type: ignore[arg-type]
+            message=close.message,
+            retry_after_ms=close.retry_after_ms,
+        )
+        return [Send(sync_pb2.Frame(goodbye=goodbye)), close]
+
+    def _take(self, step: Step) -> None:
+        self.phase = TRANSITIONS[self.phase, step].to
+
+    def _out(self, effects: list[Effect], now_ms: int) -> list[Effect]:
+        for effect in effects:
+            if isinstance(effect, Send):
+                self._last_sent_ms = now_ms
+                break
+        return effects

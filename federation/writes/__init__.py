@@ -1,0 +1,1 @@
+"""How events are made and received: proposals, receipt, transfers and repair."""

@@ -1,0 +1,113 @@
+"""The first events of a new domain, and its conflict strategy.
+
+The parent's master writes these events into the new domain's control lane.
+
+The authority record comes first, because no event of a domain takes effect elsewhere before the domain has a place in
+the tree. The key of its controller follows. The description and the existence come last, because they depend on both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from federation.events.chain import key_id_of
+from federation.events.codec import STRATEGY_ASPECTS, Term
+from federation.events.identifiers import Key
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import authority_pb2, domain_pb2
+
+if TYPE_CHECKING:
+    from federation.state.state import State
+
+#: Drafts one event from its domain, subject, aspect and body, as `Proposal.write` does for a certain principal.
+WriteEvent = Callable[[str, str, str, Any], object]
+
+#: Term of a domain's first authority record.
+FIRST_TERM = 1
+
+#: Conflict strategy of a new domain that names none.
+DEFAULT_STRATEGY = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+
+
+def strategy_of(spec: domain_pb2.DomainSpec) -> domain_pb2.ConflictStrategy:
+    """Returns the conflict strategy of an existing domain. One without a strategy is older than strategies."""
+    return spec.conflict_strategy or domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
+
+
+class KnownStrategies:
+    """The conflict strategies in a state. Each is decoded once, so use an instance for one commit only."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._known: dict[str, domain_pb2.ConflictStrategy] = {}
+
+    def is_last_write_wins(self, domain: str, aspect: str) -> bool:
+        """Tells whether last-write-wins is known to decide the conflicts of an aspect in a domain."""
+        if aspect not in STRATEGY_ASPECTS:
+            return False
+        if domain not in self._known:
+            spec = self._state.winner(Key(domain, f"domains/{domain}", "domain_spec"))
+            self._known[domain] = strategy_of(spec.body() if spec else domain_pb2.DomainSpec())
+        return self._known[domain] == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+
+
+@dataclass(frozen=True, slots=True)
+class DomainDeclaration:
+    """The declaration of a new domain. `spec.parent` names its parent."""
+
+    domain: str
+    spec: domain_pb2.DomainSpec
+    master_of_record: str
+    level: authority_pb2.AuthorityLevel
+    #: Controller that serves the domain; empty if it has none of its own.
+    controller: str = ""
+    #: Raw Ed25519 public key of that controller, 32 bytes; empty if no key is granted now.
+    public_key: bytes = b""
+    autonomy: authority_pb2.Autonomy | None = None
+    sync: authority_pb2.SyncStrategy | None = None
+    reason: str = ""
+
+
+def declare_domain(
+    write: WriteEvent, declaration: DomainDeclaration, parent_term: Term, wall_ms: int
+) -> None:
+    """Drafts a domain's first events. `parent_term` is the term path of the parent. Raises the errors of `write`."""
+    domain = declaration.domain
+    subject = f"domains/{domain}"
+    write(
+        domain,
+        subject,
+        "authority",
+        authority_pb2.AuthorityRecord(
+            domain=domain,
+            parent=declaration.spec.parent,
+            level=declaration.level,
+            master_of_record=declaration.master_of_record,
+            term=FIRST_TERM,
+            since=(*parent_term, FIRST_TERM),
+            autonomy=declaration.autonomy,
+            sync=declaration.sync,
+            reason=declaration.reason,
+            controller=declaration.controller,
+        ),
+    )
+    if declaration.public_key:
+        write(
+            domain,
+            f"controllers/{declaration.controller}",
+            "key_grant",
+            facts_pb2.KeyGrant(
+                controller=declaration.controller,
+                domain=domain,
+                key_id=key_id_of(declaration.public_key),
+                public_key=declaration.public_key,
+            ),
+        )
+    spec = domain_pb2.DomainSpec(conflict_strategy=DEFAULT_STRATEGY)
+    spec.MergeFrom(declaration.spec)
+    write(domain, subject, "domain_spec", spec)
+    created = facts_pb2.Existence(exists=True, reason=declaration.reason)
+    created.time.FromMilliseconds(wall_ms)
+    write(domain, subject, "existence", created)

@@ -1,0 +1,264 @@
+"""Moves a node to another domain.
+
+A stream cannot write to another domain. So the common ancestor writes to both domains. For each concurrent value of the
+node, it writes one event into its own stream of the new domain. The event keeps the timestamp, the request and the
+principal. Its context has none of the old domain's event numbers, and `moved_from` names the original event. Both
+domains get the new placement with the next epoch.
+
+All events written to the new domain have the same term. Values that ranked lower in the old domain because of their
+term or weight are therefore demoted, so that they do not win in the new domain either: they are marked unconfirmed, and
+not as last-write-wins. The others keep their marks.
+
+Late writes: a controller that has not seen the move may continue to write under the old key. The controller that moved
+the node finds such writes by their offset. Events that its log received at or after its own placement event were not
+moved. It copies a late write to the new domain with a context of what the writer had seen. So the write is concurrent
+with the other values there. In the same commit it writes the old domain's placement again, so that nothing is copied
+twice. The new domain's master-of-record was not involved, so the copy is demoted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from federation.errors import NotFound, WrongState
+from federation.events.causality import Context, join
+from federation.events.codec import ASPECTS, Write, dot_to_message
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.merge import context_of
+from federation.rules.authority import AuthorityTable
+from federation.state.state import State
+from federation.writes.node_chains import chain_id_of, chains_of
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import event_pb2, facts_pb2
+
+#: Aspects that move with the node. Its placement is written anew.
+CARRIED_ASPECTS = (
+    "existence",
+    "node_spec",
+    "desired_state",
+    "drift_waiver",
+    "lifecycle",
+    "actual_state",
+    "link_state",
+    "agent_key",
+    "return_incident",
+    "dropped_reports",
+    "trust_chain",
+    "inventory",
+    "local_event",
+    "node_sbom",
+    "attestation",
+    "attestation_baseline",
+    "attestation_demand",
+)
+
+
+def common_ancestor(table: AuthorityTable, one: str, other: str) -> str:
+    """Returns the nearest domain that contains both. Raises `NotFound` if the path of one is unknown."""
+    paths = []
+    for domain in (one, other):
+        path = table.path_of(domain)
+        if path is None:
+            raise NotFound(
+                f"the way from the root to domain {domain} is not known here; ask the controller of a domain above",
+                domain=domain,
+            )
+        paths.append(path)
+    shared = [a for a, b in zip(*paths, strict=False) if a == b]
+    if not shared:
+        raise NotFound(f"domains {one} and {other} have no common ancestor", domain=other)
+    nearest: str = shared[-1]
+    return nearest
+
+
+def move_node(
+    proposal: Proposal,
+    subject: str,
+    old_domain: str,
+    new_domain: str,
+    *,
+    principal: str,
+    request_id: str = "",
+    request_digest: bytes = b"",
+    unconfirmed: bool = False,
+    reason: str = "",
+) -> facts_pb2.Placement:
+    """Drafts a move at the common ancestor and returns the new placement. Raises `NotFound` if the node has none in the
+    old domain, and `WrongState` while events of that domain wait to take effect here, or if the new domain has another
+    node with its id.
+    """
+    present = proposal.winner(Key(old_domain, subject, "placement"))
+    if present is None:
+        raise NotFound(f"no placement of {subject} in {old_domain} is known here", subject=subject)
+    if not is_settled(proposal.state, old_domain):
+        raise WrongState(
+            f"events of domain {old_domain} wait here for a key or a term; the node can be moved once they are in "
+            "effect",
+            domain=old_domain,
+        )
+    _require_no_other(proposal, subject, old_domain, new_domain)
+    for aspect in CARRIED_ASPECTS:
+        old_key = Key(old_domain, subject, aspect)
+        siblings = proposal.siblings(old_key)
+        if siblings:
+            # Values in the new domain from an earlier stay of the node are outdated. The moved values replace them.
+            seen = context_of(proposal.siblings(Key(new_domain, subject, aspect)))
+            rank = proposal.state.rank
+            best = max(rank(old_key, sibling) for sibling in siblings)
+            for sibling in siblings:
+                term, weight, _ = rank(old_key, sibling)
+                demoted = (term, weight) != (best.term, best.weight)
+                _carry(proposal, old_key, sibling, new_domain, seen, demoted=demoted)
+    placement = facts_pb2.Placement(
+        domain=new_domain,
+        epoch=present.body().epoch + 1,
+        moved_from_domain=old_domain,
+        chain_id=chain_id_of(old_domain, present),
+        reason=reason,
+    )
+    placement.time.FromMilliseconds(proposal.wall_ms)
+    for domain in (new_domain, old_domain):
+        proposal.write(
+            domain,
+            subject,
+            "placement",
+            placement,
+            principal=principal,
+            request_id=request_id,
+            request_digest=request_digest,
+            unconfirmed=unconfirmed,
+        )
+    return placement
+
+
+def _require_no_other(proposal: Proposal, subject: str, old_domain: str, new_domain: str) -> None:
+    """Raises `WrongState` if another node with this id has lived in the new domain: the two would become one."""
+    state = proposal.state
+    for chain in chains_of(state, proposal, subject, state.domains_of_subject.get(subject, ())):
+        if chain.claims and new_domain in chain.domains and old_domain not in chain.domains:
+            raise WrongState(
+                f"another node with the id of {subject} lives in domain {new_domain}, or has lived there; choose "
+                "another domain",
+                domain=new_domain,
+            )
+
+
+def moved_away(state: State, controller: str, subject: str) -> Iterator[tuple[str, Write]]:
+    """Returns the domains out of which this controller moved the node, each with the placement that says so."""
+    for domain in state.domains_of_subject.get(subject, ()):
+        placement = state.winner(Key(domain, subject, "placement"))
+        if (
+            placement is not None
+            and placement.origin.controller == controller
+            and placement.body().domain != domain
+        ):
+            yield domain, placement
+
+
+def late_writes(state: State, controller: str, subject: str) -> list[tuple[Key, Write]]:
+    """Returns writes to domains out of which this controller moved the node, if they are not copied yet."""
+    found = []
+    for domain, placement in moved_away(state, controller, subject):
+        moved_at = _offset(state, domain, Lane.CONTROL, placement)
+        for aspect in CARRIED_ASPECTS:
+            key = Key(domain, subject, aspect)
+            for sibling in state.siblings(key):
+                taken_at = _offset(state, domain, ASPECTS[aspect].lane, sibling)
+                # In the commit of the move, the mover's own writes were moved. Events received from others were not
+                # seen yet.
+                own = sibling.origin.controller == controller
+                if taken_at > moved_at or (taken_at == moved_at and not own):
+                    found.append((key, sibling))
+    return found
+
+
+def carry_late_writes(proposal: Proposal, subject: str) -> int:
+    """Drafts copies of a node's late writes in its new domain and returns their number.
+
+    Skips domains with events that wait to take effect here. The caller must try again later.
+    """
+    state, controller = proposal.state, proposal.identity.controller
+    closing = {d: w for d, w in moved_away(state, controller, subject) if is_settled(state, d)}
+    late = [
+        (key, write)
+        for key, write in late_writes(state, controller, subject)
+        if key.domain in closing
+    ]
+    for key, write in late:
+        target = closing[key.domain].body().domain
+        seen = _seen_in(proposal, key, write, target)
+        _carry(proposal, key, write, target, seen, demoted=True)
+    for domain in {key.domain for key, _ in late}:
+        placement = closing[domain]
+        proposal.write(
+            domain, subject, "placement", placement.body(), principal=placement.principal
+        )
+    return len(late)
+
+
+def is_settled(state: State, domain: str) -> bool:
+    """Tells whether all received events of a domain are in effect or quarantined."""
+    return not any(
+        held.waiting and not held.quarantine_reason
+        for stream, held in state.streams.items()
+        if stream.domain == domain
+    )
+
+
+def _carry(
+    proposal: Proposal,
+    old_key: Key,
+    write: Write,
+    new_domain: str,
+    seen: Context,
+    *,
+    demoted: bool,
+) -> None:
+    event = write.event()
+    report = (event.report_source, event.report_sequence, event.report_paid_until_ms)
+    proposal.write(
+        new_domain,
+        old_key.subject,
+        old_key.aspect,
+        getattr(event, old_key.aspect),
+        principal=write.principal,
+        request_id=write.request_id,
+        request_digest=write.request_digest,
+        unconfirmed=demoted or write.unconfirmed,
+        last_write_wins=not demoted and write.last_write_wins,
+        report=report if event.report_source else None,
+        # A timestamp cap applies only to streams of the old domain. So use the capped timestamp here.
+        stamp=proposal.state.admissions.effective_stamp(
+            old_key.domain, ASPECTS[old_key.aspect].lane, write
+        ),
+        moved_from=event_pb2.MovedFrom(
+            domain=old_key.domain,
+            dot=dot_to_message(write.dot),
+            context=[dot_to_message(d) for d in write.context],
+        ),
+        context=seen,
+    )
+
+
+def _seen_in(proposal: Proposal, old_key: Key, write: Write, new_domain: str) -> Context:
+    """Returns what the writer of a late write had seen of the new key.
+
+    These are the events that were copied from events it had seen under the old key.
+    """
+    seen = []
+    for sibling in proposal.siblings(Key(new_domain, old_key.subject, old_key.aspect)):
+        origin = sibling.event().moved_from
+        if origin.domain != old_key.domain:
+            continue
+        for known in write.context:
+            carried = (origin.dot.controller, origin.dot.incarnation)
+            if known.origin == carried and origin.dot.sequence <= known.sequence:
+                seen.append((sibling.context, sibling.dot))
+    return join(seen) if seen else ()
+
+
+def _offset(state: State, domain: str, lane: Lane, write: Write) -> int:
+    """Returns the offset in this log of the commit that holds a write."""
+    held = state.streams.get(StreamId(domain, write.origin, lane))
+    offset = held.index.offset_of(write.sequence) if held is not None else None
+    return offset if offset is not None else state.next_offset

@@ -1,0 +1,501 @@
+"""A proposal is a commit in preparation.
+
+It collects local writes and the runs received from peers.
+
+Reads go through an overlay on the committed state. The state itself changes only in `State.apply`, after the log has
+the commit.
+
+A driver opens a proposal and lets each waiting request write or receive through it. The driver takes a mark before each
+request and reverts to the mark if the request is refused. Then it builds the bytes, appends them to the log and applies
+the commit. If the append fails, it drops the proposal with its overlay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from federation.errors import InvalidWrite, WrongState
+from federation.events.causality import Context, covers
+from federation.events.chain import Signer, key_id_of, sealed_runs
+from federation.events.clock import HybridClock
+from federation.events.codec import (
+    Term,
+    Write,
+    as_write,
+    encode_event,
+    stream_from_message,
+    with_context,
+)
+from federation.events.identifiers import Identity, Key, Lane, StreamId, as_dot, as_key
+from federation.events.merge import Siblings, concurrent_writes, context_of, merge, winner_of
+from federation.rules.acceptance import GRANTING_ASPECTS
+from federation.rules.streams import ReceivedRun, own_stream
+from federation.state.deletions import seen_values
+from federation.state.state import State
+from federation.state.timestamp_caps import admission_key, admission_of, stands_above
+from federation.writes.domains import KnownStrategies
+from federation.writes.receipt import Head, Receipt, judge
+from federation.writes.run_verification import RunVerification
+from federation.writes.signing_blocked import key_not_in_force, why_barred
+from souverix.internal.v1 import event_pb2, facts_pb2
+
+#: Largest event, in bytes. An event, its run and its commit must fit into one etcd request.
+MAX_EVENT_BYTES = 256 * 1024
+
+#: A proposal takes no further request above this size. So the commit stays below the log's limit of 1 MiB, even after
+#: one more run of the largest size.
+FULL_BYTES = 448 * 1024
+
+#: Facts after which a commit takes no further request, because the next decisions depend on them.
+CLOSING_ASPECTS = GRANTING_ASPECTS | {"key_succession", "root_succession"}
+
+#: Upper estimates of what a commit holds beside its events. Per event: tags and lengths. Per run: the stream's name,
+#: numbers and the seal.
+EVENT_OVERHEAD_BYTES = 8
+RUN_OVERHEAD_BYTES = 384
+
+
+class Built(NamedTuple):
+    """A finished proposal: the bytes for the log, the message, and the decoded runs for `State.apply`."""
+
+    data: bytes
+    commit: event_pb2.Commit
+    prepared: dict[tuple[StreamId, int], ReceivedRun]
+
+
+class Mark(NamedTuple):
+    """A point to revert to."""
+
+    drafts: int
+    received: int
+    refused: int
+    size: int
+    grants: bool
+    repair: bytes = b""
+
+
+class _Drafted(NamedTuple):
+    stream: StreamId
+    write: Write
+    key: Key
+    #: The overlay's values of the key before this draft; None if there were none.
+    before: Siblings | None
+    #: True for the first draft of a request with an id. Repeats of the request are recognised by it.
+    is_first: bool
+
+
+class _Received(NamedTuple):
+    stream: StreamId
+    run: event_pb2.Run
+    #: Position of the stream in this proposal before this run; None for the first run, which follows the state.
+    before: Head | None
+
+
+class Proposal:
+    """Drafts one commit on top of `state`.
+
+    `wall_ms` is the time of this controller's clock, and `parent_ms` that of the linked parent's. Timestamps follow the
+    earlier one. So the parent need not cap each commit of a controller whose clock is ahead.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        identity: Identity,
+        clock: HybridClock,
+        signer: Signer,
+        wall_ms: int,
+        parent_ms: int | None = None,
+    ) -> None:
+        self.state = state
+        self.identity = identity
+        self.wall_ms = wall_ms
+        self._clock_ms = wall_ms if parent_ms is None else min(wall_ms, parent_ms)
+        #: Size of the commit in bytes, an upper estimate.
+        self.size = 0
+        self._origin = identity.origin
+        self._clock = clock
+        self._signer = signer
+        self._overlay: dict[Key, Siblings] = {}
+        self._drafts: list[_Drafted] = []
+        self._next: dict[StreamId, int] = {}
+        self._received: list[_Received] = []
+        self._refused: list[event_pb2.QuarantinedRun] = []
+        self._prepared: dict[tuple[StreamId, int], ReceivedRun] = {}
+        self._heads: dict[StreamId, Head] = {}
+        self._requests: dict[tuple[str, str], bytes] = {}
+        self._grants = False
+        #: Repairs the log after it was set back (see `federation.writes.repair`).
+        self.repair = event_pb2.LogRepair()
+        #: Why this controller may write nothing now; empty if it may write.
+        self.barred = why_barred(state, identity.origin, identity.domain, signer.key_id)
+        #: Terms that begin with authority records of this commit. Later writes of the commit have seen them.
+        self._terms: dict[str, Term] = {}
+        self._strategies = KnownStrategies(state)
+
+    # Reading through the overlay.
+
+    @property
+    def empty(self) -> bool:
+        """Tells whether there is nothing to append."""
+        return not (self._drafts or self._received or self._refused or self.repair.ByteSize())
+
+    @property
+    def full(self) -> bool:
+        """Tells whether further requests should wait for the next commit.
+
+        This is so if the commit is large, or if it holds a grant or a truncation: later decisions depend on these, and
+        reads through the overlay do not show them.
+        """
+        return self.size >= FULL_BYTES or self._grants or bool(self.repair.truncations)
+
+    def close(self) -> None:
+        """Makes the proposal `full`, because later decisions depend on what it has received."""
+        self._grants = True
+
+    def siblings(self, key: Key) -> Siblings:
+        """Returns the concurrent values of a key, including this commit's local writes."""
+        held = self._overlay.get(key)
+        return held if held is not None else self.state.siblings(key)
+
+    def winner(self, key: Key) -> Write | None:
+        """Returns the winning write of a key, including this commit's local writes, or None."""
+        held = self.siblings(key)
+        if not held:
+            return None
+        return held[0] if len(held) == 1 else winner_of(key, held, self.state.rank)
+
+    def earlier_request(self, principal: str, request_id: str) -> bytes | None:
+        """Returns the digest of the request with this id, from this commit or remembered, or None for a new one."""
+        request = (principal, request_id)
+        return self._requests.get(request, self.state.requests.earlier(request))
+
+    def drafts_since(self, mark: Mark) -> list[tuple[StreamId, Write]]:
+        """Returns the local writes drafted after a mark, in order."""
+        return [(drafted.stream, drafted.write) for drafted in self._drafts[mark.drafts :]]
+
+    def replaced_since(self, mark: Mark) -> dict[Key, Siblings]:
+        """Returns the keys that were written after a mark, in order, each with its values at the mark."""
+        held: dict[Key, Siblings] = {}
+        for each in self._drafts[mark.drafts :]:
+            held.setdefault(each.key, each.before or self.state.siblings(each.key))
+        return held
+
+    # Local writes.
+
+    def write(
+        self,
+        domain: str,
+        subject: str,
+        aspect: str,
+        body: Any,
+        *,
+        principal: str,
+        request_id: str = "",
+        request_digest: bytes = b"",
+        unconfirmed: bool = False,
+        report: tuple[str, int, int] | None = None,
+        moved_from: event_pb2.MovedFrom | None = None,
+        stamp: int | None = None,
+        context: Context | None = None,
+        last_write_wins: bool | None = None,
+    ) -> Write:
+        """Drafts one event, which replaces all current values of its key, and returns the write.
+
+        `report` is (source, number) of a node's report. An event moved from another domain keeps its `stamp`. It has
+        seen nothing of the old domain; `context` says what it has seen in the new one. `last_write_wins` is given for
+        an event that stands for an earlier one; others are marked by the domain's committed conflict strategy.
+
+        Raises `KeyNotInForce` if this controller may sign nothing now, `WrongState` if the signing key changes with
+        this commit, and `InvalidWrite` if the event is larger than `MAX_EVENT_BYTES`.
+        """
+        if self.barred:
+            raise key_not_in_force(self.barred)
+        if self._changes_key:
+            raise WrongState(
+                "the signing key changes with this commit, and nothing may follow in it; retry"
+            )
+        key = as_key((domain, subject, aspect))
+        stream = own_stream(domain, self._origin, aspect)
+        held: Siblings = self.siblings(key) if aspect != "audit" else ()
+        seen = context_of(held) if context is None else context
+        resolves = self._resolved(key, held, seen) if len(held) > 1 else ()
+        sequence = self._next.get(stream) or self.state.received(stream) + 1
+        term = self._terms.get(domain) or self.state.authority.term_of(domain)
+        if stamp is None:
+            stamp = self._clock.tick(self._clock_ms)
+        if last_write_wins is None:
+            last_write_wins = self._strategies.is_last_write_wins(domain, aspect)
+        is_deletion = aspect == "existence" and not body.exists
+        raw = encode_event(
+            self._origin,
+            subject,
+            aspect,
+            body,
+            stamp=stamp,
+            context=seen,
+            term=term,
+            request_id=request_id,
+            principal=principal,
+            unconfirmed=unconfirmed,
+            resolves=resolves,
+            report=report,
+            moved_from=moved_from,
+            request_digest=request_digest,
+            deletes=seen_values(self, domain, subject) if is_deletion else None,
+            last_write_wins=last_write_wins,
+            is_master=self.state.authority.is_decided_by(self._origin.controller, domain),
+        )
+        if len(raw) > MAX_EVENT_BYTES:
+            raise InvalidWrite(
+                f"the {aspect} of {subject} is {len(raw)} bytes as an event; at most {MAX_EVENT_BYTES} are allowed: "
+                "keep blobs outside (content-addressed), or split them"
+            )
+        write = as_write(
+            (
+                self._origin,
+                sequence,
+                stamp,
+                subject,
+                aspect,
+                seen,
+                term,
+                request_id,
+                principal,
+                unconfirmed,
+                resolves,
+                raw,
+                request_digest,
+            )
+        )
+        self._put(_Drafted(stream, write, key, self._overlay.get(key), self._is_first(write)))
+        self._overlay[key] = merge(held, write) if held else (write,)
+        if stream.lane is Lane.CONTROL:
+            self._note_control(domain, aspect, body)
+        return write
+
+    def _is_first(self, write: Write) -> bool:
+        """Tells whether a write is the first one of a request with an id."""
+        request = (write.principal, write.request_id)
+        return bool(write.request_id) and request not in self._requests
+
+    def _put(self, drafted: _Drafted) -> None:
+        """Adds a draft to its stream."""
+        stream, write = drafted.stream, drafted.write
+        if drafted.is_first:
+            self._requests[(write.principal, write.request_id)] = write.request_digest
+        self.size += len(write.raw) + EVENT_OVERHEAD_BYTES
+        if stream not in self._next:
+            self.size += RUN_OVERHEAD_BYTES
+        self._next[stream] = write.sequence + 1
+        self._drafts.append(drafted)
+
+    def _note_control(self, domain: str, aspect: str, body: Any) -> None:
+        """Remembers facts that later decisions depend on, some of them in this same commit."""
+        self._grants = self._grants or aspect in CLOSING_ASPECTS
+        if aspect == "authority":
+            self._terms[domain] = (*self.state.authority.term_of(body.parent), body.term)
+        elif aspect == "genesis":
+            self._terms[domain] = (body.authority.term,)
+
+    def succeed(self, public_key: bytes, *, principal: str) -> Write:
+        """Drafts the change to another signing key, which is the last event of its commit, and returns the write. The
+        new key signs from the next commit on, once the caller has replaced the signer.
+        """
+        origin, domain = self._origin, self.identity.domain
+        own = own_stream(domain, origin, "key_succession")
+        succession = facts_pb2.KeySuccession(
+            controller=origin.controller,
+            domain=domain,
+            incarnation=origin.incarnation,
+            old_key_id=self._signer.key_id,
+            key_id=key_id_of(public_key),
+            public_key=public_key,
+        )
+        last = {s: held.received for s, held in self.state.streams.items() if s.origin == origin}
+        last |= {stream: following - 1 for stream, following in self._next.items()}
+        last[own] = last.get(own, 0) + 1
+        for stream, sequence in sorted(last.items()):
+            if self.state.authority.is_within(stream.domain, domain):
+                succession.ends.add(
+                    domain=stream.domain,
+                    incarnation=origin.incarnation,
+                    lane=int(stream.lane),
+                    last_sequence=sequence,
+                )
+        return self.write(
+            domain,
+            f"controllers/{origin.controller}",
+            "key_succession",
+            succession,
+            principal=principal,
+        )
+
+    def _resolved(self, key: Key, held: Siblings, seen: Context) -> Context:
+        """Returns the conflicting writes that a write resolves: none unless it has seen all concurrent values."""
+        if not all(covers(seen, sibling.dot) for sibling in held):
+            return ()
+        return tuple(sorted(w.dot for w in concurrent_writes(key, held, self.state.rank)))
+
+    # Repair of a log that was set back.
+
+    def head_of(self, stream: StreamId) -> Head:
+        """Returns the position of a stream, including the runs that this commit received."""
+        held = self._heads.get(stream)
+        return held or Head(self.state.received(stream), self.state.chain_hash(stream))
+
+    def reappend(
+        self, stream: StreamId, lost: Write, common: int, *, follows_its_own: bool
+    ) -> None:
+        """Drafts an event again whose stream, one of this controller's, was truncated after event `common`.
+
+        The event keeps its timestamp, term and request. Its context no longer includes the events after `common` in the
+        old stream. With `follows_its_own`, it includes the events that were appended again before it instead. For this,
+        all events must be appended again before anything else is written. Raises `KeyNotInForce`.
+        """
+        if self.barred:
+            raise key_not_in_force(self.barred)
+        key = as_key((stream.domain, lost.subject, lost.aspect))
+        own = own_stream(stream.domain, self._origin, lost.aspect)
+        held = self.siblings(key) if lost.aspect != "audit" else ()
+        seen = {d.origin: d.sequence for d in lost.context}
+        if seen.get(lost.origin, 0) > common:
+            seen[lost.origin] = common
+            again = max((s.sequence for s in held if s.origin == self._origin), default=0)
+            if again and follows_its_own:
+                seen[self._origin] = again
+        context = tuple(sorted(as_dot(entry) for entry in seen.items() if entry[1]))
+        sequence = self._next.get(own) or self.state.received(own) + 1
+        resolves = self._resolved(key, held, context) if len(held) > 1 else ()
+        raw = with_context(lost.raw, self._origin, context, resolves)
+        write = lost._replace(
+            origin=self._origin, sequence=sequence, context=context, resolves=resolves, raw=raw
+        )
+        self._put(_Drafted(own, write, key, self._overlay.get(key), self._is_first(write)))
+        self._overlay[key] = merge(held, write) if held else (write,)
+        self._grants = self._grants or lost.aspect in CLOSING_ASPECTS
+
+    def mark(self) -> Mark:
+        """Returns a point to revert to if a request is refused after it drafted or received something."""
+        return Mark(
+            len(self._drafts),
+            len(self._received),
+            len(self._refused),
+            self.size,
+            self._grants,
+            self.repair.SerializeToString(),
+        )
+
+    def revert(self, mark: Mark) -> None:
+        """Drops everything drafted and received since the mark."""
+        for stream, write, key, before, is_first in reversed(self._drafts[mark.drafts :]):
+            self._next[stream] = write.sequence
+            if write.aspect in ("authority", "genesis"):
+                self._terms.pop(key.domain, None)
+            if is_first:
+                del self._requests[(write.principal, write.request_id)]
+            if before is None:
+                del self._overlay[key]
+            else:
+                self._overlay[key] = before
+        for stream, run, head in reversed(self._received[mark.received :]):
+            del self._prepared[(stream, run.first_sequence)]
+            if head is None:
+                del self._heads[stream]
+            else:
+                self._heads[stream] = head
+        del self._drafts[mark.drafts :]
+        del self._received[mark.received :]
+        del self._refused[mark.refused :]
+        self.size = mark.size
+        self._grants = mark.grants
+        self.repair = event_pb2.LogRepair.FromString(mark.repair)
+
+    # Receipt.
+
+    def receive(
+        self, peer: str, run: event_pb2.Run, findings: RunVerification | None = None
+    ) -> Receipt:
+        """Takes in what is new of a run from a peer, and returns the outcome. `findings` is an earlier verification of
+        the run; it saves work if it still applies. Raises `InvalidWrite` if the run is malformed or too large.
+        """
+        stream = stream_from_message(run.stream)
+        before, head = self._heads.get(stream), self.head_of(stream)
+        receipt, run, reason, writes, verified = judge(
+            peer, self._origin, stream, run, head, self.state, findings
+        )
+        if receipt is Receipt.QUARANTINED:
+            self._keep_evidence(peer, run, reason)
+        if receipt is not Receipt.TAKEN:
+            return receipt
+        self._heads[stream] = Head(run.seal.sequence, run.seal.chain_hash)
+        self._received.append(_Received(stream, run, before))
+        self._prepared[(stream, run.first_sequence)] = ReceivedRun(run.seal, writes, verified)
+        self.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
+        self._observe_stamps(stream, run, writes)
+        return receipt
+
+    def _keep_evidence(self, peer: str, run: event_pb2.Run, reason: str) -> None:
+        evidence = event_pb2.QuarantinedRun(run=run, reason=reason, peer=peer)
+        if self.state.evidence.wants(run) and evidence not in self._refused:
+            self._refused.append(evidence)
+            self.size += evidence.ByteSize() + EVENT_OVERHEAD_BYTES
+
+    def _observe_stamps(
+        self, stream: StreamId, run: event_pb2.Run, writes: Sequence[Write | None]
+    ) -> None:
+        """Advances the clock to plausible timestamps, and caps those from the future if the origin is below."""
+        highest = max([w[2] for w in writes if w is not None], default=0)
+        if not self._clock.is_from_future(highest, self._clock_ms):
+            self._clock.observe(highest, self._clock_ms)
+            return
+        if not self._stands_above(stream) or self.barred or self._changes_key:
+            return
+        ahead = [
+            w.sequence
+            for w in writes
+            if w is not None and self._clock.is_from_future(w.stamp, self._clock_ms)
+        ]
+        record = admission_of(stream, ahead, run.seal.chain_hash, self._clock.tick(self._clock_ms))
+        principal = f"controller:{self.identity.controller}"
+        self.write(*admission_key(stream.domain, record), record, principal=principal)
+
+    @property
+    def _changes_key(self) -> bool:
+        return bool(self._drafts) and self._drafts[-1].write.aspect == "key_succession"
+
+    def _stands_above(self, stream: StreamId) -> bool:
+        state = self.state
+        served = state.keys.domain_of(stream.origin.controller)
+        return stands_above(state.authority, self.identity.domain, served, stream)
+
+    # The commit.
+
+    def build(self, commit_id: bytes, replica: str, fencing_token: int) -> Built:
+        """Signs the drafts and builds the commit for `state.next_offset`."""
+        by_stream: dict[StreamId, list[Write]] = {}
+        for drafted in self._drafts:
+            by_stream.setdefault(drafted.stream, []).append(drafted.write)
+        prepared = dict(self._prepared)
+        own_runs = []
+        for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):
+            for run, sealed in sealed_runs(
+                self._signer, stream, self.state.chain_hash(stream), writes
+            ):
+                own_runs.append(run)
+                prepared[(stream, run.first_sequence)] = ReceivedRun(
+                    run.seal, sealed, verified=True
+                )
+        commit = event_pb2.Commit(
+            commit_id=commit_id,
+            offset=self.state.next_offset,
+            time_ms=self.wall_ms,
+            replica=replica,
+            fencing_token=fencing_token,
+            runs=[*(received.run for received in self._received), *own_runs],
+            quarantined=self._refused,
+            clock=self._clock.read(self._clock_ms),
+            repair=self.repair if self.repair.ByteSize() else None,
+        )
+        return Built(commit.SerializeToString(), commit, prepared)

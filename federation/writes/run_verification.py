@@ -1,0 +1,81 @@
+"""Verifies a peer's run before its turn in the log: hash chain, seal and decoding.
+
+This is most of the work of a receipt.
+
+A driver verifies runs while the log is busy with the previous commit. `Proposal.receive` uses the result if the stream
+still has the same chain hash. Otherwise it verifies the run itself. The decision on the run is in
+`federation.writes.receipt`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from federation.errors import InvalidWrite
+from federation.events.chain import extend, lacks_events
+from federation.events.codec import EventDecoder, Write, stream_from_message
+from federation.events.identifiers import StreamId
+from federation.rules.keys import KeyRing
+from federation.state.state import State
+from souverix.internal.v1 import event_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class RunVerification:
+    """The result of verifying one run."""
+
+    run: event_pb2.Run
+    #: The chain hash that the events were expected to follow.
+    follows: bytes
+    chain_is_good: bool
+    #: True if a key known at that time signed the run. False if the seal is invalid or its key was unknown.
+    seal_is_good: bool
+    #: The decoded events; None if one of them is invalid.
+    writes: list[Write | None] | None
+    #: False if old events were removed from the run. Then the hash chain proves nothing.
+    is_whole: bool = True
+
+
+def examine(
+    stream: StreamId, run: event_pb2.Run, follows: bytes, keys: KeyRing, decoder: EventDecoder
+) -> RunVerification:
+    """Verifies a run of `stream` whose events must follow the chain hash `follows`."""
+    events = run.events[:]
+    is_whole = extend(follows, events) == run.seal.chain_hash
+    if not is_whole and not lacks_events(run):
+        return RunVerification(run, follows, chain_is_good=False, seal_is_good=False, writes=None)
+    return RunVerification(
+        run,
+        follows,
+        chain_is_good=True,
+        seal_is_good=keys.seal_is_good(stream, run.seal),
+        writes=decoded(stream, run, events, decoder),
+        is_whole=is_whole,
+    )
+
+
+def decoded(
+    stream: StreamId, run: event_pb2.Run, events: Sequence[bytes], decoder: EventDecoder
+) -> list[Write | None] | None:
+    """Decodes the events of a run. Returns None if one of them is invalid."""
+    try:
+        return decoder.decode_run(stream, run, events)
+    except InvalidWrite:
+        return None
+
+
+class Examiner:
+    """Verifies the runs of one peer, in the order in which they arrive."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        #: For each stream, the chain hash of the last run that arrived.
+        self._heads: dict[StreamId, bytes] = {}
+
+    def examine(self, run: event_pb2.Run) -> RunVerification:
+        """Verifies a run before the journal receives it. The runs before it may still be on their way to the log."""
+        stream = stream_from_message(run.stream)
+        follows = self._heads.get(stream) or self._state.chain_hash(stream)
+        self._heads[stream] = run.seal.chain_hash
+        return examine(stream, run, follows, self._state.keys, self._state.decoder)

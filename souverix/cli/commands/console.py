@@ -1,0 +1,136 @@
+"""Starts the console, which shows the fleet in a browser, or signs in at a shared one."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from souverix.cli.errors import BadInput
+from souverix.cli.session import Session, ShowingVerbs
+from souverix.client import AsyncClient, Context
+from souverix.console.settings import is_private
+from souverix.settings.options import option
+from souverix.trust.certificate_tokens import sign_token
+from souverix.trust.files import TrustFiles
+from souverix.v1 import controller_pb2
+
+#: Open pages keep a connection. It is cut after this time when the console ends.
+GRACE_S = 1
+
+_NO_ANSWER = "check the address; if its certificate is of your own authority, name the file of roots in SSL_CERT_FILE"
+
+
+console = ShowingVerbs(
+    "console",
+    help="Show the fleet in a browser.\n\n"
+    "\b\nsouverixctl console\nsouverixctl console login https://console.example.net",
+)
+
+
+@console.command("run")
+@option(
+    "--port N",
+    "Port on this host, to which only this host can connect. Default: a free one.",
+    type=click.IntRange(0, 65535),
+    default=0,
+)
+def run(session: Session, port: int) -> None:
+    """Run a console for yourself, until interrupted. Open the address that is printed.
+
+    The console has your rights, and does everything in your name. Its address contains a key: do not pass it on.
+
+    \b
+    souverixctl console
+    """
+    context = session.connection.context
+    try:
+        listener = socket.create_server(("127.0.0.1", port))
+    except OSError as error:
+        raise BadInput(
+            f"port {port} cannot be used: {error.strerror}", "give another --port"
+        ) from error
+    # Accepted connections inherit this. Otherwise, a browser waits 40 ms for the end of each file.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    key = secrets.token_urlsafe(24)
+    session.output.line(f"http://127.0.0.1:{listener.getsockname()[1]}/?key={key}")
+    with listener:
+        asyncio.run(_serve(context, key, listener))
+
+
+async def _serve(context: Context, key: str, listener: socket.socket) -> None:
+    with _console_installed():
+        import uvicorn
+
+        from souverix.console.app import Console, Renderer
+        from souverix.console.doors import KeyDoor, application
+    async with AsyncClient(context) as client:
+        renderer = Renderer()
+        door = KeyDoor(Console(client, renderer), renderer, key)
+        config = uvicorn.Config(
+            application(door), log_level="warning", timeout_graceful_shutdown=GRACE_S
+        )
+        await uvicorn.Server(config).serve(sockets=[listener])
+
+
+@console.command("login")
+@click.argument("url")
+def login(session: Session, url: str) -> None:
+    """Sign in at a shared console with your certificate. Open the address that is printed, within a minute.
+
+    The console gets a token with your rights for an hour, and not your key. --server must name a controller of the
+    domain that the console shows.
+
+    \b
+    souverixctl console login https://console.example.net
+    """
+    context = session.connection.context
+    if context.tls:
+        files = TrustFiles.in_directory(Path(context.tls))
+    elif context.cert:
+        files = TrustFiles(Path(context.cert), Path(context.key), Path(context.ca))
+    else:
+        raise BadInput("this needs your certificate", "give it with --tls")
+    if not is_private(url):
+        raise BadInput(f"{url} is not an address https://…", "give the address of the console")
+    status = session.connection.call(controller_pb2.GetStatusRequest())
+    token = sign_token(files.read(), status.domain, datetime.now(UTC))
+    url = url.rstrip("/")
+    session.output.line(f"{url}/enter?code={_hand_over(url, token)}")
+
+
+def _hand_over(url: str, token: str) -> str:
+    """Gives a token to a shared console, and returns the code for the browser. Raises BadInput."""
+    with _console_installed():
+        import httpx
+    trusted = ssl.create_default_context()
+    headers = {"Authorization": f"Bearer {token}"}
+    try:
+        answer = httpx.post(f"{url}/hand-over", headers=headers, verify=trusted)
+    except (httpx.HTTPError, httpx.InvalidURL) as error:
+        raise BadInput(f"{url} does not answer: {error}", _NO_ANSWER) from error
+    if not answer.is_success:
+        raise BadInput(
+            f"{url} refuses: {answer.text:.500}",
+            "--server must name a controller of the domain that the console shows, and the console must reach it",
+        )
+    return answer.text
+
+
+@contextmanager
+def _console_installed() -> Iterator[None]:
+    """Explains imports that fail. Raises BadInput."""
+    try:
+        yield
+    except ImportError as error:
+        raise BadInput(
+            f"the console is not installed: {error}",
+            "install it with: pip install 'souverix-control-plane[console]'",
+        ) from error

@@ -1,0 +1,203 @@
+"""Reads and writes resources in the files of a directory (docs/fleet-files.md)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+from typing import Any
+
+from google.protobuf.field_mask_pb2 import FieldMask
+
+from souverix.cli import options
+from souverix.cli.commands.federation.domains import DOMAINS
+from souverix.cli.commands.fleet.artifacts import ARTIFACTS
+from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.commands.fleet.policies import POLICIES
+from souverix.cli.commands.fleet.relationships import RELATIONSHIPS
+from souverix.cli.commands.fleet.rollouts import ROLLOUTS
+from souverix.cli.commands.trust.access import BINDINGS
+from souverix.cli.documents import parse_into, placed, read_documents
+from souverix.cli.errors import BadInput, CtlError
+from souverix.cli.output.describe import whole_numbers
+from souverix.cli.output.output import as_document
+from souverix.cli.resources import Resource
+
+#: The kinds of resources in files, by their fields. Those that others need come first. Role bindings are last, because
+#: they can take away the caller's own role.
+KINDS = {
+    kind.field: kind
+    for kind in (DOMAINS, ARTIFACTS, POLICIES, NODES, RELATIONSHIPS, ROLLOUTS, BINDINGS)
+}
+
+#: The label that names the owner of a resource.
+OWNER_LABEL = "souverix/owner"
+
+#: The endings of files that are read.
+ENDINGS = (".yaml", ".yml", ".json")
+
+#: Fields that controllers compute inside of what clients write.
+COMPUTED = "config_hash"
+
+
+@dataclass(frozen=True)
+class Declaration:
+    """One resource in a file."""
+
+    kind: Resource
+    #: The resource, with the fields that the file mentions.
+    resource: Any
+    #: The paths of these fields, without those that clients cannot write.
+    mentioned: FieldMask
+    #: File and document, for messages.
+    where: str
+
+    def applied_to(self, present: Any) -> Any:
+        """Returns the present resource, or a new one if it is None, with the fields that the file mentions."""
+        changed = self.kind.message(name=self.resource.name)
+        if present is not None:
+            changed.CopyFrom(present)
+        self.mentioned.MergeMessage(
+            self.resource, changed, replace_message_field=True, replace_repeated_field=True
+        )
+        return changed
+
+
+def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
+    """Returns the owner that the files below a path name, or an empty text, and the resources, in the order in which
+    they can be created. Raises BadInput and FilesUnusable.
+    """
+    if not path.exists():
+        raise BadInput(f"{path} does not exist", "write it with: souverixctl export DIR")
+    owners: dict[str, str] = {}
+    found: dict[str, Declaration] = {}
+    for file in _files_below(path):
+        for where, document in read_documents(str(file), _refuse_secret):
+            with placed(where):
+                if set(document) == {"owner"}:
+                    owners[_owner(document["owner"])] = where
+                    continue
+                declared = _declaration(document, where)
+                other = found.setdefault(declared.resource.name, declared)
+                if other is not declared:
+                    raise BadInput(
+                        f"{declared.resource.name} is also in {other.where}", "remove one of them"
+                    )
+    if len(owners) > 1:
+        raise BadInput(
+            f"the files name several owners: {', '.join(f'{o} ({w})' for o, w in owners.items())}",
+            "name one owner, or apply the directories of each owner separately",
+        )
+    if not found:
+        raise BadInput(f"{path} contains no resources", "write some with: souverixctl export DIR")
+    return next(iter(owners), ""), _in_order(found)
+
+
+def file_of(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
+    """Returns the file of a resource below the directory of an export, and its document. Raises CtlError."""
+    home = getattr(resource, "domain", resource.id)
+    collection = resource.name.split("/")[-2]
+    path = Path(home, "domain" if kind is DOMAINS else f"{collection}/{resource.id}")
+    if path.is_absolute() or ".." in path.parts:
+        raise CtlError(f"the controller sent a name that is not valid: {resource.name}")
+    unowned = kind.message()
+    unowned.CopyFrom(resource)
+    if OWNER_LABEL in unowned.spec.labels:
+        del unowned.spec.labels[OWNER_LABEL]
+    content = {
+        # Maps have no order of their own.
+        part: json.loads(json.dumps(value, sort_keys=True))
+        for part, value in declared_fields(kind, unowned).items()
+    }
+    return path.with_suffix(".yaml"), {kind.field: {"name": resource.name} | content}
+
+
+def declared_fields(kind: Resource, resource: Any) -> dict[str, Any]:
+    """Returns the fields of a resource that files contain, without those that controllers compute."""
+    declared = kind.message()
+    FieldMask(paths=_parts(kind)).MergeMessage(resource, declared)
+    for target in (
+        getattr(declared, "desired_state", None),
+        getattr(declared.spec, "target", None),
+    ):
+        if target is not None and target.config_hash:
+            target.ClearField(COMPUTED)
+    return {part: value for part, value in whole_numbers(as_document(declared)).items() if value}
+
+
+def _parts(kind: Resource) -> Sequence[str]:
+    """Returns the fields that files contain beside the name. The name of a node does not contain its domain."""
+    return ("domain", *kind.writable) if kind is NODES else kind.writable
+
+
+def _files_below(path: Path) -> Iterator[Path]:
+    """Yields the files to read, in a stable order. Hidden directories, such as .github, are left out."""
+    if path.is_file():
+        yield path
+    for file in sorted(path.rglob("*")):
+        hidden = any(part.startswith(".") for part in file.relative_to(path).parts)
+        if file.suffix in ENDINGS and not hidden:
+            yield file
+
+
+def _refuse_secret(text: str, names: tuple[str, ...]) -> str:
+    raise BadInput(
+        f"{'.'.join(names)} is a secret in clear text, which does not belong into a repository",
+        "encrypt it with `souverixctl set desired-state NODE --secret KEY=FILE`, then export the node",
+    )
+
+
+def _owner(name: Any) -> str:
+    if not isinstance(name, str) or not name:
+        raise BadInput("owner is no name", "write it like `owner: network-team`")
+    return name
+
+
+def _declaration(document: Mapping[str, Any], where: str) -> Declaration:
+    """Reads a resource in the form of `get … -o yaml`. Raises BadInput."""
+    field, content = next(iter(document.items()), ("", None))
+    kind = KINDS.get(field)
+    if len(document) != 1 or kind is None or not isinstance(content, dict):
+        raise BadInput(
+            f"the document has the fields {', '.join(document) or 'none'}",
+            f"write one resource below one of these fields: {', '.join(KINDS)}",
+        )
+    resource = kind.message()
+    parse_into(content, resource, field)
+    with placed(f"{field}.name"):
+        resource.name = options.full_name(kind.names, resource.name, kind.listed_by)
+    paths = _mentioned(content, kind.message.DESCRIPTOR)
+    mentioned = FieldMask(paths=[p for p in paths if p.partition(".")[0] in _parts(kind)])
+    return Declaration(kind, resource, mentioned, where)
+
+
+def _mentioned(content: Mapping[str, Any], message: Any) -> Iterator[str]:
+    """Yields the paths of the fields that a document mentions. A list, a map or a configuration is one value."""
+    for name, value in content.items():
+        field = next(each for each in message.fields if name in (each.name, each.json_name))
+        below = field.message_type
+        has_fields = below is not None and below.file.package != "google.protobuf"
+        if value and has_fields and not field.is_repeated:
+            yield from (f"{field.name}.{path}" for path in _mentioned(value, below))
+        elif field.name != COMPUTED:
+            yield field.name
+
+
+def _in_order(found: Mapping[str, Declaration]) -> list[Declaration]:
+    """Returns the resources in the order of their kinds, and domains below their parents. Raises BadInput."""
+    above = {
+        name: [f"domains/{declared.resource.spec.parent}"]
+        for name, declared in found.items()
+        if declared.kind is DOMAINS
+    }
+    try:
+        domains = [name for name in TopologicalSorter(above).static_order() if name in found]
+    except CycleError as error:
+        places = {found[name].where: name for name in error.args[1]}
+        told = ", ".join(f"{name} ({where})" for where, name in places.items())
+        raise BadInput(f"domains are below each other: {told}") from error
+    kinds = list(KINDS.values())
+    others = [each for each in found.values() if each.kind is not DOMAINS]
+    return [found[name] for name in domains] + sorted(others, key=lambda d: kinds.index(d.kind))

@@ -1,0 +1,1 @@
+"""Commands about domains, controllers and their logs."""

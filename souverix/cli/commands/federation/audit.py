@@ -1,0 +1,301 @@
+"""The audit log: list, watch, export, verify.
+
+The controller verifies its own log. Exports are verified here, by `souverix.formats.bundle.audit`. If a verification
+finds an error, the run ends with its own exit code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from souverix.cli import options, verbs
+from souverix.cli.commands.federation.bundle import fetch_export, read_public_key
+from souverix.cli.commands.federation.bundle_inspection import chain_in_words, not_intact
+from souverix.cli.commands.federation.peers import STREAM
+from souverix.cli.errors import BadInput, CtlError, NotIntact
+from souverix.cli.options import FILE
+from souverix.cli.output.describe import counted
+from souverix.cli.output.output import as_document
+from souverix.cli.output.times import show_exact
+from souverix.cli.requests import fill, send_list, send_watch
+from souverix.cli.results import Columns, coloured, columns_of, exact_time, present, show_table
+from souverix.cli.session import Session, Verbs
+from souverix.formats.bundle.audit import AuditReport, Standing, StreamReport, verify_audit
+from souverix.formats.bundle.errors import BundleRefused
+from souverix.formats.bundle.root_chain import root_keys
+from souverix.settings.options import option
+from souverix.v1 import audit_pb2, controller_pb2
+
+
+def _action(entry: audit_pb2.AuditEntry) -> str:
+    """Returns the name of a method without its package. Other actions stay unchanged."""
+    service_name, slash, method = entry.record.action.rpartition("/")
+    return f"{service_name.rpartition('.')[2]}{slash}{method}"
+
+
+def _reason(entry: audit_pb2.AuditEntry) -> str:
+    record = entry.record
+    more = f" (x{record.suppressed_count})" if record.suppressed_count > 1 else ""
+    return f"{record.reason or record.message}{more}"
+
+
+COLUMNS: Columns = {
+    "AGE": "time",
+    "WHO": "record.principal",
+    "ACTION": _action,
+    **columns_of("record.resource", "record.outcome"),
+    "REASON": _reason,
+    "FROM": "record.source",
+    "DOMAIN": "domain",
+    "AT": lambda entry: f"{entry.controller}:{entry.sequence}",
+}
+#: What a watch shows of an entry.
+WATCHED: Columns = {**COLUMNS, "AGE": exact_time("time")}
+VERDICTS: Columns = {
+    "VERDICT": lambda verdict: coloured("intact" if verdict.intact else "faulty"),
+    **STREAM,
+    "EVENTS": "events",
+    "REMOVED": "removed_events",
+    "CHECKPOINTS": "seals",
+    "ERROR": "fault",
+}
+
+_WORDS = {
+    Standing.PROVED: "intact",
+    Standing.VOID_AT_END: "void at end",
+    Standing.UNPROVED: "unproved",
+    Standing.BROKEN: "faulty",
+}
+
+
+def _origin(report: StreamReport) -> str:
+    return f"{report.stream.origin.controller}#{report.stream.origin.incarnation}"
+
+
+EXPORT_COLUMNS: Columns = {
+    "VERDICT": lambda report: coloured(_WORDS[report.standing]),
+    "DOMAIN": lambda report: report.stream.domain,
+    "ORIGIN": _origin,
+    "LANE": lambda report: report.stream.lane.name.lower(),
+    "PROVED": lambda report: f"1 to {report.proved}" if report.proved else "nothing",
+    "EVENTS": lambda report: str(report.events),
+    "CHECKPOINTS": lambda report: str(report.seals),
+    "REASON": lambda report: f"{report.reason}, {report.where}" if report.reason else "",
+}
+
+group = Verbs(
+    "audit",
+    help="Who did what, from where, and with which result. The log is signed and hash-chained.\n\n"
+    "\b\n"
+    "souverixctl audit list --by user:alice --limit 20\n"
+    "souverixctl audit verify",
+)
+
+
+@group.command("list")
+@options.domain_option
+@option("--by KIND:NAME", "Only entries of this principal, such as user:alice.", "principal")
+@option("--resource NAME", "Only entries about this resource, such as nodes/n1.")
+@option(
+    "--outcome", "Only entries with this outcome.", type=options.EnumChoice(audit_pb2.AuditOutcome)
+)
+@option(
+    "--reason CONSTANT",
+    "Only entries with this reason, such as UNCONFIRMED: writes in place of a master-of-record that could not be"
+    " reached.",
+)
+@options.limit_option
+def list_audit(session: Session, **given: Any) -> None:
+    """List audit entries, newest first.
+
+    \b
+    souverixctl audit list --outcome denied --limit 20
+    souverixctl audit list --resource domains/edge-zone-a1/policies/base -o json
+    """
+    send_list(session, audit_pb2.ListAuditEntriesRequest(), given, COLUMNS, "no audit entries")
+
+
+@group.command("watch")
+@options.domain_option
+def watch_audit(session: Session, **given: Any) -> None:
+    """Show new audit entries as they are committed, until interrupted.
+
+    After a broken connection, the watch continues where it stopped. No entry is missing, but some may be repeated.
+
+    \b
+    souverixctl audit watch --domain edge-zone-a1 -o json
+    """
+    send_watch(session, audit_pb2.WatchAuditEntriesRequest(), given, WATCHED)
+
+
+@group.command("export")
+@option(
+    "--out FILE",
+    "The file to write. An existing file is not overwritten.",
+    "path",
+    required=True,
+    type=FILE,
+)
+def export(session: Session, path: Path) -> None:
+    """Export the audit log to a file that can be verified offline. It covers the controller's domain and those below.
+
+    The file also contains the events that prove who was allowed to write them: keys, grants, signed checkpoints and
+    the federation's bootstrap record. The controller signs the file. Everybody who has the public key of the root can
+    verify it.
+
+    \b
+    souverixctl audit export --out audit.svxb
+    souverixctl audit verify --file audit.svxb --root-key "$(cat root.pub)"
+    """
+    request = controller_pb2.ExportBundleRequest(for_auditors=True)
+    summary, _ = fetch_export(session, request, path.parent, path.name)
+    present(
+        session, summary, lambda: session.output.line(f"{path}: {counted(summary.events, 'event')}")
+    )
+
+
+@group.command("verify")
+@options.domain_option
+@option("--all-lanes", "Verify all streams that the controller holds, not only the audit lane.")
+@option("--file FILE", "Verify this export here, without a controller.", "path", type=FILE)
+@option(
+    "--root-key KEY",
+    "With --file: public key of a root of the federation, 64 hexadecimal digits.",
+    type=read_public_key,
+)
+def verify(session: Session, path: Path | None, root_key: bytes | None, **given: Any) -> None:
+    """Verify the hash chains and signatures of the log, or of an export. The controller reads its log. With --file, the
+    export is read here.
+
+    Exit code 0: everything is intact. 8: an error was found, or the verification did not finish. 1: no stream
+    matches, so nothing was verified.
+
+    \b
+    souverixctl audit verify --all-lanes
+    souverixctl audit verify --file audit.svxb --root-key "$(cat root.pub)"
+    """
+    if path is not None:
+        if given["domain"] or given["all_lanes"] or not root_key:
+            raise BadInput(
+                "--file needs --root-key, and cannot be combined with --domain or --all-lanes",
+                "add --root-key KEY, and remove --domain and --all-lanes",
+            )
+        _verify_file(session, path, root_key)
+        return
+    if root_key:
+        raise BadInput("--root-key works only with --file", "add --file FILE")
+    request = audit_pb2.VerifyAuditRequest()
+    fill(request, given)
+    verdicts: list[audit_pb2.StreamVerdict] = []
+    summary: audit_pb2.VerifySummary | None = None
+    with session.output.progress() as progress:
+        task = progress.add_task("reading the log", total=None)
+        for reply in session.connection.stream(request):
+            step = reply.WhichOneof("step")
+            if step == "progress":
+                seen = reply.progress
+                progress.update(task, total=seen.commits_total or None, completed=seen.commits_read)
+            elif step == "stream":
+                verdicts.append(reply.stream)
+            elif step == "summary":
+                summary = reply.summary
+    _present_verdicts(session, verdicts, summary)
+    if summary is None:
+        raise NotIntact("the verification ended without a summary", "run it again")
+    faulty = max(summary.faulty_streams, sum(not each.intact for each in verdicts))
+    if faulty:
+        raise NotIntact(
+            f"{faulty} of {counted(summary.streams, 'stream')} not intact",
+            "keep this log as evidence, and compare it with the same streams at the parent controller",
+        )
+    if not summary.streams:
+        raise CtlError("nothing was verified: no stream matches", "see `souverixctl get streams`")
+
+
+def _present_verdicts(
+    session: Session,
+    verdicts: Iterable[audit_pb2.StreamVerdict],
+    summary: audit_pb2.VerifySummary | None,
+) -> None:
+    if not session.output.is_table:
+        document: dict[str, object] = {"streams": [as_document(each) for each in verdicts]}
+        if summary is not None:
+            document["summary"] = as_document(summary)
+        session.output.document(document)
+        return
+    show_table(session, VERDICTS, verdicts, "no streams")
+    if summary is not None:
+        session.output.line(
+            f"{counted(summary.streams, 'stream')}, {counted(summary.events, 'event')},"
+            f" {summary.faulty_streams} faulty; head {summary.head_hash or '-'}"
+        )
+
+
+def _verify_file(session: Session, path: Path, root_key: bytes) -> None:
+    """Verifies an export, and shows what it proves. Raises NotIntact and CtlError."""
+    with path.open("rb") as file, session.output.progress() as progress:
+        task = progress.add_task("audit events", total=None)
+        try:
+            report = verify_audit(file, root_key, lambda n: progress.advance(task, n))
+        except BundleRefused as error:
+            raise not_intact(path, error) from error
+    if session.output.is_table:
+        _show(session, path, report)
+    else:
+        session.output.document(_document(report))
+    fault = report.first_fault
+    if fault is not None:
+        stream = fault.stream
+        raise NotIntact(
+            f"{path}: {stream.lane.name.lower()} of {stream.domain} by {stream.origin.controller}: {fault.reason},"
+            f" {fault.where}",
+            "keep the file as evidence; export the log again, also at the parent controller, and compare",
+        )
+    if not any(each.stream.lane.name == "AUDIT" for each in report.streams):
+        raise CtlError(f"{path} contains no audit events", "export the log at another controller")
+
+
+def _show(session: Session, path: Path, report: AuditReport) -> None:
+    show_table(session, EXPORT_COLUMNS, report.streams, "no streams")
+    session.output.line(
+        f"{path}: exported by {report.manifest.exporter} ({report.manifest.exporter_domain}) at"
+        f" {show_exact(report.manifest.create_time)}, with the log that it held then"
+    )
+    if report.manifest.root_chain:
+        session.output.line(chain_in_words(report.manifest))
+    if report.uncovered:
+        session.output.line(
+            f"not covered, because there are no audit events from: {', '.join(report.uncovered)}"
+        )
+
+
+def _document(report: AuditReport) -> dict[str, object]:
+    return {
+        "exporter": report.manifest.exporter,
+        "exporterDomain": report.manifest.exporter_domain,
+        "createTime": report.manifest.create_time.ToJsonString(),
+        "streams": [
+            {
+                "domain": each.stream.domain,
+                "controller": each.stream.origin.controller,
+                "incarnation": each.stream.origin.incarnation,
+                "lane": each.stream.lane.name.lower(),
+                "standing": each.standing.value,
+                "firstSequence": 1,
+                "provedSequence": each.proved,
+                "events": each.events,
+                "seals": each.seals,
+                "reason": each.reason,
+                "where": each.where,
+            }
+            for each in report.streams
+        ],
+        "roots": root_keys(report.manifest.root_chain),
+        "uncoveredDomains": report.uncovered,
+    }
+
+
+verbs.get.add_command(list_audit, "audit")
+verbs.watch.add_command(watch_audit, "audit")

@@ -1,0 +1,151 @@
+"""Authority: shows the master-of-record of a domain, and transfers this role."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+
+from souverix.cli import options, verbs
+from souverix.cli.commands.federation.domains import DOMAINS, fetch_domains
+from souverix.cli.errors import BadInput, WaitedTooLong
+from souverix.cli.output.describe import field_word
+from souverix.cli.output.times import parse_duration, seconds_of, show_duration
+from souverix.cli.requests import send
+from souverix.cli.results import Columns, present_rows, present_write, show_table
+from souverix.cli.session import Session, Verbs
+from souverix.settings.options import option
+from souverix.v1 import authority_pb2, domain_pb2
+
+POLL_S = 0.5
+
+
+def autonomy(record: authority_pb2.AuthorityRecord) -> str:
+    """Lists what the domain's controller may do without the master-of-record."""
+    granted = [
+        word
+        for field, word in (
+            ("can_operate_isolated", "isolated"),
+            ("can_modify_policies", "policies"),
+            ("can_deploy_versions", "versions"),
+        )
+        if getattr(record.autonomy, field)
+    ]
+    return ", ".join(granted) or "none"
+
+
+def sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
+    """Formats how a controller syncs: "periodic 15m"."""
+    mode = (field_word(sync, "mode") or "CONTINUOUS").lower()
+    every = f" {show_duration(seconds_of(sync.frequency))}" if sync.HasField("frequency") else ""
+    return mode + every
+
+
+def _state(domain: domain_pb2.Domain) -> str:
+    record = domain.authority.record
+    state = f"being transferred to {record.next_master}" if record.next_master else "settled"
+    return f"{state}, forced" if record.forced else state
+
+
+COLUMNS: Columns = {
+    "DOMAIN": "id",
+    "LEVEL": "authority.record.level",
+    "MASTER": "authority.record.master_of_record",
+    "TERM": "authority.term_path",
+    "CONTROLLER": "authority.record.controller",
+    "AUTONOMY": lambda domain: autonomy(domain.authority.record),
+    "SYNC": lambda domain: sync_strategy(domain.authority.record.sync),
+    "STATE": _state,
+}
+CLAIMS = {"CONTROLLER": "controller", "CLAIM": "standing", "TERM": "term_path", "SINCE": "time"}
+
+group = Verbs(
+    "authority",
+    help="Show and transfer the authority over a domain: its master-of-record declares the desired state.\n\n"
+    "\b\n"
+    "souverixctl authority get edge-zone-a1",
+)
+
+
+@group.command("get", short_help="Show the master-of-record.")
+@click.argument("domain", metavar="[DOMAIN]", default="")
+@options.as_of_option
+def get_authority(session: Session, domain: str, **as_of: Any) -> None:
+    """Show the authority record of a domain; without DOMAIN, those of all known domains.
+
+    For one domain, it also lists every other controller that is, or may consider itself, the master-of-record:
+    rivals, the next master, and former masters that have not been heard from since.
+
+    \b
+    souverixctl authority get edge-zone-a1
+    souverixctl authority get edge-zone-a1 --as-of 2h
+    """
+    if not domain:
+        if as_of["as_of_time"]:
+            raise BadInput("--as-of needs a domain", "name the domain")
+        known = fetch_domains(session)
+        present_rows(session, known, COLUMNS, known.domains, "no domains")
+        return
+    name = options.full_name("domains/*", domain)
+    reply, found = DOMAINS.fetch(session, name, **as_of)
+    present_rows(session, reply, COLUMNS, [found])
+    if session.output.is_table and len(found.authority.claims) > 1:
+        session.output.line()
+        show_table(session, CLAIMS, found.authority.claims)
+
+
+@group.command("transfer")
+@click.argument("domain", metavar="DOMAIN")
+@option("--to CONTROLLER", "The new master-of-record.", "to_controller", required=True)
+@option("--force", "Do not wait until the present master-of-record releases the domain.")
+@option("--reason TEXT", "The reason. Required with --force.")
+@option(
+    "--wait DURATION",
+    "Longest wait until the transfer is complete. If it passes, the exit code is 7 and the transfer continues."
+    " Default: no wait.",
+    type=parse_duration,
+)
+@options.change_options
+def transfer(session: Session, domain: str, **given: Any) -> None:
+    """Transfer the authority over a domain. Ask the master of the parent domain; only this one may do it.
+
+    A planned transfer waits until the present master-of-record releases the domain. A forced transfer does not. Later
+    writes of the old master-of-record are then kept, but they lose to writes of the new term.
+
+    \b
+    souverixctl authority transfer edge-zone-a1 --to region-a-control --wait 1m
+    souverixctl authority transfer edge-zone-a1 --to region-a-control --force --reason "site lost"
+    """
+    if given["force"] and not given["reason"]:
+        raise BadInput("--force needs a reason", 'give one, such as --reason "site lost"')
+    reply = send(session, domain_pb2.TransferAuthorityRequest(domain=domain), given)
+    record = reply.domain.authority.record
+    if given["wait"] and record.next_master and not given["validate_only"]:
+        with session.output.busy(f"waiting for {record.master_of_record} to release {domain}"):
+            reply.domain.CopyFrom(_settled(session, domain, seconds_of(given["wait"])))
+        record = reply.domain.authority.record
+    done = f"{domain}: master-of-record is {record.master_of_record}, term {record.term}"
+    if record.next_master:
+        done = f"{domain}: {record.master_of_record} was asked to release the domain to {record.next_master}"
+    present_write(session, reply, done)
+
+
+def _settled(session: Session, domain: str, limit_s: float) -> domain_pb2.Domain:
+    """Waits until no transfer is in progress, and returns the domain. Raises WaitedTooLong."""
+    deadline = time.monotonic() + limit_s
+    while True:
+        _, found = DOMAINS.fetch(session, f"domains/{domain}")
+        record = found.authority.record
+        if not record.next_master:
+            settled: domain_pb2.Domain = found
+            return settled
+        if time.monotonic() >= deadline:
+            raise WaitedTooLong(
+                f"{record.master_of_record} has not released {domain} after {show_duration(limit_s)}",
+                f"the transfer continues; see: souverixctl get authority {domain}; --force does not wait",
+            )
+        time.sleep(POLL_S)
+
+
+verbs.get.add_command(get_authority, "authority")

@@ -1,0 +1,300 @@
+"""Bundles: sync by file, for controllers without a link.
+
+Each file gets its name only when it is complete. Offline inspection is in
+`souverix.cli.commands.federation.bundle_inspection`.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import click
+from rich.filesize import decimal
+
+from souverix.cli.errors import BadInput, CtlError
+from souverix.cli.options import FILE
+from souverix.cli.output.describe import counted, field_word
+from souverix.cli.output.output import Cell
+from souverix.cli.output.sizes import parse_size
+from souverix.cli.output.times import parse_duration, show_exact
+from souverix.cli.requests import fill
+from souverix.cli.results import present, word
+from souverix.cli.session import Session, Verbs
+from souverix.settings.options import option
+from souverix.v1 import controller_pb2, payload_pb2
+
+#: Bytes in one message to a controller. It accepts no larger messages.
+PIECE_BYTES = 1024 * 1024
+
+INCOMPLETE = "the controller ended the export before it was complete"
+
+#: Length of raw Ed25519 and X25519 public keys.
+KEY_BYTES = 32
+
+FILES = click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
+
+group = Verbs(
+    "bundle",
+    help="Sync by file: carry events to a controller without a link, and back.\n\n"
+    "A bundle contains the events that its recipient has not acknowledged yet. You can import bundles twice, late or in"
+    " any order: known events are skipped, and missing ones are reported. The next bundle in the other direction"
+    " contains the acknowledgements. A bundle for a child also contains the payloads that its nodes need.\n\n"
+    "\b\n"
+    "At the region:\n"
+    "  souverixctl bundle export --to edge-zone-b1-control --out stick/\n"
+    "At the zone, then back:\n"
+    "  souverixctl bundle import stick/*.svxb\n"
+    "  souverixctl bundle export --to region-b-control --out stick/",
+)
+
+
+def read_public_key(text: str) -> bytes:
+    """Parses a raw public key in hexadecimal digits. Raises BadInput."""
+    with suppress(ValueError):
+        raw = bytes.fromhex(text)
+        if len(raw) == KEY_BYTES:
+            return raw
+    raise BadInput(
+        f"{text[:80]!r} is not a public key",
+        "write its 64 hexadecimal digits, as `souverix-controller keygen` and `bundle new-key` print them",
+    )
+
+
+@group.command("export")
+@option("--to CONTROLLER", "The recipient.", "audience", required=True)
+@option(
+    "--out DIRECTORY",
+    "Directory for the files. It is created if necessary.",
+    "directory",
+    default=".",
+    type=FILE,
+)
+@option(
+    "--volume-size SIZE",
+    "Split the bundle into files of at most SIZE, such as 100MB.",
+    "volume_bytes",
+    type=parse_size,
+)
+@option(
+    "--valid-for DURATION",
+    "How long the bundle can be imported.",
+    "validity",
+    type=parse_duration,
+    default="30d",
+)
+@option(
+    "--encrypt-to KEY",
+    "Encrypt the bundle for this public key of the recipient, as `bundle new-key` prints it.",
+    "recipient_public_key",
+    type=read_public_key,
+)
+@option("--full", "Include everything, also what the recipient has acknowledged.")
+@option(
+    "--payload DIGEST",
+    "Include this payload, too. Repeatable.",
+    "payloads",
+    multiple=True,
+)
+@option(
+    "--without-payload DIGEST",
+    "Leave this payload out; `all` leaves out all that --payload does not name. Repeatable.",
+    "without_payloads",
+    multiple=True,
+)
+def export(session: Session, directory: Path, **given: Any) -> None:
+    """Create a bundle for the parent or a child of the controller that you ask.
+
+    Each file gets its name only when it is complete. An existing file is not overwritten.
+
+    For a child, the bundle contains the payloads of all versions that are desired for its nodes, as far as the
+    controller has them and the child does not.
+
+    \b
+    souverixctl bundle export --to edge-zone-b1-control --out stick/
+    souverixctl bundle export --to edge-zone-b1-control --volume-size 4GB --valid-for 60d
+    souverixctl bundle export --to edge-zone-b1-control --without-payload all
+    """
+    request = controller_pb2.ExportBundleRequest()
+    fill(request, given)
+    directory.mkdir(parents=True, exist_ok=True)
+    summary, paths = fetch_export(session, request, directory)
+    present(session, summary, lambda: _show_export(session, summary, request.audience, paths))
+
+
+def fetch_export(
+    session: Session, request: controller_pb2.ExportBundleRequest, directory: Path, name: str = ""
+) -> tuple[controller_pb2.ExportSummary, list[Path]]:
+    """Requests an export and writes its files. Raises Refused, BadInput and CtlError.
+
+    If `name` is given, the single file gets this name instead of the controller's proposal.
+    """
+    paths: list[Path] = []
+    with session.output.progress() as progress:
+        task = progress.add_task("selecting events", total=None)
+        copying = progress.add_task("copying payloads", visible=False)
+        replies = session.connection.stream(request)
+        for reply in replies:
+            if reply.HasField("progress"):
+                done = reply.progress
+                progress.update(task, completed=done.events, total=done.events_total or None)
+                size = done.payload_bytes_total
+                progress.update(copying, completed=done.payload_bytes, total=size, visible=size > 0)
+            elif reply.HasField("volume"):
+                left, path = (
+                    reply.volume.size,
+                    directory / (name or plain_name(reply.volume.suggested_name)),
+                )
+                with new_file(path) as file:
+                    task = progress.add_task(path.name, total=left)
+                    while left and (part := next(replies, None)) is not None:
+                        file.write(part.data)
+                        left -= len(part.data)
+                        progress.advance(task, len(part.data))
+                    if left:
+                        raise CtlError(INCOMPLETE, "export again")
+                paths.append(path)
+            elif reply.HasField("summary"):
+                return reply.summary, paths
+    raise CtlError(INCOMPLETE, "export again")
+
+
+def plain_name(name: str) -> str:
+    """Returns the name that a controller proposes for a file. Raises CtlError if it leads to another directory."""
+    if not name or name != Path(name).name or name.startswith("."):
+        raise CtlError(f"the controller proposes {name!r}, which is not a plain file name")
+    return name
+
+
+@contextmanager
+def new_file(
+    path: Path,
+    *,
+    replace: bool = False,
+    private: bool = False,
+    advice: str = "move the file, or choose another --out",
+) -> Iterator[BinaryIO]:
+    """Opens a file that gets its name when the block ends. After an error, it is deleted. Raises BadInput and OSError.
+
+    With `private`, only its owner can read it.
+
+    `advice` is shown if the file exists and must not be replaced.
+    """
+    if path.exists() and not replace:
+        raise BadInput(f"{path} already exists", advice)
+    partial = path.with_name(f".{path.name}.partial")
+    try:
+        with partial.open("wb") as file:
+            if private:
+                partial.chmod(0o600)
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def _show_export(
+    session: Session, summary: controller_pb2.ExportSummary, audience: str, paths: Sequence[Path]
+) -> None:
+    for path in paths:
+        session.output.line(str(path))
+    for payload in summary.payloads:
+        if payload.state == payload_pb2.PAYLOAD_STATE_PRESENT:
+            session.output.note(f"payload {payload.digest}, {decimal(payload.size_bytes)}")
+        else:
+            session.output.warn(
+                f"payload {payload.digest} is needed there, but is not here for that domain: upload it to the master "
+                "with --domain, and export again"
+            )
+    until = show_exact(summary.expire_time)
+    session.output.note(
+        f"{counted(summary.events, 'event')} for {audience}; the bundle can be imported until {until}"
+    )
+
+
+@group.command("import")
+@FILES
+@option("--check", "Verify the bundles, but import nothing.", "check_only")
+def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
+    """Import bundles into the controller that you ask, file by file.
+
+    If a file is refused, nothing of it takes effect. You can give the files in any order: those that need something
+    from another one are imported after it.
+
+    \b
+    souverixctl bundle import stick/region-b-control-to-edge-zone-b1-control-812.svxb
+    """
+    waiting = list(files)
+    for path in waiting:
+        path.open("rb").close()
+    while waiting:
+        gaps = []
+        for path in waiting:
+            result = _import_one(session, path, check_only=check_only)
+            if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP and not check_only:
+                gaps.append((path, result))
+            else:
+                _show_import(session, path, result)
+        if len(gaps) == len(waiting):
+            for path, result in gaps:
+                _show_import(session, path, result)
+            raise CtlError(
+                f"{len(gaps)} of the files need what none of them contains, such as {_missing(gaps[0][1])[0]}",
+                "import the earlier bundle or volume, or export again with --full; then import these files again",
+            )
+        waiting = [path for path, _ in gaps]
+
+
+def _import_one(session: Session, path: Path, *, check_only: bool) -> controller_pb2.ImportResult:
+    with session.output.progress() as progress:
+        size_bytes = path.stat().st_size
+        task = progress.add_task(f"sending {path.name}", total=size_bytes)
+
+        def pieces() -> Iterator[controller_pb2.ImportBundleRequest]:
+            yield controller_pb2.ImportBundleRequest(size_bytes=size_bytes, check_only=check_only)
+            with path.open("rb") as file:
+                while data := file.read(PIECE_BYTES):
+                    yield controller_pb2.ImportBundleRequest(data=data, check_only=check_only)
+                    progress.update(task, completed=file.tell())
+
+        for reply in session.connection.stream(pieces):
+            if reply.HasField("result"):
+                return reply.result
+            at = reply.progress
+            said = f"{field_word(at, 'phase').lower()} {path.name}"
+            progress.update(task, description=said, completed=at.done, total=at.total or None)
+    raise CtlError(f"the controller did not report the result for {path}", "import it again")
+
+
+def _show_import(session: Session, path: Path, result: controller_pb2.ImportResult) -> None:
+    if not session.output.is_table:
+        session.output.step(result)
+        return
+    parts: list[Cell] = [
+        f"{path.name}:",
+        word(result, "outcome"),
+        f"{counted(result.events_applied, 'event')} applied, {result.events_repeated} already known",
+    ]
+    if result.refused_batches:
+        parts.append(
+            f"{counted(result.refused_batches, 'batch')} refused: see `federation unapplied`"
+        )
+    if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
+        parts += [f"missing {each}" for each in _missing(result)]
+    session.output.line(*parts)
+    for payload in result.payloads:
+        held = f"{decimal(payload.held_bytes)} of {decimal(payload.size_bytes)} here"
+        session.output.note(f"payload {payload.digest}: {held}")
+
+
+def _missing(result: controller_pb2.ImportResult) -> list[str]:
+    """Describes what must be imported before a volume."""
+    return [
+        f"events {gap.first_sequence} to {gap.last_sequence} of {gap.stream.domain} by {gap.stream.controller}"
+        for gap in result.missing
+    ] or ["the beginning of a payload"]

@@ -1,0 +1,353 @@
+"""The federation: status, topology, peers, streams, and a sync on request.
+
+Everything is shown as the asked controller knows it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+from google.protobuf.duration_pb2 import Duration
+from rich.text import Text
+from rich.tree import Tree
+
+from souverix.cli import options, verbs
+from souverix.cli.commands.federation.authority import autonomy, sync_strategy
+from souverix.cli.commands.federation.domains import fetch_domains
+from souverix.cli.errors import Refused, WaitedTooLong
+from souverix.cli.output.describe import counted, field_word
+from souverix.cli.output.output import as_document, styled
+from souverix.cli.output.times import NOTHING, parse_duration, seconds_of, show_duration, show_exact
+from souverix.cli.requests import send
+from souverix.cli.results import Columns, age, columns_of, exact_time, present, present_rows, word
+from souverix.cli.session import Session, Verbs
+from souverix.client import StatusCode
+from souverix.settings.options import option
+from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2
+
+
+def _origin(held: Any) -> str:
+    return f"{held.stream.controller}#{held.stream.incarnation}"
+
+
+def _limit_used(peer: controller_pb2.Peer) -> Text:
+    """Returns the share that a child has used of its limits, or until when data waits because of them."""
+    if peer.limit_waits:
+        last = max(peer.limit_waits, key=lambda wait: wait.until_time.ToNanoseconds())
+        return styled(f"waits until {show_exact(last.until_time)}: {last.reason}", "yellow")
+    shares = [use.used / use.limit for use in peer.limit_uses]
+    return styled(f"{max(shares):.0%}" if shares else "")
+
+
+#: The columns about the stream of a message. The log itself has no lane.
+STREAM: Columns = {
+    "DOMAIN": "stream.domain",
+    "ORIGIN": _origin,
+    "LANE": lambda held: field_word(held.stream, "lane").lower() or "log",
+}
+PEER_COLUMNS: Columns = {
+    **columns_of("controller", "domain", "role", "state"),
+    "SEEN": "last_seen_time",
+    "BEHIND": "lag.behind",
+    "BACKLOG": lambda peer: str(backlog_of(peer.lag)) if peer.HasField("lag") else "",
+    "SKEW": "clock_skew",
+    "LIMIT USED": _limit_used,
+    "EXPORTED": "export_time",
+    "IMPORTED": "import_time",
+    "NEXT TRY": "next_attempt_time",
+    "LAST ERROR": "last_error",
+}
+STREAM_COLUMNS: Columns = {
+    **STREAM,
+    "RECEIVED": "received",
+    "APPLIED": lambda held: styled(
+        str(held.applied), "" if held.applied == held.received else "yellow"
+    ),
+    "WAITING FOR": "pending_reason",
+    "UNAPPLIED": lambda held: styled(
+        str(held.unapplied_batches), "red" if held.unapplied_batches else ""
+    ),
+}
+LAG_COLUMNS: Columns = {
+    "FROM": exact_time("start_time"),
+    "BEHIND": "behind",
+    "EVENTS WAITING": "waiting_events",
+}
+#: Most rows about the lag of a domain.
+LAG_ROWS = 60
+
+# The controller ends the stream at its timeout. Its last message needs a moment to arrive.
+SYNC_MARGIN_S = 5.0
+
+group = Verbs(
+    "federation",
+    help="The tree of domains and controllers, as the asked controller sees it.\n\n"
+    "\b\n"
+    "souverixctl federation status",
+)
+
+
+def lag_text(lag: connectivity_pb2.ReplicationLag) -> str:
+    """Formats the replication lag, with the backlog by kind: "3.75h behind, 120 events (113 messages, 7 config)"."""
+    behind_s, events = seconds_of(lag.behind), backlog_of(lag)
+    if not behind_s and not events:
+        return "in sync"
+    kinds = ", ".join(
+        f"{count} {field.name.removesuffix('_updates')}"
+        for field, count in lag.backlog.ListFields()
+    )
+    text = f"{show_duration(behind_s)} behind, {counted(events, 'event')}"
+    text += f" ({kinds})" if kinds else ""
+    if lag.HasField("estimated_duration"):
+        text += f", in sync in {show_duration(seconds_of(lag.estimated_duration))}"
+    return text
+
+
+def backlog_of(lag: connectivity_pb2.ReplicationLag) -> int:
+    """Returns the number of events that wait, of all kinds."""
+    return sum(count for _, count in lag.backlog.ListFields())
+
+
+def _peer_text(peer: controller_pb2.Peer) -> Text:
+    text = styled(f"{field_word(peer, 'role').lower()} link ").append_text(word(peer, "state"))
+    if peer.HasField("last_seen_time"):
+        text.append(f", seen {age(peer, 'last_seen_time')} ago")
+    lag = lag_text(peer.lag) if peer.HasField("lag") else "replication lag unknown"
+    text.append(f"; {lag}", style="" if lag == "in sync" else "yellow")
+    limit = _limit_used(peer)
+    return text.append("; limit used: ").append_text(limit) if limit else text
+
+
+def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
+    record = domain.authority.record
+    authority = [
+        (domain.id, "bold"),
+        (field_word(record, "level") or "level unknown", "cyan"),
+        (f"master {record.master_of_record or NOTHING}", ""),
+        (f"term {'.'.join(map(str, domain.authority.term_path)) or NOTHING}", ""),
+        (f"autonomy: {autonomy(record)}", "dim"),
+    ]
+    if record.next_master:
+        authority.append((f"being transferred to {record.next_master}", "yellow"))
+    if record.forced:
+        authority.append(("forced", "yellow"))
+    state = [(counted(domain.summary.node_count, "node"), "")]
+    if domain.summary.open_conflict_count:
+        state.append((counted(domain.summary.open_conflict_count, "open conflict"), "red"))
+    if domain.HasField("as_of_time"):
+        state.append((f"as of {age(domain, 'as_of_time')} ago", ""))
+    else:
+        state.append(("nothing received yet", "yellow"))
+    if domain.HasField("unreachable_since_time"):
+        state.append((f"out of reach for {age(domain, 'unreachable_since_time')}", "yellow"))
+    lines = [
+        Text("  ").join(styled(*part) for part in authority),
+        Text(", ").join(styled(*part) for part in state),
+    ]
+    return Text("\n  ").join([*lines, _peer_text(peer)] if peer is not None else lines)
+
+
+def draw(
+    domains: Iterable[domain_pb2.Domain], peers: Iterable[controller_pb2.Peer] = ()
+) -> list[Tree]:
+    """Returns the domains as trees. There are several if the caller may not see some parents."""
+    linked = {peer.domain: peer for peer in peers}
+    trees: list[Tree] = []
+    branches: dict[str, Tree] = {}
+    for each in domains:  # parents come before children
+        label = _label(each, linked.get(each.id))
+        above = branches.get(each.parent)
+        branches[each.id] = Tree(label) if above is None else above.add(label)
+        if above is None:
+            trees.append(branches[each.id])
+    return trees
+
+
+def storage_words(held: controller_pb2.LogStorage) -> list[str]:
+    """Describes how much disk space a log uses."""
+    used = held.store_bytes - held.store_free_bytes
+    store, used_of_it, archive = (
+        f"{count / (1 << 20):.1f} MiB" for count in (held.store_bytes, used, held.archive_bytes)
+    )
+    words = [
+        f"store {used_of_it} used of {store} from commit {held.start_offset}",
+        f"archive {archive} in {counted(held.archive_segments, 'file')} before commit {held.archived_offset}",
+    ]
+    if held.limit_gib:
+        words.append(f"{held.limit_used_share:.0%} of the limit of {held.limit_gib:g} GiB")
+    return words
+
+
+def _history_line(kept: controller_pb2.KeptHistory, domains: Container[str]) -> str:
+    """Describes how long history is kept. A domain that is not among `domains` may be a typing error."""
+    subject = f"history of {kept.domain}" if kept.domain else "history"
+    if kept.domain and kept.domain not in domains:
+        subject += " (not in the tree below)"
+    if kept.hold:
+        return f"{subject}: on hold, nothing is removed"
+    return f"{subject}: reports {kept.reports_days:g}d, state {kept.state_days:g}d"
+
+
+@group.command("status", short_help="Show the whole federation.")
+@click.argument("domain", metavar="[DOMAIN]", default="")
+def status(session: Session, domain: str) -> None:
+    """Show the tree of domains, or a part of it, with authority, term, master-of-record, links and replication lag.
+
+    \b
+    souverixctl federation status
+    souverixctl federation status -o json | jq .status.headHash
+    """
+    own = session.connection.call(controller_pb2.GetStatusRequest())
+    topology = fetch_domains(session, domain)
+    peers = _visible_peers(session)
+    if not session.output.is_table:
+        session.output.document(
+            {
+                "status": as_document(own),
+                "topology": as_document(topology),
+                "peers": as_document(peers),
+            }
+        )
+        return
+    role = styled("leader", "green") if own.leader else styled("standby", "yellow")
+    session.output.line(
+        styled(own.controller, "bold"),
+        f"domain {own.domain}",
+        f"replica {own.replica or NOTHING}",
+        role,
+        f"version {own.version or '-'}",
+    )
+    session.output.line(
+        f"log {own.log_kind or '-'}",
+        f"incarnation {own.incarnation}",
+        f"applied {own.applied_offset} of {own.next_offset}",
+        f"sync {sync_strategy(own.sync)}" if own.HasField("sync") else "no parent",
+        f"{counted(own.connected_nodes, 'node')} connected",
+    )
+    if own.HasField("log_storage"):
+        session.output.line(*storage_words(own.log_storage))
+    shown = {each.id for each in topology.domains}
+    for kept in own.kept_history:
+        session.output.line(_history_line(kept, shown))
+    for payload in own.missing_payloads:
+        session.output.line(f"payload {payload.digest} is not here: {payload.reason}")
+    if not own.leader and own.leader_address:
+        session.output.line(f"the leader is {own.leader_address}")
+    session.output.line()
+    for tree in draw(topology.domains, peers.peers):
+        session.output.show(tree)
+
+
+def _visible_peers(session: Session) -> controller_pb2.ListPeersResponse:
+    """Returns the links of the controller, or none if the caller may not see them."""
+    try:
+        return session.connection.call(controller_pb2.ListPeersRequest())
+    except Refused as refused:
+        if refused.code is not StatusCode.PERMISSION_DENIED:
+            raise
+        session.output.note(
+            "links are hidden: they are shown only to callers with a role in the controller's own"
+            " domain"
+        )
+        return controller_pb2.ListPeersResponse()
+
+
+@group.command("topology", short_help="Show the tree of domains.")
+@click.argument("domain", metavar="[DOMAIN]", default="")
+def topology(session: Session, domain: str) -> None:
+    """Show the tree of domains, or a part of it, with their authority.
+
+    \b
+    souverixctl federation topology
+    """
+    reply = fetch_domains(session, domain)
+
+    def show() -> None:
+        for tree in draw(reply.domains):
+            session.output.show(tree)
+
+    present(session, reply, show)
+
+
+@group.command("peers", short_help="Show the links to the parent and the children.")
+def list_peers(session: Session) -> None:
+    """List the parent and the children: the link, how far each one is behind, and when bundles were exchanged.
+
+    \b
+    souverixctl federation peers
+    """
+    reply = session.connection.call(controller_pb2.ListPeersRequest())
+    present_rows(session, reply, PEER_COLUMNS, reply.peers, "no peers")
+
+
+@group.command("lag", short_help="Show how far a domain was behind over time.")
+@click.argument("domain")
+@option("--last DURATION", "How far to look back, at most 30d.", type=parse_duration, default="1h")
+def show_lag(session: Session, domain: str, last: Duration) -> None:
+    """Show how far a domain was behind the controller that you ask, and how many events waited there for it.
+
+    Each row has the largest values of its time. A time without a row was not measured: the controller did not run, or
+    had not heard the domain yet.
+
+    \b
+    souverixctl federation lag edge-zone-a1 --last 7d
+    """
+    request = domain_pb2.GetDomainLagRequest(domain=domain, max_points=LAG_ROWS)
+    request.start_time.FromDatetime(datetime.now(UTC) - last.ToTimedelta())
+    reply = session.connection.call(request)
+    present_rows(session, reply, LAG_COLUMNS, reply.points, "nothing was measured")
+
+
+@group.command("streams", short_help="Show up to which event each stream is received and applied.")
+@options.domain_option
+def list_streams(session: Session, **given: Any) -> None:
+    """List the streams that the controller holds. RECEIVED events are durable, APPLIED events are in effect.
+
+    \b
+    souverixctl federation streams --domain edge-zone-a1
+    """
+    reply = send(session, controller_pb2.ListStreamsRequest(), given)
+    present_rows(session, reply, STREAM_COLUMNS, reply.streams, "no streams")
+
+
+@group.command("sync-now", short_help="Sync with the parent now.")
+@option(
+    "--wait DURATION",
+    "Longest wait until both sides are in sync.",
+    type=parse_duration,
+    default="60s",
+)
+def sync_now(session: Session, wait: Duration) -> None:
+    """Sync with the parent now, in every mode, and wait until both sides are in sync.
+
+    Exit code 7: they were not in sync in time. The link then continues in its normal mode.
+
+    \b
+    souverixctl federation sync-now --wait 5m
+    """
+    request = controller_pb2.SyncNowRequest(timeout=wait)
+    last = controller_pb2.SyncNowResponse()
+    most = 0
+    with session.output.progress() as progress:
+        task = progress.add_task("opening a session", total=None)
+        for last in session.connection.stream(request, seconds_of(wait) + SYNC_MARGIN_S):
+            left = backlog_of(last.parent.lag)
+            most = max(most, left)
+            said = f"{field_word(last.parent, 'state').lower()}: {lag_text(last.parent.lag)}"
+            progress.update(task, total=most or None, completed=most - left, description=said)
+    # Some modes close the session after the sync. So the state of the link is shown only if the sync is not complete.
+    told = styled("in sync", "green") if last.in_sync else word(last.parent, "state")
+    owed = "both sides have the same events" if last.in_sync else lag_text(last.parent.lag)
+    present(session, last, lambda: session.output.line(told, owed))
+    if not last.in_sync:
+        raise WaitedTooLong(
+            f"both sides were not in sync within {show_duration(seconds_of(wait))}",
+            "check the link with `souverixctl federation peers`, then repeat with a longer --wait",
+        )
+
+
+verbs.get.add_command(list_peers, "peers")
+verbs.get.add_command(list_streams, "streams")

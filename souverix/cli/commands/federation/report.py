@@ -1,0 +1,189 @@
+"""Reports about the past, as tables and files."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from souverix.cli import options
+from souverix.cli.commands.federation.bundle import new_file
+from souverix.cli.errors import BadInput, CtlError
+from souverix.cli.output.describe import counted
+from souverix.cli.output.output import as_document
+from souverix.cli.output.times import seconds_of, show_duration, show_exact
+from souverix.cli.session import Session, Verbs
+from souverix.settings.options import option
+from souverix.v1 import availability_pb2
+
+#: Columns of the file. Times are in seconds.
+FILE_COLUMNS = (
+    "month", "domain", "node", "availability_percent", "up_s", "down_s", "unknown_s", "outages", "complete",
+)  # fmt: skip
+COLUMNS = ("DOMAIN", "NODES", "AVAILABILITY", "UP", "DOWN", "UNKNOWN", "OUTAGES")
+
+group = Verbs(
+    "report",
+    help="Reports about the past.\n\n\b\nsouverixctl report availability --month 2026-11 --out november.csv",
+)
+
+
+@dataclass(slots=True)
+class Sums:
+    """The times of one node, or of all nodes of a domain, in seconds."""
+
+    nodes: int = 0
+    up_s: float = 0.0
+    down_s: float = 0.0
+    unknown_s: float = 0.0
+    outages: int = 0
+
+    def add(self, node: availability_pb2.NodeAvailability) -> None:
+        """Adds the times of a node."""
+        self.nodes += 1
+        self.up_s += seconds_of(node.up)
+        self.down_s += seconds_of(node.down)
+        self.unknown_s += seconds_of(node.unknown)
+        self.outages += node.outages
+
+    @property
+    def percent(self) -> str:
+        """The share of the known time in which the nodes were up; empty if no time is known."""
+        known_s = self.up_s + self.down_s
+        # Rounded down: 100 means that there was no outage.
+        return f"{int(self.up_s / known_s * 100_000) / 1000:.3f}" if known_s else ""
+
+
+@group.command("availability", short_help="Show for how long nodes were connected in a month.")
+@options.scope_options
+@option("--month YYYY-MM", "The month, in UTC. Default: the last one that is over.")
+@option(
+    "--out FILE",
+    "Also write the times of each node to this CSV file. An existing file is not overwritten.",
+    "path",
+    type=options.FILE,
+)
+def availability(
+    session: Session,
+    domain: str | None,
+    include_subtree: bool,
+    month: str | None,
+    path: Path | None,
+) -> None:
+    """Show for how long the nodes of each domain were connected in a month.
+
+    The times are counted from the recorded changes of connectivity. A node is up while it is connected, or connects at
+    its usual intervals, and down while it is AUTONOMOUS or DISCONNECTED. Unknown time is counted separately, and is not
+    part of the availability: the node's controller could not be reached, or the log no longer reaches back.
+
+    \b
+    souverixctl report availability
+    souverixctl report availability --month 2026-11 --domain region-a --subtree --out november.csv
+    """
+    start, end = _bounds(month)
+    request = availability_pb2.ReportAvailabilityRequest(
+        domain=domain or "", include_subtree=include_subtree, start_time=start, end_time=end
+    )
+    nodes, summary = _fetch(session, request)
+    if path is not None:
+        with new_file(path) as file:
+            text = io.TextIOWrapper(file, "utf-8", newline="", write_through=True)
+            rows = csv.writer(text)
+            rows.writerow(FILE_COLUMNS)
+            rows.writerows(_file_rows(f"{start.ToDatetime():%Y-%m}", nodes))
+            text.detach()
+    _present(session, nodes, summary)
+    if month is None:
+        session.output.note(
+            f"this is {start.ToDatetime():%Y-%m}, the last month that is over; --month names another one"
+        )
+    if path is not None:
+        session.output.note(f"{path}: {counted(len(nodes), 'node')}")
+
+
+def _fetch(
+    session: Session, request: availability_pb2.ReportAvailabilityRequest
+) -> tuple[list[availability_pb2.NodeAvailability], availability_pb2.AvailabilitySummary]:
+    """Returns the nodes, sorted by domain and id, and what the report covers."""
+    nodes: list[availability_pb2.NodeAvailability] = []
+    with session.output.progress() as progress:
+        task = progress.add_task("reading the history of nodes", total=None)
+        for reply in session.connection.stream(request):
+            if reply.HasField("node"):
+                nodes.append(reply.node)
+            elif reply.HasField("progress"):
+                done = reply.progress
+                progress.update(task, total=done.nodes_total or None, completed=done.nodes_done)
+            elif reply.HasField("summary"):
+                return sorted(nodes, key=lambda each: (each.domain, each.node)), reply.summary
+    raise CtlError("the report ended without a summary; it is not complete", "run it again")
+
+
+def _bounds(month: str | None) -> tuple[Timestamp, Timestamp]:
+    """Returns the start of a month, and that of the next one. Raises BadInput."""
+    now = datetime.now(UTC)
+    try:
+        start = datetime.strptime(month, "%Y-%m").replace(tzinfo=UTC) if month else None
+    except ValueError as error:
+        raise BadInput(f"{month!r} is not a month", "write a month such as 2026-11") from error
+    if start is None:
+        start = _first_of(now.year, now.month - 1)
+    elif start > now:
+        raise BadInput(f"{month} has not begun yet", "give an earlier month")
+    bounds = Timestamp(), Timestamp()
+    for bound, time in zip(bounds, (start, _first_of(start.year, start.month + 1)), strict=True):
+        bound.FromDatetime(time)
+    return bounds
+
+
+def _first_of(year: int, month: int) -> datetime:
+    """Returns the first day of a month. Month 0 is the December before, month 13 the January after."""
+    years, month = divmod(month - 1, 12)
+    return datetime(year + years, month + 1, 1, tzinfo=UTC)
+
+
+def _file_rows(
+    month: str, nodes: Iterable[availability_pb2.NodeAvailability]
+) -> Iterable[tuple[object, ...]]:
+    for node in nodes:
+        sums = Sums()
+        sums.add(node)
+        times = (round(each, 3) for each in (sums.up_s, sums.down_s, sums.unknown_s))
+        complete = "no" if node.earlier_events_missing else "yes"
+        yield month, node.domain, node.node, sums.percent, *times, node.outages, complete
+
+
+def _present(
+    session: Session,
+    nodes: Iterable[availability_pb2.NodeAvailability],
+    summary: availability_pb2.AvailabilitySummary,
+) -> None:
+    domains: dict[str, Sums] = {}
+    for node in nodes:
+        domains.setdefault(node.domain, Sums()).add(node)
+    if session.output.is_table:
+        rows = [
+            (
+                domain,
+                str(sums.nodes),
+                f"{sums.percent} %" if sums.percent else "",
+                *map(show_duration, (sums.up_s, sums.down_s, sums.unknown_s)),
+                str(sums.outages),
+            )
+            for domain, sums in domains.items()
+        ]
+        session.output.table(COLUMNS, rows, "no node was connected before the end of this month")
+    else:
+        session.output.document(
+            {"nodes": list(map(as_document, nodes)), "summary": as_document(summary)}
+        )
+    if summary.incomplete_nodes:
+        session.output.warn(
+            f"the log no longer reaches back to {show_exact(summary.start_time)} for"
+            f" {counted(summary.incomplete_nodes, 'node')}; that time is counted as unknown"
+        )

@@ -1,0 +1,141 @@
+"""Signing keys and unapplied batches: rotate and grant keys, revoke controllers, accept or discard events."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from souverix.cli import options
+from souverix.cli.commands.federation.bundle import read_public_key
+from souverix.cli.commands.federation.peers import group
+from souverix.cli.output.describe import counted
+from souverix.cli.output.times import time_ago
+from souverix.cli.requests import send, send_list
+from souverix.cli.results import Columns, columns_of, present, present_write
+from souverix.cli.session import Session
+from souverix.settings.options import option
+from souverix.v1 import controller_pb2, signing_key_pb2
+
+BATCHES: Columns = {
+    "NAME": "name",
+    "EVENTS": lambda batch: f"{batch.first_sequence}-{batch.last_sequence}",
+    **columns_of("state", "reason"),
+    "SIZE": "size_bytes",
+    "PEER": "peer",
+    "AGE": "receive_time",
+}
+
+
+@group.command("rotate-key")
+@option("--validate-only", "Check the request, but change nothing.")
+def rotate_key(session: Session, **given: Any) -> None:
+    """Replace the signing key of the controller that you ask. There is no interruption.
+
+    The controller creates the new key, unless one is prepared beside the present key. The private key never leaves
+    the controller.
+
+    \b
+    souverixctl federation rotate-key
+    """
+    reply = send(session, signing_key_pb2.RotateSigningKeyRequest(), given)
+    done = f"replaced by {reply.key_id}"
+    if given["validate_only"]:
+        done = "can be replaced (nothing was changed)"
+    text = f"{reply.controller}: key {reply.old_key_id} {done}"
+    present(session, reply, lambda: session.output.line(text))
+
+
+@group.command("revoke-controller")
+@click.argument("controller", metavar="CONTROLLER")
+@options.required_reason_option
+@option(
+    "--void-since TIME",
+    "Events received at or after this time are void: a time, or a DURATION ago. Default: everything in effect"
+    " here stays valid.",
+    type=time_ago,
+)
+@option(
+    "--new-key HEX",
+    "New public key of the controller. Default: none yet (see grant-key).",
+    "public_key",
+    type=read_public_key,
+)
+@options.write_options
+def revoke_controller(session: Session, controller: str, **given: Any) -> None:
+    """Revoke the streams of a controller below. Its later events are void everywhere, and its keys are no longer
+    accepted.
+
+    The controller can continue as a new incarnation, with a newly granted key. Only the master of the parent of its
+    domain may revoke its streams.
+
+    \b
+    souverixctl federation revoke-controller edge-zone-a1-control --reason "host taken over" --void-since 6h
+    """
+    request = signing_key_pb2.RevokeControllerRequest(controller=controller)
+    reply = send(session, request, given)
+    streams, events = reply.stream_count, reply.voided_event_count
+    done = f"{controller}: {counted(streams, 'stream')} revoked, {counted(events, 'event')} void"
+    if given["validate_only"]:
+        session.output.note(f"this would be the result: {done}")
+    present_write(session, reply, done)
+
+
+@group.command("grant-key")
+@click.argument("controller", metavar="CONTROLLER")
+@click.argument("public_key", metavar="HEX", type=read_public_key)
+@options.reason_option
+@options.write_options
+def grant_key(session: Session, **given: Any) -> None:
+    """Grant a signing key to a controller below. If its streams were revoked, the key is for its next incarnation.
+
+    \b
+    souverixctl federation grant-key edge-zone-a1-control 3b6a...
+    """
+    reply = send(session, signing_key_pb2.GrantSigningKeyRequest(), given)
+    present_write(session, reply, f"{given['controller']}: key {reply.key_id} granted")
+
+
+@group.command("unapplied")
+@options.domain_option
+@options.limit_option
+def list_unapplied(session: Session, **given: Any) -> None:
+    """List received events that have no effect, and why. They are pending, quarantined, refused or void.
+
+    \b
+    souverixctl federation unapplied --domain edge-zone-a1
+    """
+    request = controller_pb2.ListUnappliedBatchesRequest()
+    send_list(session, request, given, BATCHES, "all received events are in effect")
+
+
+@group.command("accept-batch")
+@click.argument("name", metavar="NAME")
+@options.required_reason_option
+@options.write_options
+def accept_batch(session: Session, **given: Any) -> None:
+    """Accept received events that have no effect. Their signing key was not valid. They then take effect everywhere.
+
+    \b
+    souverixctl federation accept-batch unapplied/edge-zone-a1/edge-zone-a1-control/1/state/7/9f2c... --reason checked
+    """
+    _decide(session, "ACCEPT", given)
+
+
+@group.command("discard-batch")
+@click.argument("name", metavar="NAME")
+@options.required_reason_option
+@options.write_options
+def discard_batch(session: Session, **given: Any) -> None:
+    """Discard received events that have no effect. They never take effect; later events of their stream can.
+
+    \b
+    souverixctl federation discard-batch unapplied/edge-zone-a1/edge-zone-a1-control/1/state/7/9f2c... --reason forged
+    """
+    _decide(session, "DISCARD", given)
+
+
+def _decide(session: Session, decision: str, given: dict[str, Any]) -> None:
+    request = controller_pb2.DecideUnappliedBatchRequest(decision=f"BATCH_DECISION_{decision}")
+    reply = send(session, request, given)
+    present_write(session, reply, f"{given['name']} {decision.lower()}ed")

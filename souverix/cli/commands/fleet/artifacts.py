@@ -1,0 +1,425 @@
+"""Artifacts: the software versions that nodes may run, and the proof of their origin.
+
+The controller verifies them.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+from cryptography import x509
+
+from souverix.cli import options
+from souverix.cli.commands.fleet.payloads import digest_of, upload_file
+from souverix.cli.errors import BadInput
+from souverix.cli.output.describe import counted, field_word
+from souverix.cli.output.output import Cell
+from souverix.cli.requests import fill, send, send_list
+from souverix.cli.resources import Resource
+from souverix.cli.results import (
+    cell,
+    coloured,
+    columns_of,
+    present,
+    present_write,
+    scoped_id,
+    show_table,
+)
+from souverix.cli.session import Session, Verbs
+from souverix.node.host.measurements import UNREADABLE, file_part, program_register
+from souverix.settings.options import option
+from souverix.trust.bounded_files import read_bounded
+from souverix.trust.certificates import to_der
+from souverix.v1 import artifact_pb2, attestation_pb2, supply_chain_pb2
+
+#: Largest file that is read into memory. Payloads are hashed in parts and can be larger.
+MAX_FILE_BYTES = 16 * 1024 * 1024
+
+#: Bytes in one message of an upload.
+PIECE_BYTES = 128 * 1024
+
+group = Verbs(
+    "artifact",
+    help="Artifacts: versions of components that nodes may run, and the proof of their origin.\n\n"
+    "You declare an artifact in a domain, for all nodes of its subtree, with its component, version and the"
+    " digest of its payload. Signed envelopes prove its origin: DSSE with in-toto statements (SLSA provenance,"
+    " SBOMs, verification summaries). The domain's supply policy says whose signatures are trusted. The gate of"
+    " this policy says whether unverified versions may be declared as desired versions.\n\n"
+    "\b\n"
+    "souverixctl artifact list --domain region-a --subtree\n"
+    "souverixctl artifact verify region-a/rempart-1-4-7",
+)
+
+
+def _state(judged: Any) -> Cell:
+    return coloured(field_word(judged, "state") or "not verified yet")
+
+
+def _proved(artifact: artifact_pb2.Artifact) -> str:
+    proved, level = cell(artifact, "verdict.fulfilled"), artifact.verdict.slsa_build_level
+    return f"{proved} (SLSA {level})" if level else str(proved)
+
+
+def _signers(artifact: artifact_pb2.Artifact) -> str:
+    findings = artifact.verdict.findings
+    return ", ".join(dict.fromkeys(f.signer for f in findings if f.holds and f.signer))
+
+
+def _marks(artifact: artifact_pb2.Artifact) -> str:
+    marks = ["to be verified again"] if artifact.verdict_stale else []
+    return ", ".join([*marks, *(["conflict"] if artifact.conflicted_aspects else [])])
+
+
+ARTIFACTS = Resource(
+    message=artifact_pb2.Artifact,
+    noun="artifact",
+    plural="artifacts",
+    names="domains/*/artifacts/*",
+    example="region-a/rempart-1-4-7",
+    columns={
+        "ARTIFACT": scoped_id,
+        **columns_of("spec.kind", "spec.component", "spec.version"),
+        "STATE": lambda artifact: _state(artifact.verdict),
+        "PROVED": _proved,
+        "SIGNED BY": _signers,
+        "AGE": "update_time",
+        "MARKS": _marks,
+    },
+    listed_by="artifact list",
+    filters=(
+        option("--component NAME", "Only artifacts of this component."),
+        option("--version VERSION", "Only artifacts of this version."),
+    ),
+)
+FINDINGS = columns_of("evidence", "holds", "reason", "signer", "proves", "message")
+UNVERIFIED = {**columns_of("node", "domain", "version"), "STATE": _state, "WHY": "reason"}
+
+ARTIFACTS.add_list(group, "list", "The table shows their verdicts.")
+ARTIFACTS.add_describe(group, "get")
+ARTIFACTS.add_watch(group, "watch")
+
+
+def read_file(path: str) -> bytes:
+    """Reads a whole file. Raises FilesUnusable."""
+    return read_bounded(Path(path), MAX_FILE_BYTES)
+
+
+def signature_in(data: bytes) -> bytes:
+    """Returns the raw signature. Accepts it raw, in base64, or in the bundle of `cosign sign-blob`."""
+    with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
+        data = json.loads(data)["messageSignature"]["signature"].encode()
+    try:
+        return base64.b64decode(b"".join(data.split()), validate=True)
+    except ValueError:
+        return data
+
+
+def certificates_in(path: str) -> list[bytes]:
+    """Returns the certificates of a PEM file in DER. Raises BadInput and FilesUnusable."""
+    try:
+        return [to_der(each) for each in x509.load_pem_x509_certificates(read_file(path))]
+    except (ValueError, x509.InvalidVersion) as error:
+        raise BadInput(f"{path} contains no valid certificates in PEM: {error}") from error
+
+
+def expected_measurements(
+    files: Sequence[str], agent: Path | None, registers: Sequence[str]
+) -> attestation_pb2.ExpectedMeasurements:
+    """Returns what agents will measure, from files as they will be installed. Raises BadInput."""
+    expected = attestation_pb2.ExpectedMeasurements()
+    for text in files:
+        path, equals, file = text.partition("=")
+        if not (path.startswith("/") and equals):
+            raise BadInput(
+                f"{text!r} is not PATH=FILE", "write it like /opt/gateway/gateway=build/gateway"
+            )
+        digest = file_part(Path(file), path).digest
+        if digest == UNREADABLE:
+            raise BadInput(f"{file} cannot be read, or is too large to be measured by agents")
+        expected.files.add(name=path, digest=f"sha256:{digest.hex()}")
+    if agent is not None:
+        program = program_register(agent)
+        if not program.parts:
+            raise BadInput(
+                f"{agent} does not contain the packages of an agent",
+                "give the directory that contains `souverix`, such as site-packages",
+            )
+        expected.registers.add(register=program.name, value=f"sha256:{program.value.hex()}")
+    for text in registers:
+        register, equals, value = text.partition("=")
+        if not equals:
+            raise BadInput(f"{text!r} is not REGISTER=DIGEST", "write it like kernel=sha256:…")
+        expected.registers.add(register=register, value=value)
+    return expected
+
+
+@group.command("create")
+@ARTIFACTS.argument
+@option(
+    "--kind",
+    "Kind of the artifact.",
+    type=options.EnumChoice(supply_chain_pb2.ArtifactKind),
+    required=True,
+)
+@option(
+    "--component NAME",
+    "Name of the component, such as souverix-rempart. For firmware, the model of the device.",
+    required=True,
+)
+@option("--version VERSION", "Version, written like the desired version of nodes.", required=True)
+@option(
+    "--digest DIGEST", "SHA-256 of the payload, sha256:HEX, if it is not to be uploaded from here."
+)
+@option("--payload FILE", "The payload. What the controller lacks of it is uploaded.")
+@option("--no-upload", "Do not upload the payload: only its digest is declared.")
+@option("--purl PURL", "Package URL of the payload.")
+@option("--payload-uri URI", "Address from which the payload can be downloaded.")
+@option(
+    "--sbom FILE", "The SBOM, in CycloneDX JSON. It is uploaded to the controller.", "sbom_file"
+)
+@option(
+    "--envelope FILE",
+    "A DSSE envelope in JSON, or a Sigstore bundle that contains one. Repeatable.",
+    "documents",
+    multiple=True,
+    type=read_file,
+)
+@option(
+    "--payload-signature FILE",
+    "The producer's signature of the payload: raw or base64, as `openssl dgst -sha256 -sign` writes it, or in the"
+    " bundle of `cosign sign-blob`.",
+    "signature",
+    type=read_file,
+)
+@option(
+    "--certificates FILE",
+    "Certificates for --payload-signature, in PEM, the signer's first.",
+    type=certificates_in,
+)
+@option(
+    "--expect-file PATH=FILE",
+    "The version installs FILE as PATH. If nodes measure PATH, their attestation accepts this change. Repeatable.",
+    "expected_files",
+    multiple=True,
+)
+@option(
+    "--expect-agent DIRECTORY",
+    "The version updates the agent. DIRECTORY contains its Python packages.",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+)
+@option(
+    "--expect-register REGISTER=DIGEST",
+    "Value of another register with this version, such as kernel. Repeatable.",
+    "expected_registers",
+    multiple=True,
+)
+@options.write_options
+def create_artifact(
+    session: Session,
+    name: str,
+    payload: str | None,
+    no_upload: bool,
+    sbom_file: str | None,
+    documents: Sequence[bytes],
+    signature: bytes | None,
+    certificates: Sequence[bytes] | None,
+    expected_files: Sequence[str],
+    expect_agent: Path | None,
+    expected_registers: Sequence[str],
+    **given: Any,
+) -> None:
+    """Declare an artifact with its proofs, and show the verdict.
+
+    Call the controller of the artifact's domain, or one above it: the payload is uploaded there, and the controllers
+    and nodes below fetch it.
+
+    With --expect-…, it also states what nodes measure once they have installed the version. This needs the role
+    domain-admin.
+
+    \b
+    souverixctl artifact create region-a/r-147 --kind package --component rempart --version 1.4.7 --payload r.deb
+    """
+    if (given["digest"] is None) == (payload is None):
+        raise BadInput(
+            "the digest of the payload is missing, or given twice",
+            "give either --digest or --payload",
+        )
+    _, domain, _, id = name.split("/")
+    request = artifact_pb2.CreateArtifactRequest(domain=domain, artifact_id=id)
+    spec = request.spec
+    fill(spec, given)
+    for document in documents:
+        spec.envelopes.add(document=document)
+    if signature:
+        spec.payload_signature.signature = signature_in(signature)
+        spec.payload_signature.certificates.extend(certificates or ())
+    elif certificates:
+        raise BadInput(
+            "--certificates works only with --payload-signature",
+            "add --payload-signature; to add the certificates of an envelope, use 'souverixctl artifact attach'",
+        )
+    measurements = expected_measurements(expected_files, expect_agent, expected_registers)
+    if measurements.ByteSize():
+        spec.measurements.CopyFrom(measurements)
+    if sbom_file:
+        spec.sbom.CopyFrom(upload(session, sbom_file, domain).sbom)
+    if payload and (no_upload or given["validate_only"]):
+        spec.digest = digest_of(payload)
+    elif payload:
+        spec.digest = upload_file(session, payload, domain).digest
+        session.output.note(f"{payload} is uploaded, for the nodes of {domain} and below")
+    _present_judged(session, send(session, request, given), f"artifact {domain}/{id} created")
+
+
+@group.command("attach")
+@ARTIFACTS.argument
+@click.argument("document", metavar="FILE", type=read_file)
+@option("--certificates FILE", "Certificates in PEM, the signer's first.", type=certificates_in)
+@options.change_options
+def attach_envelope(session: Session, **given: Any) -> None:
+    """Add a signed envelope to an artifact. It is provenance, a statement about its SBOM, or a verification summary.
+
+    FILE is a DSSE envelope, or a Sigstore bundle that contains one. To add or renew the certificates of an existing
+    envelope, give the envelope again with --certificates.
+
+    \b
+    souverixctl artifact attach edge-zone-b1/rempart-1-4-7 summary.json
+    """
+    request = artifact_pb2.AttachEnvelopeRequest()
+    fill(request.envelope, given)
+    reply = send(session, request, given)
+    _present_judged(session, reply, f"artifact {scoped_id(reply.artifact)} changed")
+
+
+@group.command("verify")
+@ARTIFACTS.argument
+@option("--for-domain DOMAIN", "Use the trust settings of this domain below.")
+def verify_artifact(session: Session, **given: Any) -> None:
+    """Verify an artifact now, and show the result of each proof. Nothing is written.
+
+    \b
+    souverixctl artifact verify region-a/rempart-1-4-7 --for-domain edge-zone-a1
+    """
+    reply = send(session, artifact_pb2.VerifyArtifactRequest(), given)
+    present(session, reply, lambda: _show_verdict(session, reply.verdict))
+
+
+@group.command("unverified")
+@options.scope_options
+@options.limit_option
+def list_unverified(session: Session, **given: Any) -> None:
+    """List nodes that run a version without a verified artifact.
+
+    \b
+    souverixctl artifact unverified --domain region-a --subtree
+    """
+    request = artifact_pb2.ListUnverifiedNodesRequest()
+    reply = send_list(session, request, given, UNVERIFIED, "no such nodes are known")
+    if session.output.is_table:
+        session.output.line(
+            f"{reply.unverified_count} of {counted(reply.node_count, 'node')} with an unverified version,"
+            f" {reply.verified_count} with a verified one; {reply.unknown_count} unknown"
+        )
+
+
+@group.command("summary")
+@ARTIFACTS.argument
+@option("--to FILE", "File to write; - is stdout.", "path", default="-")
+def write_summary(session: Session, name: str, path: str) -> None:
+    """Write the signed verification summary of an artifact. It is a SLSA VSA in a DSSE envelope, signed by the
+    artifact's controller.
+
+    Domains below that have neither the SBOM nor the build's attestations can use it as proof: `artifact attach`.
+
+    \b
+    souverixctl artifact summary region-a/rempart-1-4-7 --to summary.json
+    """
+    _, held = ARTIFACTS.fetch(session, name)
+    if not held.verdict.summary or held.verdict_stale:
+        raise BadInput(
+            f"{options.short_name(name)} has no valid summary: its state is {_state(held.verdict)}",
+            f"see the reason with: souverixctl artifact verify {options.short_name(name)}",
+        )
+    if path == "-":
+        click.echo(held.verdict.summary.decode())
+    else:
+        Path(path).write_bytes(held.verdict.summary)
+        session.output.note(f"signed by {held.verdict.verifier}, written to {path}")
+
+
+ARTIFACTS.add_change(group, "delete", "Delete", "Nodes that run it are not changed.")
+
+
+def upload(session: Session, path: str, domain: str) -> artifact_pb2.UploadSbomResponse:
+    """Uploads an SBOM to the controller, which validates it. Raises Refused."""
+    content = read_file(path)
+
+    def pieces() -> Iterator[artifact_pb2.UploadSbomRequest]:
+        for at in range(0, len(content), PIECE_BYTES):
+            yield artifact_pb2.UploadSbomRequest(data=content[at : at + PIECE_BYTES], domain=domain)
+
+    return session.connection.call(pieces)
+
+
+def _present_judged(session: Session, reply: Any, done: str) -> None:
+    present_write(session, reply, done)
+    if session.output.is_table:
+        _show_verdict(session, reply.artifact.verdict)
+
+
+def _show_verdict(session: Session, verdict: artifact_pb2.ArtifactVerdict) -> None:
+    session.output.line(_state(verdict), f"by {verdict.verifier or 'no controller yet'}")
+    show_table(session, FINDINGS, verdict.findings, "there is no evidence")
+
+
+policy_group = Verbs(
+    "supply-policy",
+    help="Supply policies: whose signatures a domain trusts for the software of its nodes, and which proofs it"
+    " requires.\n\n"
+    "The policies of a domain and of the domains above are combined: the strictest gate applies, and all"
+    " requirements. The signers of a domain are trusted in its whole subtree.\n\n"
+    "\b\n"
+    "souverixctl supply-policy set region-a -f supply-policy.yaml\n"
+    "souverixctl supply-policy get edge-zone-a1",
+)
+
+POLICIES = Resource(
+    message=artifact_pb2.SupplyPolicy,
+    noun="supply policy",
+    plural="supply policies",
+    names="domains/*/supply-policy",
+    metavar="DOMAIN",
+    example="region-a",
+    spec_options=(
+        option(
+            "--gate",
+            "What happens with desired versions that are not verified.",
+            "enforcement",
+            type=options.EnumChoice(artifact_pb2.EnforcementMode),
+        ),
+    ),
+)
+POLICIES.add_describe(policy_group, "get")
+POLICIES.add_set(
+    policy_group,
+    "set",
+    "-f supply-policy.yaml",
+    """
+
+\b
+enforcement: ENFORCEMENT_MODE_ENFORCE
+signers:
+- name: build-system
+  public_key_pem: |
+    -----BEGIN PUBLIC KEY-----
+    …
+  uses: [SIGNER_USE_PROVENANCE, SIGNER_USE_SBOM]
+  slsa_build_level: 2
+requirements: [REQUIREMENT_PROVENANCE]""",
+)

@@ -1,0 +1,127 @@
+"""Downloads of blobs. A file is written only after it matches its digest."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import sys
+from pathlib import Path
+from shutil import copyfileobj
+from tempfile import TemporaryFile
+from typing import IO, Any
+
+import click
+
+from souverix.cli.commands.federation.bundle import new_file
+from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.errors import BadInput, CtlError, NotIntact, Refused
+from souverix.cli.session import Session, Verbs
+from souverix.settings.options import option
+from souverix.v1 import node_pb2
+
+_DIGEST = re.compile("sha256:[0-9a-f]{64}")
+# The largest known SBOMs have several hundred MiB.
+MAX_VALUE_BYTES = 1024 * 1024 * 1024
+# Consecutive streams without new data, before the download fails.
+MAX_BREAKS = 3
+
+
+values = Verbs(
+    "values",
+    help="Blobs: package lists, bills of materials, attestations.\n\n"
+    "\b\nsouverixctl values download a1-gw-1 --name packages --to packages.json",
+)
+
+
+@values.command("download")
+@click.argument("source", metavar="DIGEST|NODE")
+@option(
+    "--name NAME",
+    "Name of the value in the node's inventory, such as packages. Default: the only one.",
+)
+@option("--to FILE", "File to write; - is stdout.", "path", default="-")
+@option("--force", "Replace the file if it exists.")
+def download(session: Session, source: str, name: str | None, path: str, force: bool) -> None:
+    """Download a blob and verify it. It is named by its digest, or by its name in the inventory of a node.
+
+    The file is written only after the whole value matches its digest. Exit code 8: it does not match.
+
+    \b
+    souverixctl values download a1-gw-1 --name packages --to packages.json
+    souverixctl values download sha256:9f86d0… --to sbom.json
+    """
+    digest = source if source.startswith("sha256:") else _digest_at(session, source, name)
+    save(session, node_pb2.DownloadBlobRequest(digest=digest), path, force, MAX_VALUE_BYTES)
+
+
+def _digest_at(session: Session, id: str, name: str | None) -> str:
+    _, twin = NODES.fetch(session, f"nodes/{id.removeprefix('nodes/')}")
+    held = twin.inventory.blobs
+    found = [each for each in held if name in (None, each.name)]
+    if len(found) != 1:
+        names = ", ".join(each.name for each in held) or "none"
+        raise BadInput(
+            f"node {id} has {len(found)} blobs{f' called {name}' if name else ''}",
+            f"choose one with --name; the node has: {names}",
+        )
+    return str(found[0].digest)
+
+
+def save(session: Session, request: Any, path: str, force: bool, max_bytes: int) -> None:
+    """Downloads what a request names by its `digest`, and writes it once it is verified; "-" is stdout.
+
+    Raises BadInput, NotIntact.
+    """
+    digest = request.digest
+    if not _DIGEST.fullmatch(digest):
+        raise BadInput(
+            f"{digest!r} is not a digest", "write sha256: and 64 lower-case hexadecimal digits"
+        )
+    if path == "-":
+        with TemporaryFile() as held:
+            _fetch(session, request, held, max_bytes)
+            held.seek(0)
+            copyfileobj(held, sys.stdout.buffer)
+        return
+    advice = "choose another --to, or replace the file with --force"
+    with new_file(Path(path), replace=force, advice=advice) as file:
+        _fetch(session, request, file, max_bytes)
+    session.output.note(f"{digest} verified and written to {path}")
+
+
+def _fetch(session: Session, request: Any, file: IO[bytes], max_bytes: int) -> None:
+    """Downloads to `file`, and resumes after a broken stream. Raises NotIntact."""
+    digest = request.digest
+    hasher = hashlib.sha256()
+    received = 0
+    size: int | None = None
+    breaks = 0
+    with session.output.progress() as progress:
+        task = progress.add_task(digest[:19], total=None)
+        while size is None or received < size:
+            before = received
+            try:
+                request.offset = received
+                for piece in session.connection.stream(request):
+                    size = piece.size_bytes
+                    if piece.offset != received or received + len(piece.data) > size:
+                        raise NotIntact(f"{digest}: the parts of the value do not match")
+                    if size > max_bytes:
+                        raise CtlError(f"{digest} has {size} bytes; the maximum is {max_bytes}")
+                    hasher.update(piece.data)
+                    file.write(piece.data)
+                    received += len(piece.data)
+                    progress.update(task, total=size, completed=received)
+            except Refused as refused:
+                if not refused.elsewhere or (received == before and breaks + 1 >= MAX_BREAKS):
+                    raise
+            breaks = breaks + 1 if received == before else 0
+            if size == 0 or (size is not None and received == size):
+                break
+            if breaks >= MAX_BREAKS:
+                raise CtlError(f"{digest}: the controller stops the download at byte {received}")
+    if f"sha256:{hasher.hexdigest()}" != digest:
+        raise NotIntact(
+            f"the downloaded data does not match {digest}",
+            "nothing was written; download the value from another controller",
+        )

@@ -1,0 +1,474 @@
+"""Commands to nodes: issue, wait, watch, cancel, list."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import click
+
+from souverix.cli import options, verbs
+from souverix.cli.documents import read_configuration, refuse_secret
+from souverix.cli.encryption import for_node
+from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
+from souverix.cli.output.describe import counted, field_word, time_text, whole_numbers
+from souverix.cli.output.output import as_document
+from souverix.cli.output.times import parse_duration, seconds_of, show_duration
+from souverix.cli.requests import fill, send, send_list
+from souverix.cli.results import (
+    Columns,
+    present_details,
+    present_rows,
+    present_write,
+    show_table,
+    word,
+)
+from souverix.cli.session import Session, Verbs
+from souverix.settings.options import combined, option
+from souverix.v1 import command_pb2
+
+# A command expires at the controller that delivers it. The result needs some time to arrive here.
+WAIT_MARGIN_S = 30.0
+
+
+def _done(issued: command_pb2.Command) -> str:
+    done = f"{issued.finished_target_count}/{issued.target_count}"
+    is_ending = issued.cancel_requested and not issued.done
+    return f"{done} cancellation requested" if is_ending else done
+
+
+def _states(issued: command_pb2.Command) -> str:
+    """Counts the targets by state: "1 PENDING, 2 SUCCEEDED"."""
+    return _counts({field.name.upper(): n for field, n in issued.deliveries.ListFields()})
+
+
+def _counts(states: Mapping[str, int]) -> str:
+    return ", ".join(f"{n} {state}" for state, n in states.items())
+
+
+def _answer(delivery: command_pb2.Delivery) -> str:
+    """Returns a node's error, or its answer as "key=value" pairs, shortened to one line."""
+    answers = sorted(whole_numbers(dict(delivery.output)).items())
+    shown = ", ".join(f"{key}={value}" for key, value in answers if value not in ("", None))
+    return delivery.error_message or (shown if len(shown) <= 80 else f"{shown[:79]}…")
+
+
+COLUMNS: Columns = {
+    "COMMAND": "id",
+    "ACTION": lambda issued: options.plain(issued.action.WhichOneof("action") or ""),
+    "SEMANTICS": "semantics",
+    "BY": "principal",
+    "ISSUED": "issue_time",
+    "EXPIRES": "expire_time",
+    "DONE": _done,
+    "STATES": _states,
+}
+DELIVERIES: Columns = {
+    "NODE": "node",
+    "STATE": "state",
+    "REASON": "reason",
+    "SENT": "attempts",
+    "AGE": "update_time",
+    "ANSWER": _answer,
+    "MARKS": lambda delivery: "late result" if delivery.late_result else "",
+}
+
+NOT_SUCCEEDED = (
+    command_pb2.DELIVERY_STATE_PENDING,
+    command_pb2.DELIVERY_STATE_DISPATCHED,
+    command_pb2.DELIVERY_STATE_FAILED,
+    command_pb2.DELIVERY_STATE_EXPIRED,
+    command_pb2.DELIVERY_STATE_CANCELLED,
+    command_pb2.DELIVERY_STATE_REJECTED,
+    command_pb2.DELIVERY_STATE_INDETERMINATE,
+)
+
+FORECASTS: Columns = {
+    "DOMAIN": "domain",
+    "READY": "ready_count",
+    "HELD": "held_count",
+    "NOT CONNECTED": "waiting_count",
+    "ISOLATED": "isolated_count",
+    "IN MAINTENANCE": "maintenance_count",
+}
+
+group = Verbs(
+    "command",
+    help="Send commands to nodes, and see the results.\n\n"
+    "Ask the nodes' own controller, or one above it. The output contains the id of the command. Use this id to see"
+    " the results.\n\n"
+    "With --dry-run, nothing is sent. It shows how many nodes would get the command, and how many would not. Nodes that"
+    " are not connected, or are held by a freeze or by constraints, get it later, unless it has expired. Isolated"
+    " nodes reject it.\n\n"
+    "\b\nsouverixctl command ping a1-gw-1 --wait\n"
+    "souverixctl command ping --filter 'version < 2.0' --dry-run\nsouverixctl get commands --open",
+)
+
+_command = options.name_argument("commands/*", "COMMAND")
+_issue_options = combined(
+    click.argument("nodes", nargs=-1, metavar="[NODE]..."),
+    option("--domain DOMAIN", "All nodes of this domain."),
+    option("--subtree", "With --domain: include the domains below.", "include_subtree"),
+    options.filter_option,
+    option(
+        "--at-most-once",
+        "Never send the command twice. Default: send it again until the node answers.",
+        "semantics",
+        flag_value="AT_MOST_ONCE",
+    ),
+    option(
+        "--ttl DURATION",
+        "When the command expires; at most 30d.",
+        type=parse_duration,
+        default="5m",
+    ),
+    option(
+        "--wait",
+        "Show progress until every target is finished. Exit code 1 means that a target did not succeed.",
+    ),
+    option(
+        "--wait-timeout DURATION",
+        "Longest wait with --wait. If it passes, the exit code is 7 and the command continues. Default: the"
+        f" ttl and {WAIT_MARGIN_S:g}s.",
+        type=parse_duration,
+    ),
+    options.yes_option,
+    options.reason_option,
+    options.write_options,
+)
+_override_option = option("--override-constraints REASON", options.ABOUT_OVERRIDE)
+
+
+def _issue(session: Session, action: command_pb2.Action, given: dict[str, Any]) -> None:
+    nodes, domain = given["nodes"], given["domain"]
+    if bool(nodes) == bool(domain or given["filter"]):
+        raise BadInput(
+            "no target is given" if not nodes else "both nodes and --domain or --filter are given",
+            "name nodes, or one --domain (with --subtree to include the domains below), or a --filter",
+        )
+    if given["include_subtree"] and not domain:
+        raise BadInput("--subtree needs --domain", "name the domain")
+    semantics = given.pop("semantics") or "AT_LEAST_ONCE"
+    request = command_pb2.IssueCommandRequest(
+        action=action, semantics=f"DELIVERY_SEMANTICS_{semantics}"
+    )
+    fill(request.targets, {**given, "nodes": [node.removeprefix("nodes/") for node in nodes]})
+    fill(request, given)
+    is_for_few = 0 < len(nodes) <= options.FEW_NODES
+    if sys.stdin.isatty() and not (is_for_few or given["yes"] or given["validate_only"]):
+        _ask(session, request)
+    reply = session.connection.call(request)
+    if given["validate_only"]:
+        present_rows(session, reply, FORECASTS, reply.forecasts)
+        session.output.note(
+            f"the command would go to {counted(reply.command.target_count, 'node')}; nothing was sent"
+        )
+        return
+    if given["wait"]:
+        limit = given["wait_timeout"]
+        _wait(
+            session,
+            reply.command,
+            seconds_of(limit) if limit else seconds_of(given["ttl"]) + WAIT_MARGIN_S,
+        )
+        return
+    present_write(session, reply, _issued(reply.command))
+    session.output.note(f"follow it with: souverixctl watch command {reply.command.id}")
+
+
+def _ask(session: Session, request: command_pb2.IssueCommandRequest) -> None:
+    """Asks before a command for many nodes. Raises click.Abort if it should not be sent."""
+    trial = command_pb2.IssueCommandRequest()
+    trial.CopyFrom(request)
+    trial.validate_only = True
+    trial.ClearField("request_id")
+    count = session.connection.call(trial).command.target_count
+    if count > options.FEW_NODES:
+        click.confirm(f"Send the command to {counted(count, 'node')}?", abort=True, err=True)
+
+
+def _issued(issued: command_pb2.Command) -> str:
+    return f"command {issued.id} issued to {counted(issued.target_count, 'node')}"
+
+
+def _changes(
+    session: Session, issued: command_pb2.Command, limit_s: float | None = None
+) -> Iterator[tuple[command_pb2.WatchDeliveriesResponse, Counter[str]]]:
+    """Yields the steps of a watch, and the number of finished targets by state. Ends when all are finished, or after
+    `limit_s`.
+    """
+    finished: set[str] = set()
+    results: Counter[str] = Counter()
+    for reply in session.connection.watch(
+        command_pb2.WatchDeliveriesRequest(name=issued.name), limit_s
+    ):
+        each = reply.changed
+        if each.state > command_pb2.DELIVERY_STATE_DISPATCHED and each.node not in finished:
+            finished.add(each.node)
+            results[field_word(each, "state")] += 1
+        yield reply, results
+        if len(finished) >= issued.target_count:
+            return
+
+
+def _wait(session: Session, issued: command_pb2.Command, limit_s: float) -> None:
+    """Shows progress until the command is finished, then its deliveries; of many, only those that did not succeed.
+    Raises CtlError unless all targets succeeded.
+    """
+    session.output.note(_issued(issued))
+    with session.output.progress() as progress:
+        task = progress.add_task(issued.id, total=issued.target_count or None)
+        for _, results in _changes(session, issued, limit_s):
+            progress.update(
+                task, completed=results.total(), description=_counts(results) or issued.id
+            )
+    last = _present(session, issued.name, only_failed=issued.target_count > options.FEW_NODES)
+    if not last.done:
+        raise WaitedTooLong(
+            f"command {issued.id} is not finished after {show_duration(limit_s)}",
+            f"it continues; follow it with: souverixctl watch command {issued.id}",
+        )
+    _check(last)
+
+
+def _check(ended: command_pb2.Command) -> None:
+    if ended.deliveries.succeeded < ended.target_count:
+        raise CtlError(
+            f"command {ended.id}: {_states(ended)}",
+            f"see the answer of each node with: souverixctl describe command {ended.id}",
+        )
+
+
+@group.command("ping")
+@option("--payload TEXT", "Text that the nodes send back, at most 1 KiB.", default="")
+@_issue_options
+def ping(session: Session, payload: str, **given: Any) -> None:
+    """Ask nodes to answer. This tests the path to them and back.
+
+    \b
+    souverixctl command ping a1-gw-1 a1-gw-2 --wait
+    souverixctl command ping --domain region-a --subtree --at-most-once --ttl 1h
+    """
+    _issue(session, command_pb2.Action(ping=command_pb2.Ping(payload=payload)), given)
+
+
+@group.command("refresh-inventory")
+@_issue_options
+def refresh_inventory(session: Session, **given: Any) -> None:
+    """Ask nodes to take their inventory again, and to report everything, even if nothing has changed.
+
+    \b
+    souverixctl command refresh-inventory --domain edge-zone-a1 --wait
+    """
+    action = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
+    _issue(session, action, given)
+
+
+@group.command("apply-config")
+@option(
+    "--name NAME",
+    'Name of the document on the nodes. Default: "default".',
+    "config_name",
+    default="",
+)
+@options.config_options
+@options.secret_option
+@_override_option
+@_issue_options
+def apply_config(
+    session: Session,
+    config_name: str,
+    config_file: str | None,
+    assignments: Sequence[str],
+    secrets: Sequence[tuple[str, str]],
+    **given: Any,
+) -> None:
+    """Store a document on nodes as their configuration. Secret values are possible for a single node.
+
+    Nodes that must not be changed now get the command once they may be, unless it has expired by then. So give a --ttl
+    that reaches into the maintenance window.
+
+    \b
+    souverixctl command apply-config a1-gw-1 --config-file gw.yaml --wait
+    souverixctl command apply-config a1-gw-1 --config log.level=debug --ttl 17h
+    """
+    nodes = given["nodes"]
+    is_one = len(nodes) == 1
+    encrypt = for_node(session, options.full_name("nodes/*", nodes[0])) if is_one else refuse_secret
+    document = read_configuration(config_file, assignments, secrets=secrets, encrypt=encrypt)
+    if document is None:
+        raise BadInput("no document is given", "give --config-file FILE or --config KEY=VALUE")
+    action = command_pb2.Action(
+        apply_config=command_pb2.ApplyConfig(config_name=config_name, document=document)
+    )
+    _issue(session, action, given)
+
+
+@group.command("apply-desired")
+@_override_option
+@_issue_options
+def apply_desired(session: Session, **given: Any) -> None:
+    """Send nodes their desired state: configuration, policy, and the versions of their components.
+
+    The delivering controller looks it up when it sends the command. A node without a desired state rejects the command.
+
+    Nodes that must not be changed now get the command once they may be, unless it has expired by then. So give a --ttl
+    that reaches into the maintenance window.
+
+    \b
+    souverixctl command apply-desired a1-gw-1 --wait
+    souverixctl command apply-desired --domain region-a --subtree --wait
+    """
+    _issue(session, command_pb2.Action(apply_desired_state=command_pb2.ApplyDesiredState()), given)
+
+
+@group.command("restart")
+@option("--component NAME", "Restart this component. Default: the agent.", default="")
+@_override_option
+@_issue_options
+def restart(session: Session, component: str, **given: Any) -> None:
+    """Restart the agent of nodes, or one of their components.
+
+    A restarted agent answers when it is connected again. A component is restarted by its updater, and must be healthy
+    afterwards.
+
+    \b
+    souverixctl command restart a1-gw-1 --wait
+    souverixctl command restart --component gateway --filter 'version < 2.0' --dry-run
+    """
+    _issue(session, command_pb2.Action(restart=command_pb2.Restart(component=component)), given)
+
+
+@group.command("collect-logs")
+@_issue_options
+def collect_logs(session: Session, **given: Any) -> None:
+    """Ask nodes for the logs that their owners named in the agents' settings.
+
+    Each node packs the end of its logs into one archive, which you can then download.
+
+    \b
+    souverixctl command collect-logs a1-gw-1 --wait
+    souverixctl values download a1-gw-1 --name logs --to logs.tar.gz
+    """
+    _issue(session, command_pb2.Action(collect_logs=command_pb2.CollectLogs()), given)
+
+
+@group.command("run-script")
+@option("--script NAME", "Name of the script in the agents' settings.", required=True)
+@_override_option
+@_issue_options
+def run_script(session: Session, script: str, **given: Any) -> None:
+    """Run a script on nodes. Only scripts that the nodes' owners allowed by name can run.
+
+    The answer contains the end of what the script printed. `describe command` shows all of it.
+
+    \b
+    souverixctl command run-script a1-gw-1 --script clean-cache --wait
+    souverixctl command run-script --domain region-a --subtree --script clean-cache --at-most-once
+    """
+    _issue(session, command_pb2.Action(run_script=command_pb2.RunScript(script=script)), given)
+
+
+@group.command("cancel")
+@_command
+@options.reason_option
+@options.change_options
+def cancel(session: Session, **given: Any) -> None:
+    """Request the cancellation of a command. If it was already sent, the node is asked to stop it.
+
+    COMMAND is the id that `get commands` shows. Exit code 4: the command is already finished.
+
+    \b
+    souverixctl command cancel 6f3c… --reason "wrong zone"
+    """
+    reply = send(session, command_pb2.CancelCommandRequest(), given)
+    done = f"cancellation of {reply.command.id} requested; now {_states(reply.command)}"
+    present_write(session, reply, done)
+
+
+@verbs.get.command("commands")
+@options.domain_option
+@option("--node NODE", "Only commands to this node.")
+@option("--open", "Only unfinished commands.", "only_open")
+@options.limit_option
+def get_commands(session: Session, only_open: bool, **given: Any) -> None:
+    """List commands, newest first.
+
+    \b
+    souverixctl get commands --open
+    """
+    states = ("PENDING", "DISPATCHED") if only_open else ()
+    request = command_pb2.ListCommandsRequest()
+    send_list(session, request, {**given, "states": states}, COLUMNS, "no commands")
+
+
+@verbs.get.command("command")
+@_command
+def get_command(session: Session, name: str) -> None:
+    """Show one command, target by target. Also shows who requested its cancellation, and why.
+
+    \b
+    souverixctl get command 6f3c…
+    """
+    _present(session, name)
+
+
+@verbs.describe.command("command")
+@_command
+def describe_command(session: Session, name: str) -> None:
+    """Show everything known about one command, with the answer of each node.
+
+    \b
+    souverixctl describe command 6f3c…
+    """
+    _present(session, name, in_full=True)
+
+
+@verbs.watch.command("command")
+@_command
+def watch_command(session: Session, name: str) -> None:
+    """Show each change of a command until it is finished. Exit code 1 means that a target did not succeed.
+
+    \b
+    souverixctl watch command 6f3c…
+    """
+    for reply, _ in _changes(session, _fetch(session, name)):
+        each = reply.changed
+        if not session.output.is_table:
+            session.output.step(reply)
+        elif reply.HasField("changed"):
+            session.output.line(f"{each.node:24}", word(each, "state"), each.reason, _answer(each))
+    _check(_fetch(session, name))
+
+
+def _fetch(session: Session, name: str) -> command_pb2.Command:
+    return session.connection.call(command_pb2.GetCommandRequest(name=name)).command
+
+
+def _present(
+    session: Session, name: str, *, in_full: bool = False, only_failed: bool = False
+) -> command_pb2.Command:
+    """Prints a command and its deliveries, and returns the command. `only_failed` shortens the table for people."""
+    shown = _fetch(session, name)
+    request = command_pb2.ListDeliveriesRequest(name=name)
+    if only_failed and session.output.is_table:
+        request.states.extend(NOT_SUCCEEDED)
+    found = session.connection.fetch_all(request, 0)
+    if not session.output.is_table:
+        session.output.document({"command": as_document(shown), **as_document(found)})
+    elif in_full:
+        for message in (shown, found):
+            present_details(session, message, message)
+    else:
+        show_table(session, COLUMNS, [shown])
+        if shown.HasField("cancel_time"):
+            asked, why = time_text(shown.cancel_time), shown.cancel_reason or "no reason given"
+            session.output.line(
+                f"cancellation requested {asked} by {shown.cancel_principal}: {why}"
+            )
+        session.output.line()
+        none = "all nodes succeeded" if only_failed else "the controller knows no targets yet"
+        show_table(session, DELIVERIES, found.deliveries, none)
+    return shown

@@ -1,0 +1,128 @@
+"""Components of nodes: which nodes run a component, how a node's SBOMs changed, and hardware batches.
+
+Every answer also shows what is unknown.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from souverix.cli import options
+from souverix.cli.output.describe import counted
+from souverix.cli.requests import send, send_list
+from souverix.cli.results import Columns, age, columns_of, note_freshness, present, show_table, word
+from souverix.cli.session import Session, Verb, Verbs
+from souverix.settings.options import option
+from souverix.v1 import artifact_pb2
+
+#: Package URLs shown for a node; `-o json` has all of them.
+PURLS_SHOWN = 3
+
+
+def _runs(node: artifact_pb2.NodeExposure) -> str:
+    """Lists the first packages. One source package can produce many."""
+    more = len(node.purls) - PURLS_SHOWN
+    return ", ".join(node.purls[:PURLS_SHOWN]) + (f" and {more} more" if more > 0 else "")
+
+
+AFFECTED: Columns = {
+    **columns_of("node", "domain", "exposure"),
+    "RUNS": _runs,
+    "SBOM AGE": "sbom_time",
+    "SBOM": "sbom_digest",
+}
+VERSIONS: Columns = {
+    "SBOM": "digest",
+    "STATE": lambda version: version.reason or word(version, "state"),
+    "COMPONENTS": "component_count",
+    "UNIDENTIFIED": "unidentified_count",
+    "SOFTWARE": "software_version",
+    "OBSERVED": "observe_time",
+}
+CHANGES = {"COMPONENT": "purl", "BEFORE": "versions_before", "AFTER": "versions_after"}
+
+sbom_group = Verbs(
+    "sbom",
+    help="SBOMs of nodes: the software on their hosts, as their agents found it (CycloneDX).\n\n"
+    "To download the document itself: souverixctl values download NODE --name sbom.\n\n"
+    "\b\nsouverixctl sbom lineage a1-gw-1",
+)
+
+
+@click.command("who-runs", cls=Verb, short_help="List the nodes that run a component.")
+@click.argument("purl", metavar="PURL")
+@click.argument("version_range", metavar="[RANGE]", default="")
+@options.scope_options
+@option("--unknown", "Include nodes for which this is unknown.", "include_unknown")
+@options.limit_option
+def who_runs(session: Session, **given: Any) -> None:
+    """List the nodes whose SBOM contains a component in a range of versions; without RANGE, in any version.
+
+    PURL is a package URL, such as pkg:deb/debian/openssl. Packages that are built from a source package of this name
+    are found too. Write RANGE as advisories do: '<3.0.11-1', '>=4.0 <4.17.20', '[2.0,2.17.1)', or a vers URI.
+
+    A node counts as unknown, never as safe, if it has no SBOM, if its SBOM does not cover this kind of package, or if
+    the versions cannot be compared. The exit code is 0 whether nodes are found or not.
+
+    \b
+    souverixctl who-runs pkg:deb/debian/openssl '<3.0.11-1~deb12u2' --domain region-a --subtree
+    souverixctl who-runs 'pkg:deb/debian/gcc-12?arch=source' '<12.2.0-14+deb12u1'
+    souverixctl who-runs pkg:pypi/cryptography '<42' --unknown -o json
+    """
+    request = artifact_pb2.FindAffectedNodesRequest()
+    reply = send_list(session, request, given, AFFECTED, "no node is known to run it")
+    if session.output.is_table:
+        _tell(session, reply)
+        known = reply.counts.affected + reply.counts.not_affected
+        if reply.counts.nodes > known and not given["include_unknown"]:
+            session.output.note(
+                "--unknown lists the nodes for which this is unknown, each with the reason"
+            )
+    note_freshness(session, reply)
+
+
+def _tell(session: Session, reply: artifact_pb2.FindAffectedNodesResponse) -> None:
+    """Prints the counts, including what is unknown."""
+    counts = reply.counts
+    open_ = {
+        "without an SBOM": counts.unknown_no_sbom,
+        "with an SBOM that is not processed yet": counts.unknown_not_read,
+        "with a refused SBOM": counts.unknown_invalid_sbom,
+        "with a version that cannot be compared": counts.unknown_version,
+        "with an SBOM that does not cover this kind of package": counts.unknown_not_covered,
+    }
+    told = ", ".join(f"{number} {words}" for words, number in open_.items() if number)
+    session.output.line(
+        f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} not;"
+        f" unknown: {told or 'none'}"
+    )
+    if reply.HasField("oldest_sbom_time"):
+        session.output.note(f"the oldest SBOM is {age(reply, 'oldest_sbom_time')} old")
+
+
+@sbom_group.command("lineage")
+@options.node_argument
+@option(
+    "--compare-with DIGEST", "Compare the newest SBOM with this one. Default: the one before it."
+)
+def lineage(session: Session, name: str, **given: Any) -> None:
+    """Show the SBOMs that a node had, newest first, and the differences between two of them.
+
+    \b
+    souverixctl sbom lineage a1-gw-1
+    """
+    request = artifact_pb2.GetSbomLineageRequest(node=name.removeprefix("nodes/"))
+    reply = send(session, request, given)
+
+    def show() -> None:
+        show_table(session, VERSIONS, reply.versions, "no SBOM of this node was processed yet")
+        if reply.compared:
+            show_table(session, CHANGES, reply.changes, "no component changed")
+        elif len(reply.versions) > 1:
+            session.output.note(
+                "the two SBOMs cannot be compared: the controller no longer has one of them"
+            )
+
+    present(session, reply, show)

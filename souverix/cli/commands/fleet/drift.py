@@ -1,0 +1,310 @@
+"""Drift: the differences between the desired and the actual state of nodes, and the waivers that accept some of them.
+
+The controller compares the states.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import click
+from google.protobuf.field_mask_pb2 import FieldMask
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.struct_pb2 import Value
+
+from souverix.cli import options
+from souverix.cli.commands.federation.domains import fetch_domains
+from souverix.cli.commands.fleet.nodes import NODES, follow_nodes
+from souverix.cli.errors import Refused
+from souverix.cli.output.describe import counted, whole_numbers
+from souverix.cli.output.output import Cell, as_document
+from souverix.cli.output.times import seconds_of, show_duration, show_exact, time_in
+from souverix.cli.requests import send
+from souverix.cli.results import (
+    Columns,
+    coloured,
+    columns_of,
+    note_freshness,
+    present,
+    present_write,
+    show_table,
+    word,
+)
+from souverix.cli.session import Session, ShowingVerbs
+from souverix.client import StatusCode
+from souverix.settings.options import option
+from souverix.v1 import domain_pb2, drift_pb2, node_pb2
+
+
+def _stale(message: drift_pb2.Drift | drift_pb2.DriftSums) -> str:
+    """Returns the age of the compared state, in whole seconds."""
+    if not message.HasField("stale_by"):
+        return ""
+    return show_duration(float(int(seconds_of(message.stale_by))))
+
+
+DOMAIN_COLUMNS: Columns = {
+    "DOMAIN": "id",
+    "NODES": "summary.drift.node_count",
+    "DRIFTING": "summary.drift.drifting_node_count",
+    "UNKNOWN": "summary.drift.unknown_node_count",
+    "OBJECTS": "summary.drift.drifting_object_count",
+    "WAIVED": "summary.drift.waived_objects",
+    "SEVERITY": "summary.drift.severity",
+    "SCORE": "summary.drift.score",
+    "HIGHEST": "summary.drift.highest_score",
+    "STALE BY": lambda domain: _stale(domain.summary.drift),
+    "AS OF": "as_of_time",
+}
+NODE_COLUMNS: Columns = {
+    "NODE": "id",
+    "DOMAIN": "domain",
+    **columns_of("drift.state", "drift.score"),
+    "OBJECTS": "drift.drifting_object_count",
+    "WAIVED": "drift.waived_objects",
+    "SEVERITY": "drift.severity",
+    "STALE BY": lambda twin: _stale(twin.drift),
+}
+FIELD_COLUMNS = ("FIELD", "DESIRED", "ACTUAL", "SEVERITY", "NOTE")
+
+# The filter of the nodes that are listed.
+DRIFTING = "drift.state = DRIFTING OR drift.state = UNKNOWN"
+#: Status of a request for a domain if the name is that of a node. Callers who may see only a part of the tree get the
+#: second one.
+MAYBE_A_NODE = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
+NODE_FIELDS = FieldMask(paths=["id", "domain", "drift"])
+
+
+group = ShowingVerbs(
+    "drift",
+    help="Show how domains and nodes differ from their desired state.\n\n"
+    "souverixctl drift [DOMAIN|NODE] shows the drift. If the name is also that of a verb below, write `drift show"
+    " NAME`.\n\n"
+    "\b\n"
+    "souverixctl drift region-a --subtree\n"
+    "souverixctl drift a1-gw-1",
+)
+
+
+@group.command("show", short_help="Show the drift of a domain or a node (the default).")
+@click.argument("target", metavar="[DOMAIN|NODE]", default="")
+@option("--subtree", "Include all domains below.")
+@option(
+    "--watch", "Show every change of nodes that drift or whose drift is unknown, until interrupted."
+)
+@options.as_of_option
+@options.limit_option
+def show(
+    session: Session, target: str, subtree: bool, watch: bool, limit: int, **as_of: Any
+) -> None:
+    """Show the drift of a domain, with its nodes that drift or whose drift is unknown. Or show one node, field by
+    field.
+
+    A name is looked up among the domains first. To be unambiguous, write domains/NAME or nodes/NAME.
+
+    \b
+    souverixctl drift
+    souverixctl drift region-a --subtree
+    souverixctl drift a1-gw-1
+    souverixctl drift edge-zone-a1 --watch
+    souverixctl drift edge-zone-a1 --as-of 2h
+    """
+    if watch:
+        options.refuse_past(as_of)
+    domain = target.removeprefix("domains/")
+    is_node = target.startswith("nodes/")
+    heat = None if is_node else _domains(session, target, subtree, limit, as_of)
+    if heat is None:
+        try:
+            _show_node(session, target.removeprefix("nodes/"), watch, as_of)
+        except Refused as refused:
+            if refused.code in MAYBE_A_NODE and not is_node:
+                refused.next_step = (
+                    f"{target} is neither a domain nor a node that you can see: `souverixctl get domains` and"
+                    " `souverixctl get nodes --subtree` list them"
+                )
+            raise
+    elif watch:
+        _watch(session, domain=domain, include_subtree=subtree, filter=DRIFTING)
+    else:
+        _show_domains(session, heat, domain, subtree, limit, as_of)
+
+
+def _domains(
+    session: Session, target: str, subtree: bool, limit: int, as_of: Mapping[str, Any]
+) -> domain_pb2.ListDomainsResponse | None:
+    """Returns the drift of domains, or None if the caller can see no domain with this name."""
+    try:
+        domain = target.removeprefix("domains/")
+        return fetch_domains(session, domain, limit, subtree=subtree, **as_of)
+    except Refused as refused:
+        if refused.code not in MAYBE_A_NODE or not target or target.startswith("domains/"):
+            raise
+        return None
+
+
+def _show_domains(
+    session: Session,
+    heat: domain_pb2.ListDomainsResponse,
+    domain: str,
+    subtree: bool,
+    limit: int,
+    as_of: Mapping[str, Any],
+) -> None:
+    request = node_pb2.ListNodesRequest(
+        domain=domain, include_subtree=subtree, filter=DRIFTING, read_mask=NODE_FIELDS, **as_of
+    )
+    found = session.connection.fetch_all(request, limit)
+    if not session.output.is_table:
+        session.output.document(as_document(heat) | {"nodes": as_document(found).get("nodes", [])})
+        return
+    show_table(session, DOMAIN_COLUMNS, heat.domains, "no domains")
+    session.output.line()
+    worst_first = sorted(found.nodes, key=lambda each: (-each.drift.score, each.id))
+    show_table(session, NODE_COLUMNS, worst_first, "no node drifts")
+    note_freshness(session, heat)
+
+
+def _show_node(session: Session, id: str, watch: bool, as_of: Mapping[str, Any]) -> None:
+    reply, twin = NODES.fetch(session, f"nodes/{id}", **as_of)
+
+    def show_parts() -> None:
+        show_table(session, NODE_COLUMNS, [twin])
+        session.output.line()
+        session.output.table(FIELD_COLUMNS, field_rows(twin.drift), "no differences")
+        policy, config = twin.drift.policy_drift, twin.drift.config_drift
+        if policy.violations:
+            session.output.note(
+                f"compliance with the rules of its policies: {policy.compliance_score:.0%},"
+                f" {counted(policy.violations, 'violation')}"
+            )
+        if config.objects > len(config.details):
+            more = config.objects - len(config.details)
+            session.output.note(f"and {counted(more, 'more difference')}")
+
+    if watch:
+        _watch(session, filter=f"id = {twin.id}")
+    else:
+        present(session, reply, show_parts)
+
+
+def _watch(session: Session, **selected: Any) -> None:
+    def cells(twin: node_pb2.Node) -> list[Cell]:
+        found = twin.drift
+        return [
+            word(found, "state"),
+            f"score {found.score:g}",
+            counted(found.drifting_object_count, "object"),
+            word(found, "severity"),
+            f"stale by {_stale(found)}",
+        ]
+
+    follow_nodes(session, {**selected, "read_mask": NODE_FIELDS}, cells)
+
+
+@group.command("waive")
+@options.node_argument
+@click.argument("field", metavar="FIELD")
+@option("--reason TEXT", "Why it is acceptable.", required=True)
+@option(
+    "--for DURATION", "How long, such as 12h or 30d.", "expire_time", type=time_in, required=True
+)
+@option("--any-value", "Accept every value. Default: only the node's present value.")
+@options.change_options
+def waive(session: Session, **given: Any) -> None:
+    """Accept one drift of a node for some time. Write FIELD as `drift NODE` shows it.
+
+    With --any-value, FIELD can also be an object of the configuration, or the whole configuration.
+
+    \b
+    souverixctl drift waive a1-gw-1 target_version --reason "1.4.7 fails on rev B" --for 30d
+    souverixctl drift waive a1-gw-1 configuration.log --any-value --reason "debugging" --for 12h
+    """
+    reply = send(session, node_pb2.WaiveDriftRequest(), given)
+    until = show_exact(given["expire_time"])
+    present_write(session, reply, f"{given['field']} of {reply.node.id} waived until {until}")
+
+
+@group.command("revoke")
+@options.node_argument
+@click.argument("field", metavar="FIELD")
+@options.change_options
+def revoke(session: Session, **given: Any) -> None:
+    """Revoke the waiver of a field. The field counts as drift again.
+
+    \b
+    souverixctl drift revoke a1-gw-1 target_version
+    """
+    reply = send(session, node_pb2.RevokeDriftWaiverRequest(), given)
+    present_write(session, reply, f"waiver of {given['field']} of {reply.node.id} revoked")
+
+
+def field_rows(found: drift_pb2.Drift) -> list[list[Cell]]:
+    """Returns the fields that differ, are unknown or are waived, as rows of FIELD_COLUMNS."""
+    rows = [_field_row(each, each.impact) for each in found.version_drifts]
+    rows += [_field_row(each, "") for each in found.config_drift.details]
+    rows += [_field_row(each, each.impact) for each in found.component_drifts]
+    if _is_other_policy(found.policy_drift):
+        rows.append(_field_row(found.policy_drift, _policy_note(found.policy_drift)))
+    rows += [
+        _field_row(each, f"limit of policy {options.short_name(each.policy)}")
+        for each in found.policy_drift.values
+    ]
+    rows += [[name, "", "", "", coloured("UNKNOWN")] for name in found.unknown_fields]
+    for each in found.waived:
+        waiver = each.waiver
+        end = show_exact(waiver.expire_time)
+        note = f"waived until {end} by {waiver.principal}: {waiver.reason}"
+        rows.append(_field_row(getattr(each, str(each.WhichOneof("difference"))), note))
+    return rows
+
+
+def _field_row(
+    each: drift_pb2.VersionDrift
+    | drift_pb2.ConfigDifference
+    | drift_pb2.PolicyDrift
+    | drift_pb2.ValueDrift
+    | drift_pb2.ComponentDrift,
+    note: str,
+) -> list[Cell]:
+    if isinstance(each, drift_pb2.VersionDrift):
+        field, desired, actual = "target_version", each.desired, each.actual
+    elif isinstance(each, drift_pb2.PolicyDrift):
+        field = "policy_version"
+        desired = f"{each.policy} {each.policy_version}".strip()
+        actual = f"{each.actual_policy} {each.actual_version}".strip()
+    elif isinstance(each, drift_pb2.ComponentDrift):
+        field, desired, actual = each.field, each.desired, each.actual
+    elif isinstance(each, drift_pb2.ValueDrift):
+        field, desired, actual = f"measured.{each.value}", each.limit, each.actual
+    else:
+        field = f"configuration.{each.field}"
+        desired = _value(each.desired) if each.HasField("desired") else ""
+        actual = _value(each.actual) if each.HasField("actual") else ""
+    return [field, desired, actual, word(each, "severity"), note]
+
+
+def _is_other_policy(each: drift_pb2.PolicyDrift) -> bool:
+    """Returns True if the node follows another policy, or another version of it.
+
+    Otherwise the message only counts violations of rules, which have their own rows.
+    """
+    return any(
+        wanted and found and wanted != found
+        for wanted, found in (
+            (each.policy, each.actual_policy),
+            (each.policy_version, each.actual_version),
+        )
+    )
+
+
+def _policy_note(each: drift_pb2.PolicyDrift) -> str:
+    is_dated = each.HasField("stale_by")
+    return f"declared {show_duration(seconds_of(each.stale_by))} ago" if is_dated else ""
+
+
+def _value(value: Value) -> str:
+    plain = whole_numbers(MessageToDict(value))
+    return plain if isinstance(plain, str) else json.dumps(plain, ensure_ascii=False)

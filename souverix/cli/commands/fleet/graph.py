@@ -1,0 +1,222 @@
+"""The fleet graph: the neighbourhood of a vertex, the impact of its failure, and the paths between two vertices.
+
+The verbs for declared edges are in `relationships`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+from rich.text import Text
+
+from souverix.cli import options
+from souverix.cli.commands.fleet.graph_drawing import dot_lines, draw_tree, health_word, start_of
+from souverix.cli.commands.fleet.graph_watching import watch_graph
+from souverix.cli.errors import BadInput, Refused
+from souverix.cli.output.describe import counted, field_word
+from souverix.cli.output.output import styled
+from souverix.cli.requests import fill, send
+from souverix.cli.results import Columns, coloured, note_freshness, present, present_rows
+from souverix.cli.session import Session, ShowingVerbs
+from souverix.client import StatusCode
+from souverix.settings.options import Decorator, option
+from souverix.v1 import graph_pb2
+
+IMPACTS: Columns = {
+    "VERTEX": "vertex",
+    "LOSES": "edge_type",
+    "LOST": lambda impact: styled("yes", "red") if impact.lost else "no",
+    "DISTANCE": "distance",
+    "VIA": "via",
+    "REMAINING": "remaining",
+    "BYPASSES": "bypasses",
+}
+
+COLLECTIONS = ("domains", "controllers", "nodes", "trust-domains")
+
+group = ShowingVerbs(
+    "graph",
+    help="The fleet graph: domains, controllers, nodes, relays, and their relationships.\n\n"
+    "souverixctl graph [VERTEX] shows the neighbourhood of a vertex. A vertex is nodes/NAME, domains/NAME,"
+    " controllers/NAME or trust-domains/NAME. A name without prefix is looked up among the domains, then among the"
+    " nodes. If the name is also that of a verb below, write `graph show NAME`.\n\n"
+    "\b\nsouverixctl graph region-a --depth 2\nsouverixctl graph impact a1-relay-1",
+)
+
+type_option = option(
+    "--type",
+    "Only edges of this type. Repeatable; one must match.",
+    "edge_types",
+    multiple=True,
+    type=options.EnumChoice(graph_pb2.EdgeType),
+)
+direction_option = option(
+    "--direction",
+    "Direction in which edges are followed.",
+    type=options.EnumChoice(graph_pb2.EdgeDirection),
+    default="both",
+)
+
+
+def depth_option(default: int, help: str) -> Decorator:
+    """Returns --depth, a number of edges. Controllers accept at most 32."""
+    return option("--depth N", help, type=click.IntRange(1, 32), default=default)
+
+
+def ask(vertex: str, call: Callable[[str], Any]) -> Any:
+    """Returns the answer for a vertex. A name without prefix is tried as a domain, then as a node."""
+    if not vertex or vertex.partition("/")[0] in COLLECTIONS:
+        return call(vertex)
+    try:
+        return call(f"domains/{vertex}")
+    except Refused as refused:
+        if refused.code is not StatusCode.NOT_FOUND:
+            raise
+        return call(f"nodes/{vertex}")
+
+
+@group.command("show", short_help="Show the neighbourhood of a vertex (the default).")
+@click.argument("vertex", metavar="[VERTEX]", default="")
+@depth_option(2, "Maximum number of edges from the vertex.")
+@type_option
+@option(
+    "--kind",
+    "Only vertices of this kind, and only paths through them. Repeatable; one must match.",
+    "vertex_kinds",
+    multiple=True,
+    type=options.EnumChoice(graph_pb2.VertexKind),
+)
+@direction_option
+@option(
+    "--format",
+    "Output format: a tree for people, dot for Graphviz, or JSON like -o json.",
+    "form",
+    type=click.Choice(["tree", "dot", "json"]),
+    default="tree",
+)
+@option("--watch", "Then show every change, until interrupted.")
+@options.as_of_option
+@options.limit_option
+def show(session: Session, vertex: str, form: str, watch: bool, limit: int, **given: Any) -> None:
+    """Show the neighbourhood of a vertex, with the health of each edge. Default: the controller's own domain.
+
+    \b
+    souverixctl graph edge-zone-a1 --depth 1
+    souverixctl graph a1-gw-1 --type signaling --type media --direction out
+    souverixctl graph region-a --kind domain --kind controller --watch
+    souverixctl graph region-a --kind domain --kind controller --format dot > fleet.dot
+    """
+    if watch:
+        options.refuse_past(given)
+        if form == "dot":
+            raise BadInput("--watch cannot be combined with --format dot", "remove --format dot")
+        _watch(session, vertex, given)
+        return
+    request = graph_pb2.GetGraphRequest()
+
+    def call(root: str) -> graph_pb2.GetGraphResponse:
+        fill(request, {**given, "root": root})
+        return session.connection.fetch_all(request, limit)
+
+    reply = ask(vertex, call)
+    if form == "json" and session.output.is_table:
+        session.output.message(reply)
+    elif form == "dot" and session.output.is_table:
+        for line in dot_lines(reply):
+            session.output.line(Text(line))
+    else:
+        present(session, reply, lambda: session.output.show(draw_tree(reply)))
+    if reply.truncated:
+        session.output.warn(
+            "the result is incomplete: the controller returns at most 10,000 vertices; start further down in the tree,"
+            " or use --type, --kind or --depth"
+        )
+    if form == "tree":
+        note_freshness(session, reply)
+
+
+def _watch(session: Session, vertex: str, given: dict[str, Any]) -> None:
+    def look(root: str) -> graph_pb2.GetGraphResponse:
+        glance = graph_pb2.GetGraphRequest(root=root, depth=1, page_size=1)
+        return session.connection.call(glance)
+
+    request = graph_pb2.WatchGraphRequest(root=ask(vertex, look).vertices[0].name)
+    fill(request, given)
+    watch_graph(session, request)
+
+
+@group.command("impact")
+@click.argument("vertex", metavar="VERTEX")
+@option(
+    "--type",
+    "Only losses of this kind. Repeatable. Default: all three.",
+    "edge_types",
+    multiple=True,
+    type=click.Choice(["signaling", "media", "control"], case_sensitive=False),
+)
+@depth_option(32, "Maximum number of edges from the vertex to what it affects.")
+@options.limit_option
+def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
+    """Show what depends on a vertex: who loses what if it fails, also indirectly.
+
+    LOST means that no other edge of this type remains. A domain fails with everything in it.
+
+    \b
+    souverixctl graph impact a1-relay-1
+    souverixctl graph impact domains/edge-zone-a1 --type signaling
+    """
+    request = graph_pb2.GetImpactRequest()
+
+    def call(name: str) -> graph_pb2.GetImpactResponse:
+        fill(request, {**given, "vertex": name})
+        return session.connection.fetch_all(request, limit)
+
+    reply = ask(vertex, call)
+    present_rows(session, reply, IMPACTS, reply.impacts, "nothing depends on it")
+    if reply.truncated:
+        session.output.warn(
+            "the result is incomplete: the controller returns at most 10,000 vertices"
+        )
+    note_freshness(session, reply)
+
+
+@group.command("paths")
+@click.argument("start", metavar="FROM")
+@click.argument("end", metavar="TO")
+@type_option
+@direction_option
+@depth_option(8, "Maximum number of edges in a path.")
+@option("--most N", "Maximum number of paths.", "max_paths", type=click.IntRange(1, 16), default=3)
+def paths(session: Session, start: str, end: str, **given: Any) -> None:
+    """Show the shortest paths between two vertices, with the health of each edge. Names without prefix are nodes.
+
+    Without --type, paths use the edge types signaling, media, control and bypass.
+
+    \b
+    souverixctl graph paths a1-gw-1 a1-core-1
+    """
+    ends = {"from": _as_node(start), "to": _as_node(end)}
+    reply = send(session, graph_pb2.FindPathsRequest(), {**given, **ends})
+
+    def show_ways() -> None:
+        for number, way in enumerate(reply.paths, 1):
+            session.output.line(styled(f"{number}.", "bold"), styled(ends["from"]))
+            for edge in way.edges:
+                session.output.line(
+                    "  ",
+                    styled(f"{start_of(edge)} → {edge.to}"),
+                    styled(field_word(edge, "type").lower(), "cyan"),
+                    coloured(health_word(edge)),
+                )
+        if not reply.paths:
+            session.output.note(f"no path with at most {counted(given['depth'], 'edge')}")
+
+    present(session, reply, show_ways)
+    if reply.truncated:
+        session.output.warn("the search reached its limit: there may be more paths")
+
+
+def _as_node(name: str) -> str:
+    return name if name.partition("/")[0] in COLLECTIONS else f"nodes/{name}"

@@ -1,0 +1,402 @@
+"""One node: its twin, the desired state beside the reported one, its events and histories, and the reason for a value.
+
+The controller computes the explanations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import click
+from google.protobuf.json_format import MessageToDict, ParseDict
+
+from souverix.cli import options, verbs
+from souverix.cli.commands.fleet.drift import FIELD_COLUMNS, field_rows
+from souverix.cli.commands.fleet.nodes import NODES, follow_nodes
+from souverix.cli.errors import BadInput
+from souverix.cli.output.describe import field_word
+from souverix.cli.output.output import Cell, as_document
+from souverix.cli.output.times import show_exact
+from souverix.cli.requests import fill
+from souverix.cli.results import (
+    Columns,
+    age,
+    cells,
+    coloured,
+    exact_time,
+    note_freshness,
+    present,
+    present_rows,
+    show_table,
+    word,
+)
+from souverix.cli.session import Session, Verb
+from souverix.client.aspects import UNKNOWN_ASPECTS
+from souverix.settings.options import option
+from souverix.v1 import (
+    attestation_pb2,
+    connectivity_pb2,
+    history_pb2,
+    lifecycle_pb2,
+    node_pb2,
+    observation_pb2,
+)
+
+#: The aspects in a timeline: all except the node's own reports, which are too frequent.
+TIMELINE_ASPECTS = (
+    "existence", "placement", "node_spec", "desired_state", "drift_waiver", "lifecycle", "link_state", "inventory",
+    "agent_key", "return_incident", "local_event", *UNKNOWN_ASPECTS,
+)  # fmt: skip
+
+#: The aspects that a node observes itself.
+OBSERVED = ("inventory", "actual_state", "link_state", "local_event")
+
+#: Longest text shown for the content of an event. With -o json, all of it is shown.
+MAX_CONTENT = 60
+
+
+def _standing(event: history_pb2.NodeEvent) -> str:
+    standing = field_word(event, "standing").lower()
+    return f"{standing}, unconfirmed" if event.unconfirmed else standing
+
+
+def _local(event: history_pb2.NodeEvent) -> observation_pb2.LocalEvent:
+    """Returns what a node told, from an event with the aspect "local_event"."""
+    document = MessageToDict(event.document)
+    return ParseDict(document, observation_pb2.LocalEvent(), ignore_unknown_fields=True)
+
+
+def _time(event: history_pb2.NodeEvent) -> str:
+    """Returns when it happened. What a node told can be much older than the event in the log."""
+    if event.aspect == "local_event":
+        return age(_local(event), "event_time")
+    return age(event, "write_time")
+
+
+def _values(told: observation_pb2.LocalEvent) -> str:
+    return " ".join(f"{name}={value}" for name, value in sorted(told.values.items()))
+
+
+def _content(event: history_pb2.NodeEvent) -> str:
+    """Returns the content of an event as short text."""
+    if event.aspect == "local_event":
+        told = _local(event)
+        return f"{field_word(told, 'severity')} {told.program}: {told.type} {told.text}".strip()
+    parts = []
+    for name, value in MessageToDict(event.document).items():
+        if isinstance(value, (dict, list)):
+            value = "{...}" if isinstance(value, dict) else f"[{len(value)}]"
+        parts.append(f"{name}={value}")
+    text = " ".join(parts)
+    return text if len(text) <= MAX_CONTENT else f"{text[: MAX_CONTENT - 3]}..."
+
+
+def _completed_steps(entered: lifecycle_pb2.LifecycleState) -> str:
+    if entered.wipe_not_confirmed:
+        return "wipe not confirmed"
+    if lifecycle_pb2.DECOMMISSION_STEP_WIPED in entered.completed_steps:
+        return "wiped"
+    # All steps but the unspecified one and the wipe.
+    steps = len(lifecycle_pb2.DecommissionStep.keys()) - 2
+    return f"{len(entered.completed_steps)}/{steps}" if entered.completed_steps else ""
+
+
+def _last_update(component: node_pb2.ComponentState) -> str:
+    """Returns the newest update, such as "2.0.1 ROLLED_BACK 5m ago: the port does not answer"."""
+    if not component.updates:
+        return ""
+    newest = component.updates[0]
+    known = (newest.version, field_word(newest, "state"), age(newest, "update_time"), "ago")
+    return " ".join(filter(None, known)) + (f": {newest.reason}" if newest.reason else "")
+
+
+COMPONENTS: Columns = {
+    "COMPONENT": "name",
+    "VERSION": "version",
+    "HEALTH": "health",
+    "REASON": "health_reason",
+    "LAST UPDATE": _last_update,
+}
+EVENTS: Columns = {
+    "RECEIVED": "receive_time",
+    "TIME": _time,
+    "DOMAIN": "domain",
+    "ASPECT": "aspect",
+    "STANDING": _standing,
+    "BY": "principal",
+    "AT": "controller",
+    "CONTENT": _content,
+}
+REASONS: Columns = {
+    "ROLE": lambda reason: field_word(reason, "role").lower(),
+    "SOURCE": "event.resource",
+    "TIME": "event.write_time",
+    "BY": "event.principal",
+    "AT": "event.controller",
+    "CONTENT": lambda reason: _content(reason.event),
+    "NOTE": "note",
+}
+#: How the transitions of an aspect are shown: the message, and its columns.
+HISTORIES: dict[str, tuple[type[Any], Columns]] = {
+    "lifecycle": (
+        lifecycle_pb2.LifecycleState,
+        {
+            "FROM": "previous_phase",
+            "TO": "phase",
+            "STATE": "state",
+            "REASON": "reason",
+            "UNTIL": exact_time("expire_time"),
+            "DONE": _completed_steps,
+        },
+    ),
+    "link_state": (
+        connectivity_pb2.LinkState,
+        {
+            "FROM": "previous_mode",
+            "TO": "mode",
+            "REASON": "reason",
+            "RTT": "quality.rtt",
+            "INTERVAL": "sync_interval",
+            "BACKLOG": "backlog_messages",
+            "EVIDENCE": "evidence",
+        },
+    ),
+    "attestation": (
+        attestation_pb2.NodeAttestation,
+        {
+            "FROM": "previous_state",
+            "TO": "state",
+            "REASON": "reason",
+            "WRONG": lambda entry: ", ".join(each.register for each in entry.findings),
+        },
+    ),
+    "local_event": (
+        observation_pb2.LocalEvent,
+        {"SEVERITY": "severity", "EVENT": "type", "TEXT": "text", "VALUES": _values},
+    ),
+}
+
+
+@click.command("node", cls=Verb)
+@options.node_argument
+@option(
+    "--why FIELD",
+    "Show the events behind one field, such as mode, target_version or drift.score.",
+    "field",
+)
+@options.as_of_option
+@option(
+    "--events N",
+    "Number of newest events in the timeline.",
+    type=click.IntRange(min=0, max=1000),
+    default=20,
+)
+@option("--reports", "Include the node's own reports in the timeline.")
+@option("--watch", "Show every change of the node, until interrupted.")
+def node_verb(
+    session: Session,
+    name: str,
+    field: str | None,
+    events: int,
+    reports: bool,
+    watch: bool,
+    **as_of: Any,
+) -> None:
+    """Show one node: its desired and reported state, and its newest events.
+
+    \b
+    souverixctl node a1-gw-1
+    souverixctl node a1-gw-1 --why target_version
+    souverixctl node a1-gw-1 --as-of 2h
+    """
+    as_of_time = as_of["as_of_time"]
+    if sum(map(bool, (field, as_of_time, watch))) > 1:
+        raise BadInput("--why, --as-of and --watch cannot be combined", "give only one of them")
+    if field:
+        _show_why(session, node_pb2.ExplainNodeRequest(name=name, field=field))
+        return
+    _, twin = NODES.fetch(session, name, **as_of)
+    if watch:
+        follow_nodes(session, {"domain": twin.domain, "filter": f"id = {twin.id}"})
+        return
+    query = node_pb2.ListNodeEventsRequest(
+        name=name,
+        page_size=max(1, events),
+        aspects=() if reports else TIMELINE_ASPECTS,
+        end_time=as_of_time,
+    )
+    timeline = session.connection.call(query)
+    if not session.output.is_table:
+        session.output.document({"node": as_document(twin), **as_document(timeline)})
+        return
+    if as_of_time:
+        session.output.note(f"state as known at {show_exact(as_of_time)}")
+    show_table(session, NODES.columns, [twin])
+    session.output.line()
+    session.output.table(("", "DESIRED", "ACTUAL", ""), _side_by_side(twin), "")
+    obstacle = twin.effective_desired_state.change_obstacle
+    if obstacle.reasons:
+        end = (
+            f"; it may be from {show_exact(obstacle.end_time)}" if obstacle.end_time.seconds else ""
+        )
+        session.output.line(f"it must not be changed now: {'; '.join(obstacle.reasons)}{end}")
+    for kept in twin.kept_data:
+        session.output.line(
+            f"{field_word(kept, 'kind').lower()} are kept in {kept.domain} by its data policy"
+        )
+    session.output.line()
+    session.output.table(FIELD_COLUMNS, field_rows(twin.drift), "no differences")
+    if twin.actual_state.components:
+        session.output.line()
+        show_table(session, COMPONENTS, twin.actual_state.components)
+    if events:
+        _show_timeline(session, timeline)
+
+
+def _side_by_side(twin: node_pb2.Node) -> list[list[Cell]]:
+    """Returns rows with the desired and the reported state of the node."""
+    desired, actual = twin.effective_desired_state.desired_state, twin.actual_state
+    decided = twin.effective_desired_state.decided_by
+    version = (desired.target_version, actual.reported_version)
+    # Configurations with the same content are the same, whatever their names.
+    hashes = (desired.config_hash, actual.config_hash)
+    pairs = [
+        ("version", *version, version, "target_version"),
+        ("configuration", _digest(desired), _digest(actual), hashes, "configuration"),
+    ]
+    installed = {each.name: each.version for each in actual.components}
+    for name, spec in sorted(desired.components.items()):
+        if spec.target_version:
+            version = (spec.target_version, installed.get(name, ""))
+            field = f"components.{name}.target_version"
+            pairs.append((f"version of {name}", *version, version, field))
+    rows: list[list[Cell]] = []
+    for what, wanted, found, (expected, reported), governed in pairs:
+        same = "" if expected in ("", reported) else "differs" if reported else "UNKNOWN"
+        source = f"by {decided[governed]}" if governed in decided else ""
+        rows.append([what, f"{wanted} {source}".strip(), found, coloured(same)])
+    rows.append(_policies(twin))
+    rows.append(["health", "", word(actual.runtime, "health"), actual.runtime.health_reason])
+    return rows
+
+
+def _policies(twin: node_pb2.Node) -> list[Cell]:
+    """Returns a row with the desired and the active policy. The active version is shown if the two differ."""
+    actual, compared = twin.actual_state, twin.drift.policy_drift
+    in_force = f"{actual.policy} {actual.policy_version}".strip()
+    wanted = f"{compared.policy} {compared.policy_version}".strip()
+    wanted = wanted or twin.effective_desired_state.desired_state.policy
+    same = not wanted or in_force in (wanted, f"{wanted} {actual.policy_version}")
+    difference = "" if same else "differs" if in_force else "UNKNOWN"
+    return ["policy", wanted, in_force, coloured(difference)]
+
+
+def _digest(state: Any) -> str:
+    """Returns the name of a configuration and the first digits of its hash."""
+    digest = state.config_hash.removeprefix("sha256:")[:12]
+    return f"{state.config_name} {digest}".strip()
+
+
+def _event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
+    """Returns the columns for events of a node. The domain is shown only if the node has moved."""
+    if len({event.domain for event in events}) > 1:
+        return EVENTS
+    return {name: shown for name, shown in EVENTS.items() if name != "DOMAIN"}
+
+
+def _show_timeline(session: Session, timeline: node_pb2.ListNodeEventsResponse) -> None:
+    session.output.line()
+    show_table(session, _event_columns(timeline.events), timeline.events, "no events in the log")
+    if timeline.next_page_token:
+        session.output.note("older events are not shown; use a larger --events to see them")
+    if timeline.earlier_events_missing:
+        session.output.note("the log no longer contains the first events")
+
+
+def _show_why(session: Session, request: node_pb2.ExplainNodeRequest) -> None:
+    reply = session.connection.call(request)
+
+    def show() -> None:
+        value = MessageToDict(reply.value) if reply.HasField("value") else "not set"
+        session.output.line(f"{reply.field}: {value}")
+        session.output.line()
+        show_table(session, REASONS, reply.chain, "no event has affected this field")
+
+    present(session, reply, show)
+    note_freshness(session, reply)
+
+
+def show_history(
+    session: Session, name: str, limit: int, *aspects: str, severity: str | None = None
+) -> None:
+    """Shows the history of a node, oldest first, in a table for each aspect. Raises Refused."""
+    request = node_pb2.ListNodeEventsRequest(name=name, aspects=aspects)
+    fill(request, {"min_severity": severity})
+    reply = session.connection.fetch_all(request, limit)
+
+    def show() -> None:
+        for aspect in aspects:
+            type_, columns = HISTORIES[aspect]
+            rows = []
+            # A move copies the last transition. A renewed attestation is none.
+            for event in (e for e in reversed(reply.events) if not e.moved_from_domain):
+                document = MessageToDict(event.document)
+                if event.aspect == aspect and not document.get("renewal"):
+                    body = ParseDict(document, type_(), ignore_unknown_fields=True)
+                    who = body.program if aspect == "local_event" else event.principal
+                    rows.append([_time(event), *cells(columns, body), who])
+            none = f"the controller knows no {aspect} events of this node"
+            session.output.table(("SINCE", *columns, "BY"), rows, none)
+
+    present(session, reply, show)
+    note_freshness(session, reply)
+
+
+@click.command("history", cls=Verb)
+@options.node_argument
+@option("--connectivity", "Only the connectivity.", "only", flag_value="link_state")
+@option("--lifecycle", "Only the lifecycle.", "only", flag_value="lifecycle")
+@option("--events", "Only what its programs and its agent told.", "only", flag_value="local_event")
+@option(
+    "--severity",
+    "Only events of the node that are at least this serious.",
+    type=click.Choice(["info", "warning", "error"]),
+)
+@options.limit_option
+def history(
+    session: Session, name: str, only: str | None, severity: str | None, limit: int
+) -> None:
+    """Show a node's lifecycle, its connectivity and its own events, oldest first.
+
+    \b
+    souverixctl history a1-gw-1 --connectivity
+    souverixctl history a1-gw-1 --events --severity warning
+    """
+    aspects = [only] if only else ["lifecycle", "link_state", "local_event"]
+    show_history(session, name, limit, *aspects, severity=severity)
+
+
+@verbs.get.command("observations")
+@options.node_argument
+@option(
+    "--type",
+    "Only observations of this type. Repeatable.",
+    "aspects",
+    multiple=True,
+    type=click.Choice(OBSERVED),
+    default=OBSERVED,
+    show_default=False,
+)
+@options.limit_option
+def get_observations(session: Session, **given: Any) -> None:
+    """List what a node observed, newest first.
+
+    \b
+    souverixctl get observations a1-gw-1 --type inventory --limit 5 -o yaml
+    """
+    request = node_pb2.ListNodeEventsRequest()
+    fill(request, given)
+    reply = session.connection.fetch_all(request, given["limit"])
+    present_rows(session, reply, _event_columns(reply.events), reply.events, "no observations")
+    note_freshness(session, reply)

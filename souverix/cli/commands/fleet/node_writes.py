@@ -1,0 +1,132 @@
+"""Writes of nodes: create, move, their desired state, their lifecycle, and the key of their agent."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from souverix.cli import options, verbs
+from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.documents import read_resource
+from souverix.cli.encryption import for_node
+from souverix.cli.errors import BadInput
+from souverix.cli.requests import (
+    changes_parts,
+    copy_parts,
+    fill,
+    fill_spec,
+    repeat_if_changed,
+    send,
+)
+from souverix.cli.results import present_write
+from souverix.cli.session import Session, Verb
+from souverix.settings.options import combined, option
+from souverix.v1 import node_pb2
+
+
+@verbs.create.command("node")
+@click.argument("node_id", metavar="[NODE]", required=False)
+@option("--domain DOMAIN", "The node's domain. Default: the controller's own domain.")
+@options.file_option("The node's spec, or a whole node")
+@combined(*NODES.spec_options)
+@options.write_options
+def create_node(session: Session, file: str | None, **given: Any) -> None:
+    """Register a node. Without an id, the controller creates one.
+
+    \b
+    souverixctl create node a1-gw-1 --domain edge-zone-a1 --kind gateway --tag lab
+    souverixctl create node -f node.yaml
+    """
+    held = read_resource(file, "node", node_pb2.Node) if file else node_pb2.Node()
+    request = node_pb2.CreateNodeRequest(node_id=held.id, domain=held.domain, spec=held.spec)
+    if held.HasField("desired_state"):
+        request.desired_state.CopyFrom(held.desired_state)
+    fill(request.spec, given)
+    reply = send(session, request, given)
+    present_write(session, reply, f"node {reply.node.id} created in {reply.node.domain}")
+
+
+@verbs.move.command("node")
+@options.node_argument
+@option("--to DOMAIN", "The new domain.", "domain", required=True)
+@options.reason_option
+@options.change_options
+def move_node(session: Session, **given: Any) -> None:
+    """Move a node to another domain. The master of the nearest domain above both domains decides.
+
+    \b
+    souverixctl move node a1-gw-1 --to edge-zone-a2 --reason "rewired"
+    """
+    reply = send(session, node_pb2.MoveNodeRequest(), given)
+    present_write(session, reply, f"node {reply.node.id} moved to {reply.node.domain}")
+
+
+@verbs.set_.command("desired-state")
+@options.node_argument
+@option(
+    "--version VERSION",
+    "Software version that the node should run, such as 2.1.0.",
+    "target_version",
+)
+@option(
+    "--policy ID",
+    "Policy bundle that the node should follow. It is looked up in the node's domain, then in the domains above.",
+)
+@options.component_option
+@options.config_options
+@options.secret_option
+@option("--config-name NAME", "Name of the configuration, for people.")
+@options.constraint_options
+@option("--replace", "Replace the whole desired state. Without other flags, this removes it.")
+@options.change_options
+def set_desired_state(
+    session: Session, name: str, replace: bool, etag: str | None, **given: Any
+) -> None:
+    """Declare the desired state of a node. Flags change only the fields that they name.
+
+    --component, --config KEY=VALUE and --secret KEY=FILE change the present state, and keep what others write
+    meanwhile. With --etag, the write fails with exit code 4 if the node has changed since you read that etag.
+
+    \b
+    souverixctl set desired-state a1-gw-1 --version 2.1.0
+    souverixctl set desired-state a1-gw-1 --component agent=1.5.0
+    souverixctl set desired-state a1-gw-1 --config stir.mode=enforce --wait-durable global
+    souverixctl set desired-state a1-gw-1 --secret db.password=password.txt
+    souverixctl set desired-state a1-gw-1 --replace   # only the policies decide again
+    """
+    given["encrypt"] = for_node(session, name)
+
+    def write() -> node_pb2.UpdateNodeResponse:
+        request = node_pb2.UpdateNodeRequest()
+        changed = request.node
+        changed.name, changed.etag = name, etag or ""
+        if changes_parts(given) and not replace:
+            _, present = NODES.fetch(session, name)
+            copy_parts(present.desired_state, changed.desired_state)
+            changed.etag = etag or present.etag
+        named = fill_spec(changed.desired_state, given)
+        if not named and not replace:
+            raise BadInput("no change is given", "name a field, such as --version 2.1.0")
+        paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in named]
+        request.update_mask.paths[:] = paths
+        return send(session, request, given)
+
+    reply = write() if etag else repeat_if_changed(write)
+    present_write(session, reply, f"desired state of {reply.node.id} set")
+
+
+@click.command("reset-key", cls=Verb)
+@options.node_argument
+@options.required_reason_option
+@options.change_options
+def reset_key(session: Session, **given: Any) -> None:
+    """Remove the pinned key of a node's agent. The next key that an agent presents for this node is pinned.
+
+    Use this if an agent has lost its state directory. Make sure that the right agent connects next.
+
+    \b
+    souverixctl reset-key a1-gw-1 --reason "disk replaced"
+    """
+    reply = send(session, node_pb2.ResetAgentKeyRequest(), given)
+    present_write(session, reply, f"key of the agent of node {reply.node.id} removed")

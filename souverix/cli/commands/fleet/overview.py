@@ -1,0 +1,109 @@
+"""Summarises the fleet for each domain: nodes by connectivity, phase, health, version and drift.
+
+The controller computes the counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import click
+from rich.text import Text
+
+from souverix.cli import options
+from souverix.cli.commands.federation.domains import fetch_domains
+from souverix.cli.output.describe import field_word
+from souverix.cli.output.output import styled
+from souverix.cli.results import Columns, coloured, note_freshness, present_rows, show_table
+from souverix.cli.session import Session, Verb
+from souverix.settings.options import option
+from souverix.v1 import domain_pb2
+
+#: Versions shown for a domain: the most frequent ones.
+SHOWN_VERSIONS = 3
+
+
+def _counts(counts: Iterable[Any], field: str) -> Text:
+    """Returns a cell such as "LIVE 48, DELAYED 2", with each word in its colour.
+
+    Nodes that have never reported, and nodes whose controller cannot be reached, are UNKNOWN.
+    """
+    parts = [
+        Text(" ").join([coloured(field_word(each, field) or "UNKNOWN"), Text(str(each.node_count))])
+        for each in counts
+    ]
+    return Text(", ").join(parts) if parts else styled("")
+
+
+def _versions(domain: domain_pb2.Domain) -> str:
+    versions = [f"{each.value} {each.node_count}" for each in domain.summary.versions.values]
+    more = ["..."] if len(versions) > SHOWN_VERSIONS else []
+    return ", ".join([*versions[:SHOWN_VERSIONS], *more])
+
+
+COLUMNS: Columns = {
+    "DOMAIN": "id",
+    "CONTROLLER": "controller_mode",
+    "NODES": "summary.subtree_node_count",
+    "CONNECTIVITY": lambda domain: _counts(domain.summary.modes, "mode"),
+    "PHASES": lambda domain: _counts(domain.summary.phases, "phase"),
+    "HEALTH": lambda domain: _counts(
+        (each for each in domain.summary.healths if each.health), "health"
+    ),
+    "VERSIONS": _versions,
+    "DRIFTING": "summary.drift.drifting_node_count",
+    "OBJECTS": "summary.drift.drifting_object_count",
+    "SEVERITY": "summary.drift.severity",
+    "CONFLICTS": "summary.open_conflict_count",
+    "AS OF": "as_of_time",
+}
+
+
+@click.command("overview", cls=Verb, short_help="Summarise the fleet.")
+@click.argument("domain", metavar="[DOMAIN]", default="")
+@option("--watch", "Show the overview again after every change, until interrupted.")
+@options.as_of_option
+@options.limit_option
+def overview(session: Session, domain: str, watch: bool, limit: int, **as_of: Any) -> None:
+    """Count nodes by connectivity, phase, health, version and drift, for a domain and all domains below.
+
+    Each line includes the domains below. CONTROLLER shows how the domain's controller is connected to the one that
+    you ask. If a controller cannot be reached, its nodes are UNKNOWN. Without DOMAIN, all domains are shown.
+
+    \b
+    souverixctl overview region-a
+    souverixctl overview --watch
+    souverixctl overview edge-zone-a1 --as-of 2h
+    """
+    if watch:
+        options.refuse_past(as_of)
+        _watch(session, domain)
+        return
+    reply = fetch_domains(session, domain, limit, **as_of)
+    present_rows(session, reply, COLUMNS, reply.domains, "no domains")
+    note_freshness(session, reply)
+
+
+def _watch(session: Session, domain: str) -> None:
+    """Shows the table after the present state, and after each set of changes."""
+    replies = session.connection.watch(
+        domain_pb2.WatchDomainsRequest(
+            domain=domain, include_subtree=True, view=domain_pb2.DOMAIN_VIEW_SUMMARY
+        )
+    )
+    domains: dict[str, domain_pb2.Domain] = {}
+    has_changed = True
+    for reply in replies:
+        if not session.output.is_table:
+            session.output.step(reply)
+        elif not reply.bookmark:
+            domains.pop(reply.deleted or reply.changed.name, None)
+            if reply.HasField("changed"):
+                domains[reply.changed.name] = reply.changed
+            has_changed = True
+        elif has_changed:
+            parents_first = sorted(domains.values(), key=lambda domain: list(domain.path))
+            show_table(session, COLUMNS, parents_first, "no domains")
+            session.output.line()
+            has_changed = False

@@ -1,0 +1,135 @@
+"""Payloads: the content of artifacts, as one controller has it."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import BinaryIO
+
+import click
+from rich.progress import Progress
+
+from souverix.cli.commands.fleet.blobs import MAX_BREAKS, save
+from souverix.cli.errors import Refused
+from souverix.cli.results import columns_of, present, show_table
+from souverix.cli.session import Session, Verbs
+from souverix.settings.options import option
+from souverix.v1 import payload_pb2
+
+# The largest piece that a controller accepts.
+PIECE_BYTES = 512 * 1024
+# A larger download is an error of the controller. No image of a host comes near it.
+MAX_PAYLOAD_BYTES = 256 * 1024**3
+
+COLUMNS = columns_of("digest", "state", "held_bytes", "size_bytes", "uploaded", "reason")
+
+group = Verbs(
+    "payload",
+    help="Payloads: the content of artifacts. `artifact create --payload FILE` uploads one. The controllers and nodes"
+    " below fetch it when they need it.\n\n"
+    "\b\n"
+    "souverixctl payload upload rempart-1.4.7.deb\n"
+    "souverixctl payload status sha256:9f86d0…",
+)
+
+
+@group.command("upload")
+@click.argument("path", metavar="FILE")
+@option(
+    "--domain DOMAIN",
+    "The domain that may have the payload: that of its artifact. Default: the controller's.",
+    default="",
+)
+def upload(session: Session, path: str, domain: str) -> None:
+    """Upload a file to the controller. If it was interrupted, run it again: it continues where it stopped.
+
+    \b
+    souverixctl payload upload rempart-1.4.7.deb
+    """
+    reply = payload_pb2.UploadPayloadResponse(payload=upload_file(session, path, domain))
+    present(session, reply, lambda: session.output.line(f"{reply.payload.digest} is uploaded"))
+
+
+def digest_of(path: str) -> str:
+    """Returns the digest of a payload: "sha256:" and hexadecimal digits. Raises OSError."""
+    with Path(path).open("rb") as file:
+        return f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
+
+
+def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload:
+    """Uploads what the controller lacks of a domain's payload, and shows the progress. Raises OSError and Refused."""
+    digest = digest_of(path)
+    with Path(path).open("rb") as file, session.output.progress() as progress:
+        return _upload(session, digest, domain, file, progress)
+
+
+def _upload(
+    session: Session, digest: str, domain: str, file: BinaryIO, progress: Progress
+) -> payload_pb2.Payload:
+    """Sends what the controller lacks of a file. Raises Refused."""
+    size_bytes = Path(file.name).stat().st_size
+    task = progress.add_task(digest[:19], total=size_bytes)
+    breaks, held_before = 0, -1
+    while True:
+        request = payload_pb2.GetPayloadRequest(digest=digest)
+        held_bytes = session.connection.call(request).payload.held_bytes
+
+        def pieces(offset: int = held_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
+            yield payload_pb2.UploadPayloadRequest(
+                digest=digest, size_bytes=size_bytes, offset=offset, domain=domain
+            )
+            file.seek(offset)
+            while data := file.read(PIECE_BYTES):
+                yield payload_pb2.UploadPayloadRequest(data=data)
+                progress.update(task, completed=file.tell())
+
+        try:
+            return session.connection.call(pieces).payload
+        except Refused as refused:
+            breaks = breaks + 1 if held_bytes == held_before else 0
+            held_before = held_bytes
+            goes_on = refused.elsewhere or refused.reason == "UPLOAD_OFFSET"
+            if not goes_on or breaks >= MAX_BREAKS:
+                raise
+
+
+@group.command("download")
+@click.argument("digest")
+@option("--to FILE", "File to write; - is stdout.", "path", default="-")
+@option("--force", "Replace the file if it exists.")
+def download(session: Session, digest: str, path: str, force: bool) -> None:
+    """Download a payload and verify it. If the controller lacks it, it fetches it from the controllers above.
+
+    The file is written only after the whole payload matches its digest.
+
+    \b
+    souverixctl payload download sha256:9f86d0… --to rempart-1.4.7.deb
+    """
+    request = payload_pb2.DownloadPayloadRequest(digest=digest)
+    save(session, request, path, force, MAX_PAYLOAD_BYTES)
+
+
+@group.command("status")
+@click.argument("digest")
+def status(session: Session, digest: str) -> None:
+    """Show how much of a payload the controller has.
+
+    \b
+    souverixctl payload status sha256:9f86d0…
+    """
+    request = payload_pb2.GetPayloadRequest(digest=digest)
+    reply = session.connection.call(request)
+    present(session, reply, lambda: show_table(session, COLUMNS, [reply.payload]))
+
+
+@group.command("delete")
+@click.argument("digest")
+def delete(session: Session, digest: str) -> None:
+    """Delete a payload at the controller. Controllers and nodes that have fetched it keep it.
+
+    \b
+    souverixctl payload delete sha256:9f86d0…
+    """
+    session.connection.call(payload_pb2.DeletePayloadRequest(digest=digest))
+    session.output.line(f"{digest} is deleted")

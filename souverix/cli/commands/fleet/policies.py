@@ -1,0 +1,87 @@
+"""Policies: get, describe, watch, create, set, delete. A policy is named DOMAIN/ID."""
+
+from __future__ import annotations
+
+import click
+
+from souverix.cli import options, verbs
+from souverix.cli.resources import Resource
+from souverix.cli.results import marks, present, scoped_id, word
+from souverix.cli.session import Session, Verb
+from souverix.settings.options import option
+from souverix.v1 import advice_pb2, policy_pb2
+
+POLICIES = Resource(
+    message=policy_pb2.Policy,
+    noun="policy",
+    plural="policies",
+    names="domains/*/policies/*",
+    example="edge-zone-a1/base",
+    columns={
+        "POLICY": scoped_id,
+        "VERSION": "spec.version",
+        "TARGET": "spec.target_version",
+        "PRIORITY": "spec.priority",
+        "ENFORCED": "spec.enforced",
+        "WRITTEN BY": "update_principal",
+        "AT": "last_controller",
+        "AGE": "update_time",
+        "MARKS": marks,
+    },
+    spec_options=(
+        option("--display-name NAME", "Name shown to people."),
+        option("--version LABEL", "Version label of the bundle, such as policy-v2.1."),
+        option(
+            "--target-version VERSION", "Software version that nodes should run, such as 2.1.0."
+        ),
+        options.component_option,
+        options.config_options,
+        option(
+            "--priority N",
+            "Of several policies of this domain, the one with the highest priority decides, then the newest."
+            " Default: 0.",
+            type=click.IntRange(-(2**31), 2**31 - 1),
+        ),
+        option(
+            "--enforced/--not-enforced",
+            "Whether domains below are prevented from overriding it. Default: they can override it.",
+            default=None,
+        ),
+        option(
+            "--tag TAG",
+            "Only for nodes with this tag. Repeatable; all tags must match. Default: all nodes.",
+            "tags",
+            multiple=True,
+        ),
+        options.constraint_options,
+    ),
+)
+POLICIES.add_standard_verbs(
+    "--target-version 2.1.1 --enforced", "Policies of the domains above and below still apply."
+)
+POLICIES.add_create(verbs.create, "policy", "--target-version 2.1.0 --config stir.mode=enforce")
+
+
+@click.command("advice", cls=Verb)
+@POLICIES.argument
+def advice(session: Session, name: str) -> None:
+    """Say whether it is safe to bring a policy to more nodes: SAFE, WAIT, UNSAFE or UNKNOWN, with the reasons.
+
+    It looks at the nodes for which the policy is in force already. Declare it for a few nodes first, such as with
+    --tag canary.
+
+    \b
+    souverixctl advice edge-zone-a1/base
+    """
+    reply = session.connection.call(policy_pb2.ExplainPolicyRequest(name=name))
+    domain, policy = options.short_name(name).split("/")
+
+    def show() -> None:
+        session.output.line(word(reply, "advice"), "; ".join(reply.reasons))
+        if reply.advice in (advice_pb2.ADVICE_UNSAFE, advice_pb2.ADVICE_WAIT):
+            nodes = f"policy = {policy} AND (health = FAILED OR drift.state != IN_SPEC)"
+            session.output.note(
+                f"see souverixctl get nodes --domain {domain} --subtree --filter '{nodes}'"
+            )
+
+    present(session, reply, show)

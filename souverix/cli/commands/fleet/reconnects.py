@@ -1,0 +1,86 @@
+"""Nodes that reconnect with a backlog: their progress."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+
+from souverix.cli import options
+from souverix.cli.output.describe import counted
+from souverix.cli.output.times import show_duration
+from souverix.cli.requests import fill, send_list
+from souverix.cli.results import Columns, cells, columns_of
+from souverix.cli.session import Session, Verb
+from souverix.settings.options import option
+from souverix.v1 import node_pb2, reconnect_pb2
+
+
+def _done(replay: reconnect_pb2.Reconnect) -> int:
+    return max(replay.reports_staged, replay.reports_applied)
+
+
+def _percent(replay: reconnect_pb2.Reconnect) -> str:
+    total = replay.reports_total
+    return f"{min(100, 100 * _done(replay) // total)} %" if total else ""
+
+
+def _remaining(replay: reconnect_pb2.Reconnect) -> str:
+    if not replay.HasField("estimated_end_time"):
+        return ""
+    return show_duration(max(0.0, replay.estimated_end_time.seconds - time.time()))
+
+
+COLUMNS: Columns = {
+    **columns_of("node", "domain", "state"),
+    "STARTED": "begin_time",
+    "DONE": lambda replay: str(_done(replay)),
+    "TOTAL": "reports_total",
+    "PERCENT": _percent,
+    "RATE": lambda replay: f"{replay.rate_per_s:.4g}/s" if replay.HasField("rate_per_s") else "",
+    "REMAINING": _remaining,
+    "ELAPSED": "elapsed",
+    "DRIFT": "drift_objects",
+    "REASON": "reason",
+}
+
+# Interval between two looks of a watch, in seconds.
+LOOK_INTERVAL_S = 1.0
+
+
+@click.command("replay", cls=Verb)
+@click.argument("node", metavar="[NODE]", default="")
+@option("--domain DOMAIN", "Only this domain and those below.")
+@option("--running", "Leave out finished ones.", "running_only")
+@option("--watch", "Show the progress, until interrupted.")
+@options.limit_option
+def replay(session: Session, watch: bool, **given: Any) -> None:
+    """Show nodes that reconnect with a backlog, and the newest finished ones.
+
+    Ask the controller to which the nodes connect; only this one knows the progress. DONE counts the reports that have
+    arrived. They take effect after all of them have been verified.
+
+    \b
+    souverixctl replay
+    souverixctl replay a1-gw-1 --watch
+    souverixctl replay --domain edge-zone-a1 --running
+    """
+    request = node_pb2.ListReconnectsRequest()
+    fill(request, given)
+    shown: dict[str, tuple[int, int, int]] = {}
+    while watch:
+        reply = session.connection.fetch_all(request, 0)
+        for each in reply.reconnects:
+            progress = (each.state, each.reports_staged, each.reports_applied)
+            if shown.get(each.node) != progress and session.output.is_table:
+                session.output.line(*cells(COLUMNS, each))
+            elif shown.get(each.node) != progress:
+                session.output.step(each)
+            shown[each.node] = progress
+        time.sleep(LOOK_INTERVAL_S)
+    reply = send_list(session, request, given, COLUMNS, "no node is replaying a backlog")
+    if reply.deferred_nodes:
+        session.output.note(
+            f"{counted(reply.deferred_nodes, 'more node')} waiting for a reserved time"
+        )

@@ -1,0 +1,103 @@
+"""Relationships, the declared edges of the fleet graph: get, describe, watch, create, set, delete.
+
+A relationship is named DOMAIN/ID.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from souverix.cli import options, verbs
+from souverix.cli.requests import fill, send
+from souverix.cli.resources import Resource
+from souverix.cli.results import marks, present_write, scoped_id
+from souverix.cli.session import Session
+from souverix.settings.options import option
+from souverix.v1 import graph_pb2
+
+#: The types that can be declared.
+_TYPE = options.EnumChoice(graph_pb2.EdgeType, graph_pb2.EDGE_TYPE_MEMBER)
+
+
+def _vertex(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
+    return text and (text if text.startswith("domains/") else options.full_name("nodes/*", text))
+
+
+_description = option("--description TEXT", "Purpose of the relationship, for people.")
+
+RELATIONSHIPS = Resource(
+    message=graph_pb2.Relationship,
+    noun="relationship",
+    plural="relationships",
+    names="domains/*/relationships/*",
+    example="edge-zone-a1/gw-to-core",
+    columns={
+        "RELATIONSHIP": scoped_id,
+        "FROM": lambda edge: edge.spec.from_node or f"domains/{edge.spec.from_domain}",
+        "TO": lambda edge: edge.spec.to_node or f"domains/{edge.spec.to_domain}",
+        "TYPE": "spec.type",
+        "HEALTH": "health.state",
+        "WHY": "health.reason",
+        "AGE": "update_time",
+        "MARKS": marks,
+    },
+    filters=(
+        option(
+            "--at VERTEX",
+            "Only relationships that start or end here. VERTEX is a node, or domains/DOMAIN.",
+            "vertex",
+            callback=_vertex,
+        ),
+        option(
+            "--type",
+            "Only relationships of this type. Repeatable; one must match.",
+            "types",
+            multiple=True,
+            type=_TYPE,
+        ),
+        options.with_tags_option,
+    ),
+    spec_options=(
+        option("--type", "What its start needs from its end.", type=_TYPE),
+        _description,
+        options.own_tags_option,
+    ),
+)
+RELATIONSHIPS.add_standard_verbs("--description 'primary path'", "Its id can be used again.")
+
+
+@verbs.create.command("relationship")
+@click.argument("start", metavar="FROM")
+@click.argument("end", metavar="TO")
+@option(
+    "--type",
+    "What FROM needs from TO. With `member`, FROM belongs to the cluster TO.",
+    required=True,
+    type=_TYPE,
+)
+@option(
+    "--id ID", "Id of the relationship. Default: formed from its ends and type.", "relationship_id"
+)
+@option(
+    "--domain DOMAIN",
+    "Domain to which the relationship belongs. Default: the nearest domain that contains both ends.",
+)
+@_description
+@options.own_tags_option
+@options.write_options
+def create_relationship(session: Session, start: str, end: str, **given: Any) -> None:
+    """Declare that one node or domain depends on another. FROM and TO are nodes, or domains/DOMAIN.
+
+    \b
+    souverixctl create relationship a1-gw-1 a1-core-1 --type signaling
+    souverixctl create relationship a1-gw-1 domains/ibcf-cluster --type member
+    """
+    request = graph_pb2.CreateRelationshipRequest()
+    fill(request.spec, given)
+    for field, text in (("from", start), ("to", end)):
+        collection = "domain" if text.startswith("domains/") else "node"
+        setattr(request.spec, f"{field}_{collection}", text.removeprefix(f"{collection}s/"))
+    reply = send(session, request, given)
+    present_write(session, reply, f"relationship {scoped_id(reply.relationship)} created")

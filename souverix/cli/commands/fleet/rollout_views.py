@@ -1,0 +1,153 @@
+"""Shows rollouts: waves as bars, the budget as a tree of domains, and nodes that are not updated."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from souverix.cli.output.describe import counted
+from souverix.cli.output.times import seconds_of, show_duration
+from souverix.cli.results import Columns, cells, scoped_id, show_table, word
+from souverix.cli.session import Session
+from souverix.v1 import rollout_pb2
+
+#: Characters of a full bar.
+BAR_WIDTH = 20
+
+#: Domains and nodes that `status` shows.
+FEW = 10
+
+#: Columns of the waves, besides their names and bars.
+WAVES = {
+    "READY": "ready",
+    "UPDATING": "updating",
+    "SOAKING": "soaking",
+    "FAILED": "failed",
+    "SILENT": "silent",
+    "STUCK": "stuck",
+    "AWAY": "deferred",
+}
+
+#: The budget for unavailable nodes, by domain.
+DOMAINS: Columns = {
+    "DOMAIN": "domain",
+    "GRANTED": "granted.unavailable",
+    "RETURNED": "returned.unavailable",
+    "IN USE": "used.unavailable",
+    "SILENT": "silent",
+    "LACKING": "lacking.unavailable",
+    "MARKS": lambda domain: "unreachable" if domain.unreachable else "",
+}
+PLANNED: Columns = {"DOMAIN": "domain", "READY": "ready", "AWAY": "deferred"}
+NODES: Columns = {
+    "NODE": "node",
+    "DOMAIN": "domain",
+    "WAVE": "wave",
+    "STATE": lambda node: "AWAY" if node.state == "deferred" else node.state.upper(),
+    "REASON": "reason",
+}
+
+
+def show_plan(
+    session: Session, spec: rollout_pb2.RolloutSpec, plan: rollout_pb2.PlanRolloutResponse
+) -> None:
+    """Prints which nodes a rollout would update, and what would stop it."""
+    rows = [
+        (name, str(counts.ready), str(counts.deferred)) for name, counts in _named(spec, plan.waves)
+    ]
+    session.output.table(("WAVE", "READY", "AWAY"), rows, "")
+    session.output.line()
+    show_table(session, PLANNED, plan.domains, "no node matches")
+    nodes = sum(domain.ready + domain.deferred for domain in plan.domains)
+    time = show_duration(seconds_of(plan.shortest_time))
+    session.output.note(
+        f"{counted(nodes, 'node')}; about {time}, as long as their updates usually take, or 10m for a node without any"
+    )
+    for obstacle in plan.obstacles:
+        session.output.warn(f"it would stop: {obstacle}")
+
+
+def show_reasons(session: Session, reply: rollout_pb2.ExplainRolloutResponse) -> None:
+    """Prints whether it is safe to go on with a rollout, and why nodes are not updated."""
+    session.output.line(word(reply, "advice"), "; ".join(reply.reasons))
+    _show_domains(session, reply.domains)
+    show_table(session, NODES, reply.nodes, "all nodes are updated")
+    if reply.node_count > len(reply.nodes):
+        session.output.note(f"{reply.node_count - len(reply.nodes)} more nodes are not updated")
+
+
+def _named(
+    spec: rollout_pb2.RolloutSpec, waves: Iterable[rollout_pb2.RolloutWaveCounts]
+) -> Iterator[tuple[str, rollout_pb2.RolloutWaveCounts]]:
+    """Yields the counts of each wave with the name that people see."""
+    names = [wave.name for wave in spec.waves]
+    for number, counts in enumerate(waves):
+        name = names[number] if number < len(names) else "others" if names else ""
+        yield f"{number + 1} {name}".strip(), counts
+
+
+def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
+    """Prints how far a rollout is."""
+    output = session.output
+    output.line(scoped_id(rollout), word(rollout, "state"), rollout.reason)
+    if rollout.awaits_approval:
+        command = f"souverixctl rollout approve {scoped_id(rollout)} --etag {rollout.etag}"
+        output.note(f"it awaits the approval of a person who has not written it: {command}")
+    elif rollout.approver:
+        output.note(f"approved by {rollout.approver}")
+    rows: list[tuple[str, ...]] = []
+    for wave, counts in _named(rollout.spec, rollout.waves):
+        numbers = [str(getattr(counts, field) or "") for field in WAVES.values()]
+        rows.append((wave, _bar(counts), *numbers))
+    output.table(("WAVE", "UPDATED", *WAVES), rows, "no node was counted yet")
+    used, budget = rollout.used, rollout.budget
+    output.note(
+        f"unavailable: {used.unavailable} of {budget.unavailable}; failed, or may fail: {used.failures} of"
+        f" {budget.failures}"
+    )
+
+
+def show_details(session: Session, reply: rollout_pb2.ExplainRolloutResponse) -> None:
+    """Prints the domains with most nodes in an update, and the first nodes that are not updated."""
+    session.output.line()
+    top = [each for each in reply.domains if _depth(each, reply.domains) < 2]
+    busiest = sorted(top, key=lambda domain: -domain.used.unavailable)[:FEW]
+    _show_domains(session, [each for each in top if each in busiest])
+    if reply.nodes:
+        session.output.line()
+        show_table(session, NODES, reply.nodes)
+    left = len(reply.domains) - len(busiest), reply.node_count - len(reply.nodes)
+    if any(left):
+        session.output.note(
+            f"{counted(left[0], 'more domain')}, {counted(left[1], 'more node')}: see `rollout explain`"
+        )
+
+
+def _show_domains(session: Session, domains: Sequence[rollout_pb2.RolloutDomain]) -> None:
+    """Prints the budget as a tree."""
+    rows = []
+    for domain in domains:
+        _, *numbers = cells(DOMAINS, domain)
+        rows.append(("  " * _depth(domain, domains) + domain.domain, *numbers))
+    session.output.table(tuple(DOMAINS), rows, "no domain takes part yet")
+
+
+def _depth(domain: rollout_pb2.RolloutDomain, domains: Sequence[rollout_pb2.RolloutDomain]) -> int:
+    """Returns how many domains are above one."""
+    parents = {each.domain: each.parent for each in domains}
+    depth, above = 0, domain.parent
+    while above:
+        depth, above = depth + 1, parents.get(above, "")
+    return depth
+
+
+def nodes_in(counts: rollout_pb2.RolloutWaveCounts) -> int:
+    """Returns the number of nodes in a wave."""
+    return sum(value for field, value in counts.ListFields() if field.name != "succeeded_domains")
+
+
+def _bar(counts: rollout_pb2.RolloutWaveCounts) -> str:
+    """Draws the share of updated nodes, such as "█████░░░░░ 50%"."""
+    nodes = nodes_in(counts)
+    full = BAR_WIDTH * counts.succeeded // nodes if nodes else 0
+    share = f" {100 * counts.succeeded // nodes}%" if nodes else ""
+    return f"{'█' * full}{'░' * (BAR_WIDTH - full)}{share}"

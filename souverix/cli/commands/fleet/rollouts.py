@@ -1,0 +1,275 @@
+"""Rollouts: start, follow, approve, pause, resume, abort and undo them. A rollout is named DOMAIN/ID."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import Any
+
+import click
+
+from souverix.cli import options
+from souverix.cli.commands.fleet.rollout_views import (
+    FEW,
+    nodes_in,
+    show_details,
+    show_plan,
+    show_reasons,
+    show_rollout,
+)
+from souverix.cli.errors import BadInput
+from souverix.cli.output.times import parse_duration
+from souverix.cli.requests import send
+from souverix.cli.resources import Resource
+from souverix.cli.results import present, present_write, scoped_id
+from souverix.cli.session import Session, Verbs
+from souverix.settings.options import option
+from souverix.v1 import command_pb2, rollout_pb2
+
+#: A wave as users write it: a name, a share and a filter, of which at least one of the last two is given.
+_WAVE = re.compile(r"(?:(?P<name>[\w-]+): +)?(?:(?P<percent>[1-9]\d{0,2})%)? *(?P<filter>.*)")
+
+
+#: States that only a person or a later node changes.
+ENDED = (rollout_pb2.ROLLOUT_STATE_COMPLETED, rollout_pb2.ROLLOUT_STATE_ABORTED)
+
+
+def read_wave(text: str) -> rollout_pb2.RolloutWave:
+    """Parses a wave such as "canary: tags:lab", "10%" or "10% region = north". Raises BadInput."""
+    found = _WAVE.fullmatch(text.strip())
+    if found is None or not (found["percent"] or found["filter"]):
+        raise BadInput(
+            f"{text!r} is no wave",
+            "write a filter or a percentage, such as 'canary: tags:lab' or 10%",
+        )
+    return rollout_pb2.RolloutWave(
+        name=found["name"] or "",
+        percent=int(found["percent"] or 0),
+        node_filter=found["filter"],
+    )
+
+
+def read_action(text: str) -> command_pb2.Action:
+    """Parses an action such as "restart", "restart gateway" or "run-script rotate-logs". Raises BadInput."""
+    name, _, argument = text.partition(" ")
+    if name == "restart":
+        return command_pb2.Action(restart=command_pb2.Restart(component=argument))
+    if name == "run-script" and argument:
+        return command_pb2.Action(run_script=command_pb2.RunScript(script=argument))
+    raise BadInput(
+        f"{text!r} is no action", "write restart, 'restart COMPONENT' or 'run-script NAME'"
+    )
+
+
+def _updated(rollout: rollout_pb2.Rollout) -> str:
+    nodes = sum(map(nodes_in, rollout.waves))
+    return f"{sum(wave.succeeded for wave in rollout.waves)}/{nodes}" if nodes else ""
+
+
+ROLLOUTS = Resource(
+    message=rollout_pb2.Rollout,
+    noun="rollout",
+    plural="rollouts",
+    names="domains/*/rollouts/*",
+    example="global/gateway-2",
+    columns={
+        "ROLLOUT": scoped_id,
+        "STATE": "state",
+        "UPDATED": _updated,
+        "VERSION": "spec.target.target_version",
+        "WRITTEN BY": "update_principal",
+        "AGE": "update_time",
+        "REASON": "reason",
+    },
+    spec_options=(
+        option("--display-name NAME", "Name shown to people."),
+        option("--target-version VERSION", "Version that nodes get.", "target__target_version"),
+        option("--policy ID", "Policy that nodes get.", "target__policy"),
+        option(
+            "--action ACTION",
+            "Instead of a version or a policy: what each node does once. restart (the agent), 'restart COMPONENT', or"
+            " 'run-script NAME'.",
+            type=read_action,
+        ),
+        option(
+            "--nodes FILTER",
+            "Only these nodes, with a filter as for `get nodes`. Default: all nodes of the domain and below.",
+            "node_filter",
+        ),
+        option(
+            "--wave WAVE",
+            "Nodes that come first: a filter, a percentage, or both, perhaps with a name. Repeatable, in order. All"
+            " others are the last wave. Default: one wave.",
+            "waves",
+            multiple=True,
+            type=read_wave,
+        ),
+        option(
+            "--max-unavailable N",
+            "Most nodes that are in an update, or unhealthy after it, at the same time. Default: 10.",
+            type=click.IntRange(min=1),
+        ),
+        option(
+            "--max-failures N",
+            "Most nodes whose update may fail. Then the rollout pauses. Default: 10.",
+            type=click.IntRange(min=1),
+        ),
+        option(
+            "--soak-time DURATION",
+            "How long a node must stay healthy until it counts as updated. Default: 1m.",
+            type=parse_duration,
+        ),
+        option(
+            "--node-timeout DURATION",
+            "How long the update of a node may take. Then the node counts as silent. Default: 1h.",
+            type=parse_duration,
+        ),
+        option(
+            "--condition FILTER",
+            "Update a node only while it matches, such as 'version >= 1.8 AND battery >= 50'. Until then, it waits.",
+        ),
+        option(
+            "--needs-approval",
+            "Another person must approve it before it starts, and after each edit. This cannot be taken back.",
+            default=None,
+        ),
+        option("--override-constraints REASON", options.ABOUT_OVERRIDE),
+    ),
+)
+ROLLOUTS.add_standard_verbs("--max-failures 20", "Nodes keep what they have.")
+
+group = Verbs(
+    "rollout",
+    help="Bring a new version to many nodes, wave by wave.\n\n"
+    "Each domain updates its own nodes, also while it is cut off. Nodes that are away are updated when they return. If"
+    " too many updates fail, the rollout pauses.\n\n"
+    "\b\nsouverixctl rollout start global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%\n"
+    "souverixctl rollout status global/gateway-2 --watch",
+)
+_EXAMPLE = "--target-version 2.0 --wave 'canary: tags:lab' --wave 10%"
+
+
+@group.command("plan")
+@ROLLOUTS.draft_options
+def plan(session: Session, **given: Any) -> None:
+    """Say which nodes a rollout would update, and what would stop it. Nothing is written.
+
+    It takes the same options as `rollout start`.
+
+    \b
+    souverixctl rollout plan global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%
+    """
+    draft = ROLLOUTS.draft(given)
+    send(session, draft, {"validate_only": True})
+    request = rollout_pb2.PlanRolloutRequest(
+        domain=draft.domain, rollout_id=draft.rollout_id, spec=draft.spec
+    )
+    reply = session.connection.call(request)
+
+    present(session, reply, partial(show_plan, session, draft.spec, reply))
+
+
+ROLLOUTS.add_create(group, "start", _EXAMPLE)
+
+
+@group.command("status")
+@ROLLOUTS.argument
+@option("--watch", "Show every change, until it has ended.")
+def status(session: Session, name: str, watch: bool) -> None:
+    """Show how far a rollout is, and what it waits for. With --watch, it ends when the rollout has ended.
+
+    \b
+    souverixctl rollout status global/gateway-2 --watch
+    """
+    reply, rollout = ROLLOUTS.fetch(session, name)
+    present(session, reply, partial(show_rollout, session, rollout))
+    if session.output.is_table:
+        details = rollout_pb2.ExplainRolloutRequest(name=name, page_size=FEW)
+        show_details(session, session.connection.call(details))
+    if watch:
+        request = rollout_pb2.WatchRolloutsRequest(domain=rollout.domain)
+        for step in session.connection.watch(request):
+            if step.changed.name == name and step.changed != rollout:
+                rollout = step.changed
+                present(session, step, partial(show_rollout, session, rollout))
+            if rollout.state in ENDED:
+                return
+
+
+@group.command("explain")
+@ROLLOUTS.argument
+@option(
+    "--limit N",
+    "Most nodes that are shown.",
+    "page_size",
+    type=click.IntRange(1, 1000),
+    default=100,
+)
+def explain(session: Session, name: str, page_size: int) -> None:
+    """Say whether it is safe to go on, and why nodes are not updated yet.
+
+    The answer is SAFE, WAIT, UNSAFE or UNKNOWN. The table of domains shows who has the places in the budget.
+
+    \b
+    souverixctl rollout explain global/gateway-2
+    """
+    request = rollout_pb2.ExplainRolloutRequest(name=name, page_size=page_size)
+    reply = session.connection.call(request)
+
+    present(session, reply, partial(show_reasons, session, reply))
+
+
+def _add_action(name: str, about: str, action: rollout_pb2.RolloutAction) -> None:
+    @group.command(name, help=f"{about}\n\n\b\nsouverixctl rollout {name} global/gateway-2")
+    @ROLLOUTS.argument
+    @options.reason_option
+    @options.change_options
+    def run(session: Session, **given: Any) -> None:
+        reply = send(session, rollout_pb2.ControlRolloutRequest(action=action), given)
+        present_write(session, reply, f"rollout {options.short_name(given['name'])}: {name}")
+
+
+_add_action(
+    "approve",
+    "Approve a rollout as it is now. Those who have written it cannot do this. With --etag, it fails if the rollout was"
+    " edited after you read it.",
+    rollout_pb2.ROLLOUT_ACTION_APPROVE,
+)
+_add_action(
+    "pause",
+    "Update no further node. Updates that have begun are completed.",
+    rollout_pb2.ROLLOUT_ACTION_PAUSE,
+)
+_add_action("resume", "Continue a paused rollout.", rollout_pb2.ROLLOUT_ACTION_RESUME)
+_add_action(
+    "abort",
+    "End a rollout for good. Nodes keep what they have; see `rollout undo`.",
+    rollout_pb2.ROLLOUT_ACTION_ABORT,
+)
+
+
+@group.command("undo")
+@ROLLOUTS.argument
+@option("--id ID", "Id of the new rollout. Default: the id of the old one with '-undone'.")
+@option("--override-constraints REASON", options.ABOUT_OVERRIDE, "spec__override_constraints")
+@options.write_options
+def undo(session: Session, name: str, id: str | None, **given: Any) -> None:
+    """Give nodes back the desired state that they had before a rollout, by another rollout.
+
+    It has the same waves and limits. Abort the old one first, if it still runs.
+
+    \b
+    souverixctl rollout undo global/gateway-2
+    """
+    _, undone = ROLLOUTS.fetch(session, name)
+    request = rollout_pb2.CreateRolloutRequest(
+        domain=undone.domain, rollout_id=id or f"{undone.id}-undone", spec=undone.spec
+    )
+    # The nodes follow from their updates. A filter such as "version < 2.0" would not match them any more.
+    for field in ("target", "action", "node_filter", "override_constraints"):
+        request.spec.ClearField(field)
+    request.spec.undoes = name
+
+    reply = send(session, request, given)
+    made = f"{request.domain}/{request.rollout_id}"
+    present_write(session, reply, f"rollout {made} undoes {options.short_name(name)}")

@@ -1,0 +1,149 @@
+"""Finds out what must be changed so that the fleet is as files declare it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from google.protobuf.field_mask_pb2 import FieldMask
+
+from souverix.cli import options
+from souverix.cli.commands.declarations import KINDS, OWNER_LABEL, Declaration, declared_fields
+from souverix.cli.errors import BadInput, Refused
+from souverix.cli.requests import fill, items_of
+from souverix.cli.resources import Resource
+from souverix.cli.session import Session
+from souverix.client import StatusCode
+
+
+@dataclass(frozen=True)
+class Change:
+    """What is to be done with one resource."""
+
+    kind: Resource
+    #: The resource as it is, or None if it does not exist.
+    before: Any
+    #: The resource as it shall be, or None if it shall not exist.
+    after: Any
+    #: Why these files cannot do it, or None if they can.
+    obstacle: BadInput | None = None
+
+    @property
+    def action(self) -> str:
+        """One of "create", "change" and "delete"."""
+        return "create" if self.before is None else "delete" if self.after is None else "change"
+
+    @property
+    def subject(self) -> str:
+        """The resource as people call it, such as "policy region-a/base"."""
+        return f"{self.kind.noun} {options.short_name((self.after or self.before).name)}"
+
+    @property
+    def values(self) -> dict[str, dict[str, Any]]:
+        """The values before and after, by the paths of their fields. Those that do not exist are left out."""
+        found: dict[str, dict[str, Any]] = {}
+        for side, resource in (("before", self.before), ("after", self.after)):
+            if resource is not None:
+                for path, value in _single_values(declared_fields(self.kind, resource)):
+                    found.setdefault(path, {})[side] = value
+        return {p: v for p, v in found.items() if len(v) == 1 or v["before"] != v["after"]}
+
+    @property
+    def request(self) -> Any:
+        """The request that does it. It fails if somebody else has changed the resource meanwhile."""
+        if self.after is None:
+            return self.kind.request("Delete", name=self.before.name, etag=self.before.etag)
+        if self.before is None:
+            return self.kind.creation(self.after)
+        request = self.kind.request("Update")
+        # A field of the spec is sent as a whole: its etag proves that the rest of it is unchanged.
+        names = {".".join(path.split(".")[:2]) for path in self.values}
+        request.update_mask.FromJsonString(",".join(sorted(names)))
+        changed = getattr(request, self.kind.field)
+        request.update_mask.MergeMessage(self.after, changed)
+        changed.name, changed.etag = self.before.name, self.before.etag
+        return request
+
+
+def _single_values(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    if isinstance(value, dict) and value:
+        for name, each in value.items():
+            yield from _single_values(each, f"{path}.{name}" if path else name)
+    elif path:
+        yield path, value
+
+
+def plan(
+    session: Session, owner: str, declared: Sequence[Declaration], *, prune: bool, take_over: bool
+) -> list[Change]:
+    """Returns what must be done so that the fleet is as declared, in order. Raises BadInput and Refused."""
+    if prune and not owner:
+        raise BadInput(
+            "the files name no owner, so it is not known what --prune may delete",
+            "add a file with a line such as `owner: network-team`, and apply it once",
+        )
+    changes = []
+    with session.output.progress() as progress:
+        for each in progress.track(declared, description="comparing"):
+            before = _present(session, each)
+            after = each.applied_to(before)
+            if new_owner := owner or _owner_of(before):
+                after.spec.labels[OWNER_LABEL] = new_owner
+            obstacle = _obstacle(each.where, before, after, owner, take_over)
+            change = Change(each.kind, before, after, obstacle)
+            if before is None or change.values:
+                changes.append(change)
+    if not prune:
+        return changes
+    names = {each.resource.name for each in declared}
+    owned = f'labels."{OWNER_LABEL}" = {json.dumps(owner, ensure_ascii=False)}'
+    for kind in reversed(KINDS.values()):
+        # Lists have domains after their parents, which must be deleted last.
+        changes += [
+            Change(kind, found, None)
+            for found in reversed(list_declared(session, kind, filter=owned))
+            if _owner_of(found) == owner and found.name not in names
+        ]
+    return changes
+
+
+def _present(session: Session, declared: Declaration) -> Any:
+    """Returns the resource as it is, or None if it does not exist. Raises Refused."""
+    request = declared.kind.request("Get", name=declared.resource.name)
+    try:
+        return getattr(session.connection.call(request), declared.kind.field)
+    except Refused as refused:
+        if refused.code is StatusCode.NOT_FOUND:
+            return None
+        raise
+
+
+def _obstacle(where: str, before: Any, after: Any, owner: str, take_over: bool) -> BadInput | None:
+    """Returns why the files of this owner cannot make a change, or None if they can."""
+    present_owner = _owner_of(before)
+    if present_owner not in ("", owner) and not take_over:
+        return BadInput(
+            f"{where}: it belongs to {present_owner}",
+            f"change it in the files of {present_owner}, or use --take-over",
+        )
+    domain = getattr(after, "domain", "")
+    if before is not None and domain != getattr(before, "domain", ""):
+        return BadInput(
+            f"{where}: it is in {before.domain}, not in {domain}",
+            f"correct the file, or move it: souverixctl move node {before.id} --to {domain}",
+        )
+    return None
+
+
+def _owner_of(resource: Any) -> str:
+    return resource.spec.labels.get(OWNER_LABEL, "") if resource is not None else ""
+
+
+def list_declared(session: Session, kind: Resource, **given: Any) -> Sequence[Any]:
+    """Returns all resources of a kind, with the fields that files contain. Raises Refused."""
+    request = kind.request("List")
+    mask = FieldMask(paths=["name", "id", "domain", "etag", *kind.writable])
+    fill(request, {"read_mask": mask, **given})
+    return items_of(session.connection.fetch_all(request))

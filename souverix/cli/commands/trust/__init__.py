@@ -1,0 +1,1 @@
+"""Commands about certificates, roles, enrollment and attestation."""

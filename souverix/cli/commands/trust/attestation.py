@@ -1,0 +1,272 @@
+"""Attestation: what nodes prove about their software and host, and what is expected of them.
+
+The controller verifies the statements.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from souverix.cli import options
+from souverix.cli.commands.fleet.node import show_history
+from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
+from souverix.cli.output.describe import field_word
+from souverix.cli.output.times import parse_duration, seconds_of
+from souverix.cli.requests import fill, send
+from souverix.cli.resources import Resource
+from souverix.cli.results import Columns, age, columns_of, present, present_write, show_table, word
+from souverix.cli.session import Session, Verbs
+from souverix.settings.options import option
+from souverix.v1 import attestation_pb2, supply_chain_pb2
+
+#: Interval at which the verdict is read while waiting.
+LOOK_EVERY_S = 0.5
+
+#: The registers that agents measure (docs/attestation.md).
+REGISTERS = (
+    "agent.program", "agent.runtime", "boot.id", "configuration", "files", "firmware", "kernel", "kernel.cmdline",
+    "os.release", "packages",
+)  # fmt: skip
+
+FINDINGS = {"REGISTER": "register", "WRONG": "reason", **columns_of("measured", "expected")}
+
+
+def _changes(update: attestation_pb2.PlannedUpdate) -> str:
+    """Returns what an update changes, such as "/opt/gateway/gateway, configuration"."""
+    files = [each.name for each in update.measurements.files]
+    return ", ".join([*files, *(each.register for each in update.measurements.registers)])
+
+
+UPDATES: Columns = {
+    "UPDATE TO": lambda update: (
+        f"{update.component} {update.version or update.config_hash}".strip()
+    ),
+    **columns_of("artifact"),
+    "SENT": "send_time",
+    "ACCEPTED": "accept_time",
+    "CHANGES": _changes,
+}
+
+group = Verbs(
+    "attestation",
+    help="Attestation: nodes measure their software and host, and sign the result together with a challenge.\n\n"
+    "A domain's policy pins registers (the first value is trusted, and then expected) or lists allowed values. Nodes"
+    " receive a challenge when they connect, at a regular interval, and on request.\n\n"
+    "\b\nsouverixctl attestation set-policy region-a --pin agent.program --on-failure quarantine\n"
+    "souverixctl attestation attest a1-gw-1 --wait",
+    short_help="Show and control what nodes prove about their software.",
+)
+
+
+@group.command("show")
+@options.node_argument
+def show(session: Session, name: str) -> None:
+    """Show the attestation of a node. It has a verdict with its age, the measured and expected values, and errors.
+
+    \b
+    souverixctl attestation show a1-gw-1
+    """
+    reply = _read(session, name)
+    present(session, reply, lambda: _show(session, reply.attestation))
+
+
+@group.command("attest")
+@options.node_argument
+@options.reason_option
+@option("--wait", "Wait for the verdict. Exit code 1 unless it is VERIFIED.")
+@option(
+    "--wait-timeout DURATION",
+    "Longest wait with --wait. If it passes, the exit code is 7, and the request stays valid.",
+    type=parse_duration,
+    default="60s",  # a challenge is valid for half a minute
+)
+@options.write_options
+def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
+    """Request a new statement from a node now. If it is not connected, it receives the challenge when it connects.
+
+    \b
+    souverixctl attestation attest a1-gw-1 --wait --reason "after the update"
+    """
+    reply = send(session, attestation_pb2.AttestNodeRequest(name=name), given)
+    if wait and not given["validate_only"]:
+        limit_s = seconds_of(given["wait_timeout"])
+        _wait(session, name, reply.demand_time.ToNanoseconds(), limit_s)
+    else:
+        present_write(
+            session, reply, f"requested a new statement from node {options.short_name(name)}"
+        )
+
+
+@group.command("history")
+@options.node_argument
+@options.limit_option
+def history(session: Session, name: str, limit: int) -> None:
+    """Show the past attestation states of a node, oldest first.
+
+    \b
+    souverixctl attestation history a1-gw-1
+    """
+    show_history(session, name, limit, "attestation")
+
+
+@group.command("accept")
+@options.node_argument
+@option(
+    "--digest DIGEST",
+    "Digest of the measurements that you have checked, as `attestation show` displays it. Default: the last ones.",
+)
+@option("--reason TEXT", "Why they are correct.", required=True)
+@options.write_options
+def accept(session: Session, name: str, digest: str | None, **given: Any) -> None:
+    """Accept the measurements of a node. They and the key of its attester are the expected values from now on.
+
+    The node must attest again immediately, and this new statement decides. Values that a rule forbids cannot be
+    accepted: change the policy instead.
+
+    \b
+    souverixctl attestation accept a1-gw-1 --reason "release 2.1.3"
+    """
+    id = options.short_name(name)
+    measured = digest or _read(session, name).attestation.attestation.measurements_digest
+    if not measured:
+        raise BadInput(
+            f"the controller knows no statement of node {id}",
+            f"request one with `souverixctl attestation attest {id} --wait`",
+        )
+    request = attestation_pb2.AcceptMeasurementsRequest(name=name, measurements_digest=measured)
+    reply = send(session, request, given)
+    present_write(session, reply, f"measurements {measured} of node {id} accepted")
+
+
+POLICIES = Resource(
+    message=attestation_pb2.AttestationPolicy,
+    noun="attestation policy",
+    plural="attestation policies",
+    names="domains/*/attestation-policy",
+    metavar="DOMAIN",
+    example="edge-zone-a1",
+)
+POLICIES.add_describe(group, "policy")
+
+
+@group.command("set-policy")
+@POLICIES.argument
+@option(
+    "--pin REGISTER",
+    "Trust the first value of this register on each node, and expect it from then on. Repeatable.",
+    "pinned_registers",
+    multiple=True,
+)
+@option(
+    "--allow REGISTER=DIGEST",
+    "Allow this value for a register. Only the allowed values are accepted. Repeatable.",
+    "allowed",
+    multiple=True,
+)
+@option("--interval DURATION", "How often nodes must attest, such as 1h.", type=parse_duration)
+@option("--max-age DURATION", "How long a verification is valid, such as 3h.", type=parse_duration)
+@option(
+    "--on-failure",
+    "What happens after a failure. Default: attention.",
+    type=options.EnumChoice(attestation_pb2.FailureAction),
+)
+@option("--nothing-expected", "Declare that the domain expects nothing.")
+@options.change_options
+def set_policy(
+    session: Session, name: str, allowed: tuple[str, ...], nothing_expected: bool, **given: Any
+) -> None:
+    """Replace the attestation policy of a domain. Domains below can expect more, but not less.
+
+    \b
+    Registers of an agent on Linux: agent.program, agent.runtime, boot.id, configuration, files (those named with
+    --measure), firmware, kernel, kernel.cmdline, os.release, packages
+
+    \b
+    souverixctl attestation set-policy region-a --pin agent.program --pin files --on-failure quarantine
+    souverixctl attestation set-policy region-a --allow kernel=sha256:… --interval 15m --max-age 1h
+    """
+    if bool(given["pinned_registers"] or allowed) == nothing_expected:
+        raise BadInput(
+            "give either registers or --nothing-expected", "name registers with --pin or --allow"
+        )
+    request = attestation_pb2.UpdateAttestationPolicyRequest()
+    request.policy.name, request.policy.etag = name, given["etag"] or ""
+    request.update_mask.paths.append("spec")
+    fill(request.policy.spec, given)
+    rules: dict[str, list[str]] = {}
+    for text in allowed:
+        register, equals, digest = text.partition("=")
+        if not equals:
+            raise BadInput(f"{text!r} is not REGISTER=DIGEST", "write it like kernel=sha256:…")
+        rules.setdefault(register, []).append(digest)
+    for register in (*given["pinned_registers"], *rules):
+        if register not in REGISTERS:
+            raise BadInput(
+                f"agents do not measure a register {register!r}",
+                f"name one of {', '.join(REGISTERS)}",
+            )
+    for register, digests in rules.items():
+        request.policy.spec.rules.add(register=register, allowed=digests)
+    reply = send(session, request, given)
+    present_write(session, reply, f"attestation policy of {options.short_name(name)} set")
+
+
+def _read(session: Session, name: str) -> attestation_pb2.GetAttestationResponse:
+    return session.connection.call(attestation_pb2.GetAttestationRequest(name=name))
+
+
+def _wait(session: Session, name: str, demanded_ns: int, limit_s: float) -> None:
+    """Waits until the node has answered the request, and shows the verdict. Raises CtlError."""
+    end_s = time.monotonic() + limit_s
+    while True:
+        reply = _read(session, name)
+        entry = reply.attestation.attestation
+        if entry.HasField("demand_time") and entry.demand_time.ToNanoseconds() >= demanded_ns:
+            break
+        if time.monotonic() >= end_s:
+            id = options.short_name(name)
+            raise WaitedTooLong(
+                f"node {id} has not answered within {limit_s:g} s",
+                f"the request stays valid; `souverixctl attestation show {id}` shows the result later",
+            )
+        time.sleep(LOOK_EVERY_S)
+    present(session, reply, lambda: _show(session, reply.attestation))
+    if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
+        raise CtlError(
+            f"node {options.short_name(name)} is {field_word(entry, 'state')}",
+            "correct the cause and let the node attest again, or accept the values with `souverixctl attestation"
+            " accept`",
+        )
+
+
+def _show(session: Session, attestation: attestation_pb2.Attestation) -> None:
+    output, entry = session.output, attestation.attestation
+    if not attestation.HasField("attestation"):
+        output.line("the controller knows no attestation of this node")
+        return
+    verified = "never verified"
+    if entry.HasField("last_verified_time"):
+        verified = f"verified {age(entry, 'last_verified_time')} ago"
+    since = f"since {age(entry, 'transition_time')}"
+    output.line(word(entry, "state"), entry.reason, since, verified)
+    if entry.measurements_digest:
+        output.line(f"measurements {entry.measurements_digest}")
+    if entry.findings:
+        show_table(session, FINDINGS, entry.findings)
+        parts = [
+            [each.register, part.name, part.digest]
+            for each in entry.findings
+            for part in each.parts
+        ]
+        none = "the parts of the registers were not measured"
+        output.table(("REGISTER", "PART", "DIGEST"), parts, none)
+    pinned = {each.register: each.value for each in attestation.baseline.registers}
+    registers: Columns = {
+        "REGISTER": "register",
+        "MEASURED": "value",
+        "PINNED": lambda register: pinned.get(register.register, ""),
+    }
+    show_table(session, registers, entry.registers, "nothing was measured")
+    if attestation.baseline.updates:
+        show_table(session, UPDATES, attestation.baseline.updates)

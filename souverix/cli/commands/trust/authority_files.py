@@ -1,0 +1,96 @@
+"""Reads the files of certificate authorities: directories, requests, certificates and passphrases."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
+
+from souverix.cli.errors import CtlError, ExitCode
+from souverix.trust.authority import MAX_REQUEST_BYTES, Authority, requested_key
+from souverix.trust.bounded_files import read_bounded
+from souverix.trust.certificates import MAX_PEM_BYTES, MAX_ROOTS, parse_der, parse_pem
+from souverix.trust.errors import FilesUnusable
+from souverix.trust.files import (
+    AUTHORITY_FILE,
+    AUTHORITY_KEY_FILE,
+    IDENTITY_FILE,
+    ROOTS_FILE,
+    authority_key_is_encrypted,
+    read_authority,
+)
+
+#: The certificate and those above it. Used if the private key is on another machine.
+CHAIN_FILE = "chain.pem"
+
+#: Longest passphrase in a file. A longer first line is not a passphrase.
+MAX_PASSPHRASE_BYTES = 1024
+
+#: Largest number of certificates in a file that is shown: a full chain and all roots that can follow it.
+MAX_SHOWN_CERTIFICATES = MAX_ROOTS + 12
+
+
+class _InTheWay(CtlError):
+    """An existing file would have to be overwritten."""
+
+    exit_code = ExitCode.CONFLICT
+
+
+def require_new(directory: Path, *names: str) -> None:
+    """Raises `CtlError` if one of the files already exists."""
+    for name in names:
+        if (directory / name).exists():
+            raise _InTheWay(
+                f"{directory / name} already exists and is not overwritten",
+                "choose another place with --out, or move the file",
+            )
+
+
+def make_directory(directory: Path) -> None:
+    """Creates a directory that only its owner can access, if it does not exist."""
+    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+
+
+def opened(directory: Path, passphrase: bytes | None) -> Authority:
+    """Reads the authority in a directory. Asks for a missing passphrase. Raises `TrustError` and `OSError`."""
+    if not authority_key_is_encrypted(directory):
+        passphrase = None
+    elif passphrase is None:
+        passphrase = ask_passphrase(f"Passphrase of {directory / AUTHORITY_KEY_FILE}")
+    return read_authority(directory, passphrase, datetime.now(UTC))
+
+
+def ask_passphrase(prompt: str, *, twice: bool = False) -> bytes:
+    """Asks for a passphrase on the terminal."""
+    asked: str = click.prompt(prompt, hide_input=True, confirmation_prompt=twice, err=True)
+    return asked.encode()
+
+
+# Types of options, which read the file. They raise `TrustError` and `OSError`.
+
+
+def passphrase_in(path: str) -> bytes:
+    """Returns the passphrase on the first line of a file."""
+    with open(path, "rb") as file:
+        return file.readline(MAX_PASSPHRASE_BYTES).rstrip(b"\r\n")
+
+
+def key_in_request(path: str) -> EllipticCurvePublicKey:
+    """Returns the public key in a certificate request."""
+    return requested_key(read_bounded(Path(path), MAX_REQUEST_BYTES))
+
+
+def certificates_at(path: str) -> tuple[x509.Certificate, ...]:
+    """Returns the certificates in a file, PEM or DER, or those in the most informative file of a directory."""
+    file = Path(path)
+    if file.is_dir():
+        names = (IDENTITY_FILE, CHAIN_FILE, AUTHORITY_FILE, ROOTS_FILE)
+        file = next((file / name for name in names if (file / name).is_file()), file)
+        if file.is_dir():
+            raise FilesUnusable(f"{path} contains no {', '.join(names[:-1])} or {names[-1]}")
+    data = read_bounded(file, MAX_PEM_BYTES)
+    is_der = data.startswith(b"\x30")
+    return (parse_der(data),) if is_der else parse_pem(data, MAX_SHOWN_CERTIFICATES)

@@ -1,0 +1,208 @@
+"""The root of signatures: rotates the root key, and shows, publishes and verifies the chain of root keys.
+
+Private keys are read on this machine and are never sent. The root's controller decides whether it accepts a new root.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from souverix.cli import options
+from souverix.cli.commands.federation.bundle import read_public_key
+from souverix.cli.commands.trust.authority_files import ask_passphrase
+from souverix.cli.errors import BadInput, NotIntact
+from souverix.cli.output.describe import counted
+from souverix.cli.requests import send
+from souverix.cli.results import present, present_write
+from souverix.cli.session import Session, Verbs
+from souverix.formats.bundle.root_chain import (
+    MAX_CHAIN_BYTES,
+    MAX_GENESIS_BYTES,
+    RootFileRefused,
+    lengthen,
+    read_chain,
+    read_genesis,
+    root_keys,
+)
+from souverix.settings.options import option
+from souverix.trust.bounded_files import read_bounded
+from souverix.trust.errors import KeyUnreadable
+from souverix.trust.files import write_file
+from souverix.trust.keys import MAX_KEY_BYTES, is_encrypted, read_signing_key
+from souverix.v1 import signing_key_pb2
+
+T = TypeVar("T")
+
+group = Verbs(
+    "root",
+    help="The root of signatures: rotate it, and distribute the chain of roots.\n\n"
+    "Every configuration contains the public key of a root. The first root signed the federation's bootstrap"
+    " record (genesis). Each later root is signed by the one before it. A controller that is configured with any"
+    " root of the chain trusts the same federation.\n\n"
+    "\b\n"
+    "On a machine without a network, with both keys:\n"
+    "  souverix-controller keygen --out root-2.pem\n"
+    "  souverixctl root succeed --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out"
+    " root-chain.bin\n"
+    "At the root's controller, as fleet-admin:\n"
+    "  souverixctl root publish root-chain.bin\n"
+    "Then, on each controller: trust.root_public_key = the new key, trust.root_chain = the file; restart.",
+)
+
+_chain = click.argument("file", metavar="FILE", type=options.FILE)
+_file = partial(option, type=options.FILE)
+
+
+@group.command("succeed", short_help="Sign that a new root key follows the old one. Works offline.")
+@_file(
+    "--genesis FILE",
+    "The federation's bootstrap record, written by `souverix-controller genesis`.",
+    required=True,
+)
+@_file("--old-key FILE", "Private key of the present root.", required=True)
+@_file("--new-key FILE", "Private key of the new root.", required=True)
+@_file("--chain FILE", "The present chain of roots. Default: none, for the first rotation.")
+@_file("--out FILE", "File for the new chain. An existing file is not overwritten.", required=True)
+def succeed(
+    session: Session, genesis: Path, old_key: Path, new_key: Path, chain: Path | None, out: Path
+) -> None:
+    """Add a new root to the chain of roots, signed by the old and the new key, and print the new root's public key.
+
+    Do this on a machine without a network. The file that it writes is public. It has no effect until you publish it.
+
+    \b
+    souverixctl root succeed --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin
+    """
+    began = _read(genesis, MAX_GENESIS_BYTES, read_genesis)
+    before: Sequence[signing_key_pb2.RootSuccession] = ()
+    if chain is not None:
+        before = _read(chain, MAX_CHAIN_BYTES, read_chain).successions
+    try:
+        made = lengthen(before, began, _private_key(old_key), _private_key(new_key))
+    except RootFileRefused as error:
+        raise BadInput(
+            str(error),
+            "give the key of the last root, and the chain and the bootstrap record of the same"
+            " federation",
+        ) from error
+    _write_chain(out, made)
+    current = root_keys(made.successions)[-1]
+    done = f"root {len(made.successions)} added; the chain is in {out}"
+    if session.output.is_table:
+        session.output.line(current)
+        session.output.note(
+            f"{done}. Publish it, then put the new key and the chain into every configuration"
+        )
+    else:
+        session.output.document({"rootPublicKey": current, "chain": str(out)})
+
+
+@group.command("publish", short_help="Publish a chain of roots to the federation.")
+@_chain
+@options.write_options
+def publish(session: Session, file: Path, **given: Any) -> None:
+    """Publish the new roots of a chain. They are then sent to every controller.
+
+    Ask the root's controller itself. Publishing cannot be undone.
+
+    \b
+    souverixctl root publish root-chain.bin --validate-only
+    """
+    chain = _read(file, MAX_CHAIN_BYTES, read_chain)
+    reply = send(session, signing_key_pb2.PublishRootChainRequest(chain=chain), given)
+    present_write(session, reply, f"{counted(reply.published_count, 'new root')} published")
+
+
+@group.command("chain", short_help="Show the chain of roots that the controller knows.")
+@_file("--out FILE", "Write the chain to FILE, for trust.root_chain in configurations.")
+def chain(session: Session, out: Path | None) -> None:
+    """Show the root that the controller is configured with, and the chain of roots to which it belongs.
+
+    \b
+    souverixctl root chain --out root-chain.bin
+    """
+    reply = session.connection.call(signing_key_pb2.GetRootChainRequest())
+    successions = reply.chain.successions
+    if out is not None:
+        if not successions:
+            raise BadInput(
+                "the controller knows of no rotation of the root",
+                "configurations need no chain yet",
+            )
+        _write_chain(out, reply.chain)
+    given = reply.configured_public_key.hex()
+
+    def show() -> None:
+        _show(session, root_keys(successions) or [given], given)
+        if out is not None:
+            session.output.note(f"the chain is in {out}")
+
+    present(session, reply, show)
+
+
+@group.command("verify", short_help="Verify a file with a chain of roots. Works offline.")
+@_chain
+@option(
+    "--root-key KEY",
+    "Public key of a root, 64 hexadecimal digits. The chain must contain it.",
+    type=read_public_key,
+)
+def verify(session: Session, file: Path, root_key: bytes | None) -> None:
+    """Verify the order of a chain of roots and both signatures of each change, and show the roots.
+
+    \b
+    souverixctl root verify root-chain.bin --root-key "$(cat root.pub)"
+    """
+    try:
+        found = read_chain(read_bounded(file, MAX_CHAIN_BYTES))
+    except RootFileRefused as error:
+        raise NotIntact(
+            f"{file}: {error}", "get the file again: souverixctl root chain --out FILE"
+        ) from error
+    roots = root_keys(found.successions)
+    given = root_key.hex() if root_key else ""
+    if given and given not in roots:
+        raise NotIntact(
+            f"{file}: the chain does not contain root {given}",
+            "the chain is too old, or belongs to another federation",
+        )
+    present(session, found, lambda: _show(session, roots, given))
+
+
+def _show(session: Session, roots: Sequence[str], given: str) -> None:
+    rows = []
+    for at, root in enumerate(roots):
+        notes = {
+            "signed the bootstrap record": at == 0,
+            "current": root == roots[-1],
+            "trusted": root == given,
+        }
+        rows.append([str(at), root, ", ".join(note for note, holds in notes.items() if holds)])
+    session.output.table(("ROOT", "PUBLIC KEY", ""), rows, "no roots: the chain is empty")
+
+
+def _read(path: Path, most: int, read: Callable[[bytes], T]) -> T:
+    """Reads and parses a file of at most `most` bytes. Raises `BadInput`."""
+    try:
+        return read(read_bounded(path, most))
+    except RootFileRefused as error:
+        raise BadInput(f"{path}: {error}") from error
+
+
+def _private_key(path: Path) -> Ed25519PrivateKey:
+    pem = read_bounded(path, MAX_KEY_BYTES)
+    passphrase = ask_passphrase(f"Passphrase of {path}") if is_encrypted(pem) else None
+    try:
+        return read_signing_key(pem, passphrase)
+    except KeyUnreadable as error:
+        raise BadInput(f"{path}: {error}", "check the passphrase and the file") from error
+
+
+def _write_chain(path: Path, chain: signing_key_pb2.RootChain) -> None:
+    write_file(path, chain.SerializeToString(), private=False, replace=False)

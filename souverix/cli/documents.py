@@ -1,0 +1,195 @@
+"""Reads configurations, specs and resources from files, from standard input and from KEY=VALUE options."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+from google.protobuf.json_format import ParseDict, ParseError
+from google.protobuf.message import Message
+from google.protobuf.struct_pb2 import Struct
+
+from souverix.cli.errors import BadInput
+from souverix.cli.output.document_values import Secret
+from souverix.cli.output.json_yaml import read_document_text, read_documents_text, read_flag_value
+from souverix.trust.bounded_files import read_bounded
+
+# Controllers refuse events above 1 MiB, so a larger file cannot be a valid document.
+MAX_INPUT_BYTES = 4 * 1024 * 1024
+
+Resource = TypeVar("Resource", bound=Message)
+
+
+#: Encrypts the value of the field with these names. Raises BadInput.
+Encrypt = Callable[[str, tuple[str, ...]], str]
+
+
+def refuse_secret(text: str, names: tuple[str, ...]) -> str:
+    """Where secret values cannot be encrypted, because they may be for several nodes. Raises BadInput."""
+    raise BadInput(
+        f"{'.'.join(names)} is secret, and a secret can only be encrypted for one node",
+        "declare the configuration of each node: souverixctl set desired-state NODE --config-file FILE",
+    )
+
+
+def split_assignment(text: str) -> tuple[str, str]:
+    """Splits KEY=VALUE. Raises BadInput."""
+    key, equals, value = text.partition("=")
+    if not equals or not key.strip():
+        raise BadInput(f"{text!r} is not KEY=VALUE", "write it like stir.mode=enforce")
+    return key.strip(), value
+
+
+def read_configuration(
+    config_file: str | None,
+    assignments: Sequence[str],
+    present: Struct | None = None,
+    secrets: Sequence[tuple[str, str]] = (),
+    encrypt: Encrypt = refuse_secret,
+) -> Struct | None:
+    """Returns the document from the file, or else a copy of the present one, with the assignments applied and the
+    secret values encrypted.
+
+    Returns None if none of these options was given. Raises BadInput and FilesUnusable.
+    """
+    if config_file is None and not assignments and not secrets:
+        return None
+    struct = Struct()
+    if config_file is not None:
+        parse_into(read_document(config_file, encrypt), struct, config_file)
+    elif present is not None:
+        struct.CopyFrom(present)
+    values: list[tuple[str, Any]] = []
+    for assignment in assignments:
+        key, text = split_assignment(assignment)
+        values.append((key, read_flag_value(text, f"the value of {key}")))
+    values += [(key, encrypt(text, tuple(key.split(".")))) for key, text in secrets]
+    for key, value in values:
+        inner = struct
+        *parents, last = key.split(".")
+        for parent in parents:
+            if parent in inner and inner.fields[parent].WhichOneof("kind") != "struct_value":
+                raise BadInput(f"{key}: {parent} is a single value and has no fields")
+            inner = inner.get_or_create_struct(parent)
+        parse_into({last: value}, inner, f"the value of {key}", merge=True)
+    return struct
+
+
+def read_document(path: str, encrypt: Encrypt = refuse_secret) -> dict[str, Any]:
+    """Returns the mapping in a YAML or JSON file; `-` is standard input. Its secret values are encrypted.
+
+    Raises BadInput and FilesUnusable.
+    """
+    where, text = _read_text(path)
+    return _mapping(read_document_text(text, where), where, encrypt)
+
+
+def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields each mapping in a file with several documents, and its place for messages. Empty documents are left out.
+
+    Raises BadInput and FilesUnusable.
+    """
+    file, text = _read_text(path)
+    for number, document in enumerate(read_documents_text(text, file), 1):
+        if document is not None:
+            where = f"{file}, document {number}"
+            with placed(where):
+                mapping = _mapping(document, "it", encrypt)
+            yield where, mapping
+
+
+@contextmanager
+def placed(where: str) -> Iterator[None]:
+    """Adds the place in a file to the errors about it. Raises BadInput."""
+    try:
+        yield
+    except BadInput as error:
+        raise BadInput(f"{where}: {error.message}", error.next_step) from error
+
+
+def _mapping(document: Any, where: str, encrypt: Encrypt) -> dict[str, Any]:
+    """Returns a document without clear secrets. Raises BadInput if it is no mapping."""
+    document = _without_secrets(document, encrypt, ())
+    if not isinstance(document, dict):
+        raise BadInput(
+            f"{where} is not a mapping", "write one document with fields as `name: value`"
+        )
+    return document
+
+
+def _read_text(path: str) -> tuple[str, str]:
+    """Returns the name of a file for people, and its content; `-` is standard input.
+
+    Raises BadInput and FilesUnusable.
+    """
+    where = "standard input" if path == "-" else path
+    data = (
+        sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
+        if path == "-"
+        else read_bounded(Path(path), MAX_INPUT_BYTES)
+    )
+    if len(data) > MAX_INPUT_BYTES:
+        raise BadInput(f"{where} is larger than {MAX_INPUT_BYTES} bytes")
+    try:
+        return where, data.decode("utf-8")
+    except UnicodeDecodeError as error:
+        raise BadInput(
+            f"{where} is not UTF-8 text: {error.reason} at byte {error.start}"
+        ) from error
+
+
+def read_secret(assignment: str) -> tuple[str, str]:
+    """Returns the key and the secret of KEY=FILE. Raises BadInput and FilesUnusable.
+
+    The secret is the content of the file without the line break at its end, which editors add.
+    """
+    key, path = split_assignment(assignment)
+    where, text = _read_text(path)
+    secret = text.removesuffix("\n").removesuffix("\r")
+    if not secret:
+        raise BadInput(f"{where} is empty, so there is no secret", "write the secret into it")
+    return key, secret
+
+
+def _without_secrets(value: Any, encrypt: Encrypt, names: tuple[str, ...]) -> Any:
+    """Encrypts the values that are marked as secret."""
+    if isinstance(value, Secret):
+        return encrypt(value.text, names)
+    if isinstance(value, dict):
+        return {
+            name: _without_secrets(each, encrypt, (*names, name)) for name, each in value.items()
+        }
+    if isinstance(value, list):
+        return [_without_secrets(each, encrypt, names) for each in value]
+    return value
+
+
+def read_resource(path: str, noun: str, kind: type[Resource]) -> Resource:
+    """Returns a resource from a file with only its spec, with the resource, or with the output of `get -o yaml`.
+
+    Raises BadInput and FilesUnusable.
+    """
+    document = read_document(path)
+    if set(document) == {noun} and isinstance(document[noun], dict):
+        document = document[noun]
+    resource: Any = kind()
+    parse_into(document, resource if "spec" in document else resource.spec, path)
+    resource.spec.SetInParent()
+    found: Resource = resource
+    return found
+
+
+def parse_into(document: Any, message: Message, where: str, *, merge: bool = False) -> None:
+    """Fills a message from its JSON form. Raises BadInput, which names the field."""
+    try:
+        if merge and isinstance(message, Struct):
+            message.update(document)
+        else:
+            ParseDict(document, message)
+    except (ParseError, ValueError, TypeError) as error:
+        raise BadInput(
+            f"{where}: {error}", f"the valid fields are those of {message.DESCRIPTOR.full_name}"
+        ) from error

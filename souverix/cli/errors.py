@@ -1,0 +1,69 @@
+"""The errors that end a run, and their exit codes. `main.py` prints the errors."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from souverix.cli.exit_codes import ExitCode as ExitCode
+from souverix.client import StatusCode
+from souverix.client.errors import ETAG_MISMATCH as ETAG_MISMATCH
+from souverix.client.errors import POLICIES_NOT_CURRENT as POLICIES_NOT_CURRENT
+from souverix.client.errors import BadInput as BadInput
+from souverix.client.errors import ClientError
+from souverix.client.errors import Refused as Refused
+from souverix.client.errors import WaitedTooLong as WaitedTooLong
+from souverix.trust.errors import FilesUnusable, KeyUnreadable, NameInvalid, TrustError
+
+CtlError = ClientError
+
+
+_EXIT_CODES: Mapping[object, ExitCode] = {
+    BadInput: ExitCode.USAGE,
+    WaitedTooLong: ExitCode.TIMEOUT,
+    StatusCode.INVALID_ARGUMENT: ExitCode.USAGE,
+    StatusCode.NOT_FOUND: ExitCode.NOT_FOUND,
+    StatusCode.ALREADY_EXISTS: ExitCode.CONFLICT,
+    StatusCode.ABORTED: ExitCode.CONFLICT,
+    StatusCode.FAILED_PRECONDITION: ExitCode.CONFLICT,
+    StatusCode.PERMISSION_DENIED: ExitCode.DENIED,
+    StatusCode.UNAUTHENTICATED: ExitCode.DENIED,
+    StatusCode.UNAVAILABLE: ExitCode.UNAVAILABLE,
+    StatusCode.RESOURCE_EXHAUSTED: ExitCode.UNAVAILABLE,
+    StatusCode.DEADLINE_EXCEEDED: ExitCode.TIMEOUT,
+    StatusCode.DATA_LOSS: ExitCode.NOT_INTACT,
+}
+
+
+class NotIntact(CtlError):
+    """Data does not match its digest or its signatures. The operator must investigate before trusting it."""
+
+    exit_code = ExitCode.NOT_INTACT
+
+
+def exit_code_of(error: CtlError) -> ExitCode:
+    """Returns the exit code of a run that ends with this error."""
+    kind = error.code if isinstance(error, Refused) else type(error)
+    own: ExitCode = getattr(error, "exit_code", ExitCode.FAILED)
+    return _EXIT_CODES.get(kind, own)
+
+
+def told(error: Exception) -> CtlError | None:
+    """Converts an error about files, keys and certificates into one of this program, with advice and an exit code.
+
+    Returns None for an error that no operator can cause.
+    """
+    match error:
+        case CtlError():
+            return error
+        case NameInvalid():
+            return BadInput(str(error))
+        case KeyUnreadable():
+            return BadInput(str(error), "check the passphrase and the file")
+        case FilesUnusable():
+            return BadInput(str(error), "see --help for the files that are needed")
+        case TrustError():
+            return CtlError(str(error))
+        case OSError():
+            where = f"{error.filename}: " if error.filename else ""
+            return BadInput(f"{where}{error.strerror or error}")
+    return None

@@ -1,0 +1,228 @@
+"""Options and arguments that several verbs share. They are named like the fields of requests, which `fill` sets."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from souverix.cli.documents import read_secret
+from souverix.cli.errors import BadInput
+from souverix.cli.output.describe import enum_word
+from souverix.cli.output.times import time_ago
+from souverix.settings.options import Decorator, combined, option
+
+
+class EnumChoice(click.Choice[str]):
+    """The words of an enum of the API, such as edge-zone for DOMAIN_KIND_EDGE_ZONE. EDGE_ZONE is accepted, too."""
+
+    def __init__(self, enum: Any, most: int | None = None, also: Sequence[str] = ()) -> None:
+        """`most` limits the choice to the first words. `also` are further words, which the verb handles itself."""
+        words = [enum_word(enum.DESCRIPTOR, number) for number in enum.values() if number]
+        super().__init__([*map(plain, words[:most]), *also], case_sensitive=False)
+
+    def normalize_choice(self, choice: object, ctx: click.Context | None) -> str:
+        """Returns the form in which words are compared."""
+        return plain(str(choice))
+
+
+def plain(word: str) -> str:
+    """Returns a word of the API as people write it: edge-zone for EDGE_ZONE."""
+    return word.lower().replace("_", "-")
+
+
+#: The type of options for files.
+FILE = click.Path(path_type=Path)
+
+#: Options of a write.
+write_options = combined(
+    option("--dry-run --validate-only", "Check the request, but write nothing.", "validate_only"),
+    option(
+        "--wait-durable DOMAIN",
+        "Wait until the write is durable at this domain, such as global. Default: only at the controller that makes"
+        " it.",
+        "durable_at",
+    ),
+    option(
+        "--request-id ID",
+        "Request id of an earlier write whose outcome is unknown, to repeat it safely. Default: a new id.",
+        default=lambda: uuid.uuid4().hex,
+        show_default=False,
+    ),
+)
+etag_option = option(
+    "--etag ETAG",
+    "Write only if the resource still has this etag (see `get … -o yaml`). Otherwise exit code 4.",
+)
+reason_option = option("--reason TEXT", "The reason, for the audit log.")
+required_reason_option = option("--reason TEXT", "The reason, for the audit log.", required=True)
+#: Options of a write that changes an existing resource.
+change_options = combined(etag_option, write_options)
+#: Tags and labels of a resource that is written.
+own_tags_option = option(
+    "--tag TAG",
+    "A tag, for filters. Repeatable. Replaces all tags that the resource had.",
+    "tags",
+    multiple=True,
+)
+own_labels_option = option(
+    "--label KEY=VALUE",
+    "A label. Repeatable. Replaces all labels that the resource had.",
+    "labels",
+    multiple=True,
+)
+#: Tags as a filter of a list.
+with_tags_option = option(
+    "--tag TAG", "Only those with this tag. Repeatable; all tags must match.", "tags", multiple=True
+)
+
+
+#: For more nodes, a verb asks before it changes them. Of more results, only the failures are shown.
+FEW_NODES = 10
+
+yes_option = option(
+    "--yes", f"Do not ask before more than {FEW_NODES} nodes. Without a terminal, it never asks."
+)
+filter_option = option(
+    "--filter FILTER",
+    "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7' (docs/queries.md).",
+)
+scope_options = combined(
+    option("--domain DOMAIN", "Only this domain. Default: all domains that the controller knows."),
+    option("--subtree", "Include the domains below.", "include_subtree"),
+)
+#: The domain as a filter of a list or a watch.
+domain_option = option("--domain DOMAIN", "Only this domain. Default: all.")
+
+#: For `fetch_all` of the client.
+limit_option = option(
+    "--limit N", "Maximum number of entries; 0 means all.", type=click.IntRange(min=0), default=1000
+)
+#: For `documents.read_configuration`.
+config_options = combined(
+    option("--config-file FILE", "The configuration document, in YAML or JSON; - is stdin."),
+    option(
+        "--config KEY=VALUE",
+        "One field of the document. KEY is a dotted path. VALUE is read as JSON; if it is not JSON, it is text."
+        " Repeatable.",
+        "assignments",
+        multiple=True,
+    ),
+)
+#: For `requests.fill_spec`.
+component_option = option(
+    "--component NAME=VERSION",
+    "Version of one of the other components, such as agent=1.5.0. Without VERSION, it is not declared any more."
+    " Repeatable.",
+    "component_versions",
+    multiple=True,
+)
+#: With `config_options`, for one node. See `encryption.for_node`.
+secret_option = option(
+    "--secret KEY=FILE",
+    "One secret field of the document: the content of the file; - is stdin. It is encrypted here, and only the node can"
+    " read it. Repeatable.",
+    "secrets",
+    multiple=True,
+    type=read_secret,
+)
+#: When nodes may be changed.
+constraint_options = combined(
+    option(
+        "--maintenance-window WINDOW",
+        "When changes may begin, such as 'Sun 02:00-04:00, Mon-Fri 01:00-05:00 Europe/Berlin'. Without a time zone, it"
+        " is UTC. Empty: at any time.",
+        "constraints__maintenance_window",
+    ),
+    option(
+        "--requires-online/--no-requires-online",
+        "Begin changes only while the node is LIVE. Default: in any mode.",
+        "constraints__requires_online",
+        default=None,
+    ),
+    option(
+        "--min-battery PERCENT",
+        "Begin changes only with at least this battery charge.",
+        "constraints__min_battery_pct",
+        type=click.IntRange(0, 100),
+    ),
+)
+#: What `override_constraints` does, for the help.
+ABOUT_OVERRIDE = (
+    "For emergencies: change nodes although their maintenance window, another constraint or a freeze forbids it. The"
+    " audit log names the reason. A freeze yields only to operators of its domain, unless it allows local emergencies."
+)
+as_of_option = option(
+    "--as-of TIME",
+    "Show the state as the controller knew it at this time: 2026-02-27T03:45:00Z, or a DURATION ago.",
+    "as_of_time",
+    type=time_ago,
+)
+
+
+def refuse_past(given: Mapping[str, Any]) -> None:
+    """Raises BadInput if `as_of_option` was given to a watch."""
+    if given["as_of_time"]:
+        raise BadInput("--as-of and --watch cannot be combined", "remove one of them")
+
+
+#: What the names of two parts belong to, by collection.
+_KINDS = {
+    "attention": "an attention item",
+    "commands": "a command",
+    "conflicts": "a conflict",
+    "domains": "a domain",
+    "nodes": "a node",
+}
+
+
+def ids_in(pattern: str, text: str, shown_by: str = "") -> list[str]:
+    """Returns the ids in a name. Raises BadInput.
+
+    The name may be complete, such as `domains/d1/policies/p1` for the pattern `domains/*/policies/*`, or `d1/p1`.
+    `shown_by` is the verb that lists the collection, if it is not `get`.
+    """
+    words, parts = text.split("/"), pattern.split("/")
+    is_short = len(words) == parts.count("*")
+    ids = words if is_short else words[1::2]
+    is_complete = words[::2] == parts[: len(words)][::2]
+    # A domain may be called "nodes", but then its policies need their complete names.
+    other = _KINDS.get(words[0]) if len(words) == 2 and (is_short or not is_complete) else None
+    if other or len(ids) != parts.count("*") or not all(ids) or not (is_short or is_complete):
+        collection = parts[-2]
+        raise BadInput(
+            f"{text!r} is {f'the name of {other}' if other else f'not a name in {collection}'}",
+            f"write {'DOMAIN/ID' if len(parts) > 2 else 'its id'}, as shown by `{shown_by or f'get {collection}'}`",
+        )
+    return ids
+
+
+def full_name(pattern: str, text: str, shown_by: str = "") -> str:
+    """Returns `domains/d1/policies/p1` for `d1/p1`. Reads the name like `ids_in`. Raises BadInput."""
+    ids = iter(ids_in(pattern, text, shown_by))
+    return "/".join(next(ids) if part == "*" else part for part in pattern.split("/"))
+
+
+def short_name(name: str) -> str:
+    """Returns the ids in a full name: `d1/p1` for `domains/d1/policies/p1`."""
+    return "/".join(name.split("/")[1::2])
+
+
+def name_argument(pattern: str, metavar: str, shown_by: str = "") -> Decorator:
+    """Returns the argument `name`. Verbs get the full name."""
+
+    def complete(context: click.Context, argument: click.Parameter, text: str) -> str:
+        return full_name(pattern, text, shown_by)
+
+    return click.argument("name", metavar=metavar, callback=complete)
+
+
+node_argument = name_argument("nodes/*", "NODE")
+
+
+def file_option(content: str) -> Decorator:
+    """Returns the option -f/--file."""
+    return option("-f --file FILE", f"{content}, in YAML or JSON; - is stdin.")

@@ -1,0 +1,1 @@
+"""How results are printed: tables, descriptions, JSON and YAML."""

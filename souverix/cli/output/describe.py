@@ -1,0 +1,130 @@
+"""Formats any message as indented lines, for `describe`.
+
+It uses the message's descriptor, so that new fields appear without a change here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message import Message
+from google.protobuf.struct_pb2 import ListValue, Struct, Value
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from souverix.cli.output.json_yaml import write_yaml
+from souverix.cli.output.output import clean
+from souverix.cli.output.times import seconds_of, show_age, show_duration, show_exact
+
+INDENT = "  "
+
+
+def enum_word(descriptor: Any, number: int) -> str:
+    """Returns the name of an enum value without its prefix, such as LIVE. Returns "" for the unspecified value."""
+    if number == 0:
+        return ""
+    value = descriptor.values_by_number.get(number)
+    if value is None:
+        return str(number)
+    zero = descriptor.values_by_number.get(0)
+    prefix = zero.name.removesuffix("UNSPECIFIED") if zero is not None else ""
+    return str(value.name).removeprefix(prefix)
+
+
+def field_word(message: Message, field: str) -> str:
+    """Returns the word of an enum field of a message."""
+    return enum_word(message.DESCRIPTOR.fields_by_name[field].enum_type, getattr(message, field))
+
+
+def counted(number: int, noun: str) -> str:
+    """Returns a number with its noun, such as "1 node", "2 nodes" or "2 batches"."""
+    ending = "" if number == 1 else "es" if noun.endswith("ch") else "s"
+    return f"{number} {noun}{ending}"
+
+
+def describe(message: Message, depth: int = 0) -> Iterator[str]:
+    """Yields lines such as "label: value", with nested messages indented. Empty messages are left out. Times
+    have their age and exact time.
+    """
+    pad = INDENT * depth
+    for field, value in message.ListFields():
+        label = field.name.replace("_", " ")
+        if field.message_type is not None and field.message_type.GetOptions().map_entry:
+            yield f"{pad}{label}:"
+            entry = field.message_type.fields_by_name["value"]
+            for key in sorted(value):
+                yield from _field(clean(str(key)), entry, value[key], depth + 1)
+        elif field.is_repeated:
+            yield from _list(label, field, value, depth)
+        else:
+            yield from _field(label, field, value, depth)
+
+
+def time_text(time: Timestamp) -> str:
+    """Formats a time with its age: "17h ago (2026-02-27T03:45:00Z)"."""
+    age = show_age(time)
+    return f"{age if age.startswith('in ') else f'{age} ago'} ({show_exact(time)})"
+
+
+def scalar(field: FieldDescriptor, value: Any) -> str | None:
+    """Returns the value as one line, or None if it needs several."""
+    if isinstance(value, Timestamp):
+        return time_text(value)
+    if isinstance(value, Duration):
+        return show_duration(seconds_of(value))
+    if field.type == FieldDescriptor.TYPE_MESSAGE:
+        return None
+    if field.enum_type is not None:
+        return enum_word(field.enum_type, value) or "unknown"
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        return value.hex() if len(value) <= 32 else f"{len(value)} bytes"
+    if field.type == FieldDescriptor.TYPE_BOOL:
+        return "yes" if value else "no"
+    return clean(str(value))
+
+
+def scalars(field: FieldDescriptor, values: Any) -> str | None:
+    """Returns the values of a repeated field as one line, or None if they need several. A term path is "1.3.2"."""
+    texts = [scalar(field, value) for value in values]
+    separator = "." if field.name in {"term", "term_path", "since"} else ", "
+    return None if None in texts else separator.join(map(str, texts))
+
+
+def _list(label: str, field: FieldDescriptor, values: Any, depth: int) -> Iterator[str]:
+    pad = INDENT * depth
+    text = scalars(field, values)
+    yield f"{pad}{label}:{'' if text is None else f' {text}'}"
+    if text is not None:
+        return
+    for value in values:
+        lines = list(_nested(value, depth + 2))
+        yield f"{pad}{INDENT}- {lines[0].lstrip() if lines else '(empty)'}"
+        yield from lines[1:]
+
+
+def _field(label: str, field: FieldDescriptor, value: Any, depth: int) -> Iterator[str]:
+    text = scalar(field, value)
+    lines = list(_nested(value, depth + 1)) if text is None else []
+    if text is not None or lines:
+        yield f"{INDENT * depth}{label}:{'' if text is None else f' {text}'}"
+        yield from lines
+
+
+def _nested(value: Message, depth: int) -> Iterator[str]:
+    if isinstance(value, (Struct, Value, ListValue)):
+        for line in write_yaml(whole_numbers(MessageToDict(value))).splitlines():
+            yield f"{INDENT * depth}{clean(line)}"
+    else:
+        yield from describe(value, depth)
+
+
+def whole_numbers(value: Any) -> Any:
+    """Writes 3 instead of 3.0. A Struct stores all numbers as floating point."""
+    if isinstance(value, dict):
+        return {key: whole_numbers(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [whole_numbers(each) for each in value]
+    return int(value) if isinstance(value, float) and value.is_integer() else value

@@ -1,0 +1,217 @@
+"""Prints tables, JSON, YAML, notes and progress.
+
+Results go to stdout; notes, progress and errors go to stderr. Colours are used only on terminals. Control characters
+in texts from the fleet are escaped, so that they cannot affect the terminal.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, TextIO
+
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message import Message
+from rich.cells import cell_len
+from rich.console import Console, RenderableType
+from rich.style import Style
+from rich.text import Span, Text
+
+from souverix.cli.errors import CtlError, Refused
+from souverix.cli.global_options import Format
+from souverix.cli.output.json_yaml import write_yaml
+from souverix.cli.output.times import NOTHING
+
+if TYPE_CHECKING:
+    from rich.progress import Progress, ProgressColumn
+
+# Wide enough that results are never truncated or wrapped. A terminal wraps long lines itself.
+RESULT_WIDTH = 100_000
+# Control characters that JSON does not escape, and that could affect a terminal.
+_ACTING = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+# Settings that the client names and that are options here, without their unit.
+_SETTING = re.compile(
+    "`(server|principal|tls|cert|key|ca|token_file|server_name|timeout|current|request_id|limit)(?:_s)?`"
+)
+
+Cell = str | Text
+
+
+def clean(text: str) -> str:
+    """Escapes every character that is not printable, such as `\\x1b`."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+
+
+def styled(text: str, style: str = "") -> Text:
+    """Returns a table cell with escaped text, in a style."""
+    return Text(clean(text) or NOTHING, style=style)
+
+
+def as_document(message: Message) -> dict[str, Any]:
+    """Converts a message to protobuf's JSON mapping."""
+    document: dict[str, Any] = MessageToDict(message)
+    return document
+
+
+class Output:
+    """Prints results in one format to stdout, and everything else to stderr."""
+
+    def __init__(self, format: Format, *, color: bool = True) -> None:
+        self.format = format
+        wanted = color and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
+        self.stdout = _console(sys.stdout, wanted, RESULT_WIDTH)
+        self.stderr = _console(sys.stderr, wanted, None)
+        self._printed_documents = 0
+        # Most rows of a table repeat the coloured words of others.
+        self._coloured = lru_cache(maxsize=10_000)(self._with_colours)
+
+    @property
+    def is_table(self) -> bool:
+        """True if results are printed as tables, for people."""
+        return self.format is Format.TABLE
+
+    def document(self, value: Mapping[str, Any]) -> None:
+        """Prints one JSON or YAML document."""
+        if self.format is Format.YAML:
+            text = write_yaml(dict(value))
+        else:
+            text = _escape(json.dumps(value, indent=2, ensure_ascii=False))
+        self._write(text)
+
+    def message(self, message: Message) -> None:
+        """Prints one message as a JSON or YAML document."""
+        self.document(as_document(message))
+
+    def step(self, message: Message) -> None:
+        """Prints one of several messages: one line of JSON, or one YAML document of a sequence."""
+        if self.format is Format.YAML:
+            if self._printed_documents:
+                self._write("---")
+            self.message(message)
+        else:
+            self._write(_escape(json.dumps(as_document(message), ensure_ascii=False)))
+        self._printed_documents += 1
+
+    def table(self, columns: Sequence[str], rows: Sequence[Sequence[Cell]], empty: str) -> None:
+        """Prints a table. Without rows, it prints the note `empty` to stderr instead."""
+        if not rows:
+            self.note(empty)
+            return
+        lines = [[styled(name, "bold") for name in columns], *rows]
+        drawn = [[self._drawn(cell) for cell in line] for line in lines]
+        widths = [max(width for _, width in column) for column in zip(*drawn, strict=True)]
+        for line in drawn:
+            cells = zip(line, widths, strict=True)
+            padded = [text + " " * (widest - width) for (text, width), widest in cells]
+            self.stdout.file.write(f"{'  '.join(padded).rstrip()}\n")
+        self.stdout.file.flush()
+
+    def _drawn(self, cell: Cell) -> tuple[str, int]:
+        """Returns a cell of a table as it is written, and its width. Rich's own tables take a second for 500 rows."""
+        if not isinstance(cell, Text):
+            text = clean(cell) or NOTHING
+            return text, cell_len(text)
+        if self.stdout.color_system is None or not (cell.style or cell.spans):
+            return cell.plain, cell.cell_len
+        return self._coloured(cell.plain, cell.style, *cell.spans), cell.cell_len
+
+    def _with_colours(self, text: str, style: str | Style, *spans: Span) -> str:
+        with self.stdout.capture() as drawn:
+            self.stdout.print(Text(text, style, spans=list(spans)), end="", soft_wrap=True)
+        return drawn.get()
+
+    def show(self, renderable: RenderableType) -> None:
+        """Prints an object that rich can draw, such as a tree."""
+        with self.stdout.capture() as drawn:
+            self.stdout.print(renderable)
+        self._write("\n".join(line.rstrip() for line in drawn.get().splitlines()))
+
+    def line(self, *parts: Cell) -> None:
+        """Prints one line, with two spaces between the parts. Without parts, it prints an empty line."""
+        cells = [part if isinstance(part, Text) else styled(part) for part in parts]
+        self.stdout.print(Text("  ").join(cells), soft_wrap=True)
+        self.stdout.file.flush()
+
+    def note(self, text: str, style: str = "dim") -> None:
+        """Prints a note to stderr. A setting that the client names, such as `server_name`, becomes --server-name."""
+        text = _SETTING.sub(lambda match: f"--{match[1].replace('_', '-')}", text)
+        self.stderr.print(Text(clean(text), style=style), soft_wrap=True)
+
+    def warn(self, text: str) -> None:
+        """Prints an important note to stderr, in yellow."""
+        self.note(f"note: {text}", "yellow")
+
+    def error(self, error: CtlError) -> None:
+        """Prints an error, its details and the next step to stderr."""
+        if isinstance(error, Refused):
+            self.note(f"error: {error.code.name}: {error.message}", "bold red")
+            if error.reason:
+                self.note(f"  reason: {error.reason}", "red")
+            for key, value in sorted(error.metadata.items()):
+                self.note(f"  {key}: {value}", "red")
+            for violation in error.violations:
+                self.note(f"  {violation}", "red")
+            if error.retry_after_s is not None:
+                self.note(f"  retry after: {error.retry_after_s:g}s", "red")
+            self.note(f"  from: {error.address} {error.method}")
+        else:
+            self.note(f"error: {error.message}", "bold red")
+        if error.next_step:
+            self.note(f"next step: {error.next_step}", "")
+
+    def progress(self, *columns: ProgressColumn) -> Progress:
+        """Returns a progress bar on stderr. It is visible only on a terminal."""
+        from rich.progress import (  # Not at the top: few verbs show progress.
+            BarColumn,
+            Progress,
+            TaskProgressColumn,
+            TextColumn,
+            TimeElapsedColumn,
+        )
+
+        return Progress(
+            TextColumn("{task.description}", markup=False),
+            *(columns or (BarColumn(), TaskProgressColumn(), TimeElapsedColumn())),
+            console=self.stderr,
+            transient=True,
+            disable=not self.stderr.is_terminal,
+        )
+
+    def busy(self, text: str) -> AbstractContextManager[object]:
+        """Returns an activity indicator on stderr, for a wait of unknown length. It is visible only on a terminal."""
+        from rich.progress import TimeElapsedColumn  # Not at the top: as above.
+
+        progress = self.progress(TimeElapsedColumn())
+        progress.add_task(clean(text), total=None)
+        return progress
+
+    def _write(self, text: str) -> None:
+        self.stdout.file.write(f"{text}\n")
+        self.stdout.file.flush()
+
+
+def _escape(text: str) -> str:
+    return _ACTING.sub(lambda match: f"\\u{ord(match.group()):04x}", text)
+
+
+def _console(stream: TextIO, color: bool, width: int | None) -> Console:
+    terminal = stream.isatty()
+    return Console(
+        file=stream,
+        force_terminal=terminal,
+        color_system="auto" if terminal and color else None,
+        no_color=not color,
+        width=width,
+        # Without a height, rich ignores the width on unknown terminals and uses 80 columns.
+        height=None if width is None else 1,
+        markup=False,
+        highlight=False,
+        emoji=False,
+    )

@@ -1,0 +1,181 @@
+"""One run of the command line: its global options, output, connection and trace.
+
+It connects only when a verb makes its first call.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import ChainMap
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import fields
+from functools import cached_property
+from typing import Any, TypeVar
+
+import click
+
+from souverix.cli.errors import BadInput
+from souverix.cli.global_options import Format, global_options, settings_of
+from souverix.cli.output.output import Output
+from souverix.cli.output.times import parse_duration, seconds_of
+from souverix.client import Client, Context, Refused, WaitedTooLong
+from souverix.client.client import Unary
+from souverix.client.contexts import read_context
+from souverix.settings.declaration import from_table
+from souverix.telemetry.context import begin, parse
+from souverix.telemetry.port import NO_SPAN, OFF, TelemetryUnavailable
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.telemetry.started import start
+
+Result = TypeVar("Result")
+
+# For how long a call is repeated while no replica answers: an operator should not wait long.
+RETRY_FOR_S = 2.0
+# Name of the program in traces.
+SERVICE_NAME = "souverixctl"
+# Value of --traceparent that starts a new trace.
+NEW_TRACE = "new"
+
+
+class Connection(Client):
+    """The client of a run, which remembers a write that was not durable in time."""
+
+    #: The first write that did not become durable in time at the domain for which the caller waited.
+    late_write: WaitedTooLong | None = None
+
+    def call(self, request: Unary[Result] | Callable[[], Iterator[Unary[Result]]]) -> Result:
+        """See `Client.call`."""
+        reply = super().call(request)
+        wanted = getattr(request, "durable_at", "")
+        receipt: Any = getattr(reply, "receipt", None)
+        # A write that was only validated has a receipt without a domain.
+        if wanted and receipt.domain and wanted not in receipt.durable_at and not self.late_write:
+            self.late_write = WaitedTooLong(
+                f"the write is valid, but not yet known to be durable at {wanted}; it is durable at:"
+                f" {', '.join(receipt.durable_at) or 'no known domain'}",
+                "it arrives there by itself when the links are up, unless `souverixctl attention` shows a name-clash"
+                " of its domain; to wait for it, repeat the command with --request-id"
+                f" {getattr(request, 'request_id', '')} and a longer --timeout; the write is not made twice",
+            )
+        return reply
+
+
+class Session:
+    """The options, output and connection that a verb works with."""
+
+    def __init__(self, settings: ChainMap[str, Any], verb: str = "souverixctl") -> None:
+        self._settings = settings
+        self._verb = verb
+        self._telemetry = OFF
+        self._span = NO_SPAN
+        self.output = Output(
+            Format(settings.get("output", Format.TABLE)), color=not settings.get("no_color", False)
+        )
+
+    @cached_property
+    def connection(self) -> Connection:
+        """The connection for all calls. Raises BadInput if the options are missing or invalid."""
+        name = self._settings.get("context", "")
+        # A context that is named counts more than the environment, and less than an option.
+        given = self._settings.maps[0] if name else self._settings
+        known = {field.name: given[field.name] for field in fields(Context) if field.name in given}
+        if "timeout" in given:
+            known["timeout_s"] = seconds_of(parse_duration(given["timeout"]))
+        stored = {} if known.get("server") and not name else read_context(name)
+        settings = {"retry_for_s": RETRY_FOR_S, **stored, **known, "traceparent": self.trace}
+        return Connection(Context(**settings), self.output.note)
+
+    @cached_property
+    def trace(self) -> str:
+        """The trace context that all calls of this run carry, or empty. Raises BadInput."""
+        given = str(self._settings.get("traceparent") or "")
+        held = parse(given)
+        if given not in ("", NEW_TRACE) and not held:
+            raise BadInput(
+                f"{given!r} is not a trace context",
+                'use the W3C format 00-TRACE-SPAN-01, or "new" to start a trace',
+            )
+        endpoint = str(self._settings.get("otlp_endpoint") or "")
+        trace = begin() if given == NEW_TRACE and not endpoint else held
+        if endpoint:
+            trace = self._begin_span(endpoint, held)
+        if trace and not held:
+            self.output.note(f"trace {trace.split('-')[1]}")
+        return trace
+
+    def _begin_span(self, endpoint: str, parent: str) -> str:
+        """Starts a span that covers the whole run. Raises BadInput."""
+        try:
+            settings = from_table(TelemetrySettings, {"endpoint": endpoint}, "--otlp-")
+            self._telemetry = start(settings, SERVICE_NAME, {})
+        except (ValueError, TelemetryUnavailable) as error:
+            raise BadInput(str(error), "remove --otlp-endpoint") from error
+        self._span = self._telemetry.span(self._verb, kind="CLIENT", parent=parent)
+        return self._span.context
+
+    def check_durability(self) -> None:
+        """Raises WaitedTooLong if a write did not become durable at the domain of --wait-durable in time."""
+        if "connection" in self.__dict__ and self.connection.late_write:
+            raise self.connection.late_write
+
+    def close(self) -> None:
+        """Closes the connection, and sends the span of the run if --otlp-endpoint is given."""
+        if "connection" in self.__dict__:
+            self.connection.close()
+        error = sys.exception()
+        if error is not None:
+            self._span.failed(type(error).__name__)
+        self._span.end()
+        self._telemetry.stop()
+
+
+class Verb(click.Command):
+    """A command that also accepts the global options after its name. Its function gets the session, and its options."""
+
+    def __init__(self, *args: Any, **attributes: Any) -> None:
+        attributes.setdefault(
+            "epilog", "Options of every verb, durations and exit codes: souverixctl --help"
+        )
+        super().__init__(*args, **attributes)
+        self.params = [*self.params, *global_options(hidden=True)]
+
+    def invoke(self, ctx: click.Context) -> None:
+        """Runs the verb. Afterwards raises WaitedTooLong if a write was not durable in time."""
+        verb: Any = self.callback
+        with closing(Session(settings_of(ctx), ctx.command_path)) as session:
+            try:
+                verb(session, **ctx.params)
+            except Refused as refused:
+                field = refused.metadata.get("field", "").rpartition(".")[2]
+                for option in self.params:
+                    if field and str(option.name).rpartition("__")[2] == field:
+                        refused.next_step = f"correct {option.opts[0]}"
+                raise
+            session.check_durability()
+
+
+class Verbs(click.Group):
+    """A group of verbs."""
+
+    command_class = Verb
+    group_class = type
+
+
+class ShowingVerbs(Verbs):
+    """A group whose first verb is the default. A word that is not one of its verbs is the resource to show."""
+
+    @property
+    def default_verb(self) -> str:
+        """The name of the verb that is meant without another one."""
+        return next(iter(self.commands))
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Inserts the default verb before a resource or an option."""
+        if not args or (args[0] not in self.commands and args[0] not in ctx.help_option_names):
+            args = [self.default_verb, *args]
+        return super().parse_args(ctx, args)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Returns the verb with this name, or the default verb if there is none."""
+        return self.commands.get(cmd_name, self.commands[self.default_verb])

@@ -1,0 +1,20 @@
+"""A client for the API of Souverix controllers. docs/client.md shows how to use it."""
+
+from grpc import StatusCode
+
+from souverix.client.client import AsyncClient, AsyncCommand, Client, Command
+from souverix.client.contexts import Context
+from souverix.client.errors import BadInput, ClientError, Refused, WaitedTooLong
+
+__all__ = [
+    "AsyncClient",
+    "AsyncCommand",
+    "BadInput",
+    "Client",
+    "ClientError",
+    "Command",
+    "Context",
+    "Refused",
+    "StatusCode",
+    "WaitedTooLong",
+]

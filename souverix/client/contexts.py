@@ -1,0 +1,205 @@
+"""Where the controllers are, and how the caller proves its identity. Contexts have names in a file."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import re
+import ssl
+import stat
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+from typing import Any, Self
+
+import grpc
+
+from souverix.client.errors import BadInput
+
+#: Environment variable with the path of the file with contexts, and the path without it.
+CONTEXTS_VARIABLE = "SOUVERIX_CONTEXTS"
+CONTEXTS_FILE = "~/.config/souverix/contexts.toml"
+
+# A controller has only a few replicas, so more addresses are a mistake.
+MAX_ADDRESSES = 16
+# Larger than any key, and than any token that gRPC transports.
+MAX_SECRET_BYTES = 64 * 1024
+
+_ADDRESS = re.compile(r"(\S+):([1-9][0-9]{0,4})", re.ASCII)
+_LOOPBACK = re.compile(r"localhost|127\.[0-9]+\.[0-9]+\.[0-9]+|\[?::1\]?")
+_PRINCIPAL = re.compile(r"[a-z]+:[!-~]{1,128}")
+# A JSON Web Token: three parts in base64url.
+_TOKEN = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+")
+# What the file may contain for a field with this annotation.
+_TYPES: Mapping[object, tuple[type, ...]] = {"str": (str,), "bool": (bool,), "float": (int, float)}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """Addresses and credentials. Without TLS, only addresses of this host are allowed."""
+
+    #: Addresses of the replicas of one controller: "HOST:PORT[,HOST:PORT…]".
+    server: str = ""
+    #: The caller's name without TLS, such as "user:alice". Empty: "user:" and the login name.
+    principal: str = ""
+    #: Directory with identity.pem and roots.pem, as `souverixctl pki issue` creates them.
+    tls: str = ""
+    #: Single files instead of `tls`: certificate chain, private key, trusted roots. For a token, only `ca` is needed.
+    cert: str = ""
+    key: str = ""
+    ca: str = ""
+    #: File with the token of an OpenID provider. It is read at each call, so that a renewed token is used.
+    token_file: str = ""
+    #: The token itself, for programs that act for several people. The file of contexts cannot contain it.
+    token: str = field(default="", repr=False)
+    #: DNS name that the server must prove. Empty: the host in `server`.
+    server_name: str = ""
+    #: Longest wait for one answer.
+    timeout_s: float = 10
+    #: For how long a call is repeated while no replica can answer it. A fail-over takes some seconds.
+    retry_for_s: float = 30
+    #: True: refuse reads whose answer may be old.
+    current: bool = False
+    #: The trace to which the calls belong, as a W3C traceparent.
+    traceparent: str = ""
+
+    @classmethod
+    def named(cls, name: str = "") -> Self:
+        """Reads a context from the file. Without a name, it is the one in the file's `default`. Raises BadInput."""
+        return cls(**read_context(name))
+
+    def addresses(self) -> list[str]:
+        """Returns the addresses. Raises BadInput."""
+        addresses = [part.strip() for part in self.server.split(",") if part.strip()]
+        if not 0 < len(addresses) <= MAX_ADDRESSES:
+            raise BadInput(
+                f"{len(addresses)} server addresses are given", f"give 1 to {MAX_ADDRESSES}"
+            )
+        for address in addresses:
+            parts = _ADDRESS.fullmatch(address)
+            if not parts or int(parts[2]) > 65535:
+                raise BadInput(
+                    f"{address!r} is not HOST:PORT",
+                    "write it like 127.0.0.1:7400, or [::1]:7400 for IPv6",
+                )
+            if not (self.tls or self.ca or _LOOPBACK.fullmatch(parts[1])):
+                raise BadInput(
+                    f"{address} is not on this host, and connections to other hosts need TLS",
+                    "give a certificate with `tls`, or run this program on the controller's host",
+                )
+        return list(dict.fromkeys(addresses))
+
+    def credentials(self) -> grpc.ChannelCredentials | None:
+        """Reads the TLS files. Returns None without TLS. Raises BadInput."""
+        cert, key, ca = self.cert, self.key, self.ca
+        if self.tls:
+            if cert or key or ca:
+                raise BadInput(
+                    "`tls` cannot be combined with `cert`, `key` or `ca`",
+                    "give either the directory or the single files",
+                )
+            cert = key = os.path.join(self.tls, "identity.pem")
+            ca = os.path.join(self.tls, "roots.pem")
+        if (self.token or self.token_file) and (cert or not ca):
+            raise BadInput(
+                "a token needs TLS, and cannot be combined with a certificate",
+                "give `ca` with the trusted roots, and remove `tls` and `cert`",
+            )
+        if not ca and self.server_name:
+            raise BadInput("`server_name` works only with TLS", "give `tls` or `ca`, too")
+        if not bool(cert) == bool(key) <= bool(ca):
+            raise BadInput(
+                "a client certificate needs all of `cert`, `key` and `ca`",
+                "give all three, or `tls`",
+            )
+        if not ca:
+            return None
+        try:
+            check = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            check.load_verify_locations(ca)
+            if cert:
+                check.load_cert_chain(cert, key, password="")
+            return grpc.ssl_channel_credentials(
+                Path(ca).read_bytes(),
+                _read_secret(key) if key else None,
+                Path(cert).read_bytes() if cert else None,
+            )
+        except OSError as error:
+            files = ", ".join(dict.fromkeys(file for file in (cert, key, ca) if file))
+            raise BadInput(
+                f"{files}: {error}", "`souverixctl pki inspect DIR` shows the certificates"
+            ) from error
+
+    def metadata(self) -> tuple[tuple[str, str], ...]:
+        """Returns the metadata of a call, with the present token. Raises BadInput."""
+        principal = self.principal or f"user:{_login_name()}"
+        if not _PRINCIPAL.fullmatch(principal):
+            raise BadInput(
+                f"{principal!r} is not a valid principal",
+                "write `principal` as KIND:NAME, such as user:alice",
+            )
+        token = self.token or (_read_token(self.token_file) if self.token_file else "")
+        pairs = (
+            ("souverix-principal", principal),
+            ("traceparent", self.traceparent),
+            # "current" means: refuse the read rather than return an old answer.
+            ("souverix-read", "current" if self.current else ""),
+            ("authorization", f"Bearer {token}" if token else ""),
+        )
+        return tuple(pair for pair in pairs if pair[1])
+
+
+def read_context(name: str = "") -> dict[str, Any]:
+    """Returns the fields of a context in the file; without a name, of the default one. Raises BadInput."""
+    path = Path(os.environ.get(CONTEXTS_VARIABLE) or CONTEXTS_FILE).expanduser()
+    try:
+        document = tomllib.loads(path.read_text(encoding="utf-8"))
+        contexts = document["contexts"]
+        context = dict(contexts[name or document["default"]])
+    except FileNotFoundError as error:
+        raise BadInput(
+            f"no server address is given, and there is no {path}",
+            "give `server`, such as 127.0.0.1:7400; souverixctl also reads SOUVERIX_SERVER",
+        ) from error
+    except KeyError as error:
+        raise BadInput(f"{path} has no entry {error}") from error
+    except (OSError, ValueError, TypeError) as error:
+        raise BadInput(f"{path}: {error}", "write the file as in docs/client.md") from error
+    types = {field.name: _TYPES[field.type] for field in fields(Context) if field.name != "token"}
+    for entry, value in context.items():
+        if not isinstance(value, types.get(entry, ())):
+            raise BadInput(f"{path}: {entry} = {value!r} is not valid in a context")
+    return context
+
+
+def _read_secret(file: str) -> bytes:
+    """Reads a file that only its owner may read. Raises BadInput, OSError."""
+    with open(file, "rb") as opened:
+        if os.fstat(opened.fileno()).st_mode & (stat.S_IROTH | stat.S_IWOTH):
+            raise BadInput(f"every user of this host can access {file}", f"chmod 600 {file}")
+        return opened.read(MAX_SECRET_BYTES)
+
+
+def _read_token(file: str) -> str:
+    try:
+        token = _read_secret(file).decode(errors="replace").strip()
+    except OSError as error:
+        raise BadInput(
+            f"{file}: {error.strerror}", "give the file that the login at your provider wrote"
+        ) from error
+    if not _TOKEN.fullmatch(token):
+        raise BadInput(
+            f"{file} does not contain a token",
+            "the file must contain only the token: HEADER.CLAIMS.SIGNATURE",
+        )
+    return token
+
+
+def _login_name() -> str:
+    try:
+        return getpass.getuser()
+    except (OSError, KeyError) as error:  # a user id without an entry in the password database
+        raise BadInput(
+            "the login name is unknown", "give `principal`, such as user:alice"
+        ) from error

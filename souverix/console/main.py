@@ -1,0 +1,77 @@
+"""The command `souverix-console`: a console for many people, who sign in."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import click
+
+from souverix.client import BadInput
+from souverix.console.settings import load_settings
+from souverix.settings.options import option
+from souverix.trust.errors import TrustError
+from souverix.trust.passing_conditions import may_pass
+
+#: Exit code for wrong settings, as in `sysexits.h`.
+EXIT_CONFIG = 78
+
+#: Exit code for a start that should be repeated later, as in `sysexits.h`.
+EXIT_NOT_NOW = 75
+
+_config_option = option(
+    "--config FILE",
+    "TOML file with the settings.",
+    "path",
+    type=click.Path(path_type=Path),
+    required=True,
+)
+
+
+@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.version_option(package_name="souverix-control-plane")
+def main() -> None:
+    """Show a fleet to many people in their browsers.
+
+    They sign in at your OpenID provider. Each sees and does what their own roles allow. For yourself alone, use
+    `souverixctl console`.
+
+    \b
+      souverix-console run --config /etc/souverix/console.toml
+    """
+
+
+@main.command()
+@_config_option
+def run(path: Path) -> None:
+    """Serve the console until SIGTERM or SIGINT."""
+    _configured(path, lambda shared: asyncio.run(shared.serve()), passing_code=EXIT_NOT_NOW)
+
+
+@main.command()
+@_config_option
+def check(path: Path) -> None:
+    """Read the settings and their files, and say what is wrong."""
+    _configured(path, lambda shared: click.echo(f"{path}: {shared.settings.public_url}"))
+
+
+def _configured(path: Path, use: Callable[[Any], None], passing_code: int = EXIT_CONFIG) -> None:
+    try:
+        from souverix.console.serving import SharedConsole
+    except ImportError as error:
+        raise click.ClickException(
+            f"{error}; install the console with: pip install 'souverix-control-plane[console]'"
+        ) from error
+    try:
+        shared = SharedConsole(load_settings(path))
+    except (ValueError, OSError, BadInput, TrustError) as error:
+        click.echo(f"souverix-console: {error}", err=True)
+        sys.exit(passing_code if may_pass(error) else EXIT_CONFIG)
+    use(shared)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,178 @@
+"""What a node should have beside what it reports, value by value, and who declares it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message import Message
+
+from souverix.console.words import word
+from souverix.v1 import drift_pb2, node_pb2
+
+
+class Row(NamedTuple):
+    """A value that a node should have, beside the one that it reports."""
+
+    field: str
+    desired: str
+    actual: str
+    #: How serious the difference is. Empty: there is none.
+    severity: str = ""
+    #: Name of the node or policy that declares the desired value. Empty: none does.
+    source: str = ""
+    #: Field for the page that explains the desired value; empty if there is none.
+    why: str = ""
+
+
+class Accepted(NamedTuple):
+    """A difference that somebody accepted for a time."""
+
+    row: Row
+    waiver: drift_pb2.DriftWaiver
+
+
+class Comparison(NamedTuple):
+    """All values of a node."""
+
+    different: list[Row]
+    accepted: list[Accepted]
+    #: Values that are as they should be, or that nobody declares.
+    same: list[Row]
+    #: Further fields of the configuration that differ. The controller names only the first ones.
+    more_count: int
+
+
+def compare(node: node_pb2.Node) -> Comparison:
+    """Compares the desired with the actual state of a node."""
+    sources = node.effective_desired_state.decided_by
+    different = [_with_source(row, sources) for row in _differences(node)]
+    accepted = [
+        Accepted(_with_source(row, sources), each.waiver)
+        for each in node.drift.waived
+        for row in _waived(each)
+    ]
+    told = {row.field for row in (*different, *(each.row for each in accepted))}
+    config = node.drift.config_drift
+    more_count = max(0, config.objects - len(config.details))
+    same = [
+        _with_source(row, sources)
+        for row in _declared(node)
+        if not _is_told(row.field, told) and (row.desired == row.actual or not more_count)
+    ]
+    return Comparison(different, accepted, same, more_count)
+
+
+def _differences(node: node_pb2.Node) -> Iterator[Row]:
+    drift = node.drift
+    if "target_version" in drift.unknown_fields:
+        desired = node.effective_desired_state.desired_state.target_version
+        yield Row("version", desired, "", "not reported")
+    for version in drift.version_drifts:
+        yield _version(version)
+    for component in drift.component_drifts:
+        yield _component(component)
+    for field in drift.config_drift.details:
+        yield _configuration(field)
+    policy = drift.policy_drift
+    if (policy.policy, policy.policy_version) != (policy.actual_policy, policy.actual_version):
+        yield _policy(policy)
+    for value in policy.values:
+        yield _value(value)
+
+
+def _waived(waived: drift_pb2.WaivedDrift) -> Iterator[Row]:
+    kind = waived.WhichOneof("difference")
+    if kind is not None:
+        show: Any = {
+            "version": _version,
+            "configuration": _configuration,
+            "policy": _policy,
+            "value": _value,
+            "component": _component,
+        }[kind]
+        yield show(getattr(waived, kind))
+
+
+def _version(version: drift_pb2.VersionDrift) -> Row:
+    return Row("version", version.desired, version.actual, word(version, "severity"))
+
+
+def _component(component: drift_pb2.ComponentDrift) -> Row:
+    severity = word(component, "severity")
+    return Row(component.field, component.desired, component.actual, severity)
+
+
+def _configuration(field: drift_pb2.ConfigDifference) -> Row:
+    desired, actual = (
+        _text(MessageToDict(getattr(field, side))) if field.HasField(side) else "absent"
+        for side in ("desired", "actual")
+    )
+    return Row(f"configuration.{field.field}", desired, actual, word(field, "severity"))
+
+
+def _policy(policy: drift_pb2.PolicyDrift) -> Row:
+    desired = f"{policy.policy} {policy.policy_version}".strip()
+    actual = f"{policy.actual_policy} {policy.actual_version}".strip()
+    return Row("policy", desired, actual, word(policy, "severity"), why="governing_policy")
+
+
+def _value(value: drift_pb2.ValueDrift) -> Row:
+    return Row(value.value, value.limit, value.actual, word(value, "severity"), value.policy)
+
+
+def _declared(node: node_pb2.Node) -> Iterator[Row]:
+    """Yields the version and each field of the configuration, whether they differ or not."""
+    desired, actual = node.effective_desired_state.desired_state, node.actual_state
+    if desired.target_version or actual.reported_version:
+        yield Row("version", desired.target_version or "any", actual.reported_version)
+    wanted, found = (_fields(state.configuration) for state in (desired, actual))
+    for path in sorted(wanted | found):
+        yield Row(f"configuration.{path}", wanted.get(path, ""), found.get(path, ""))
+
+
+def _fields(configuration: Message) -> dict[str, str]:
+    """Returns the fields of nested objects, each with its path."""
+    return dict(_flat(MessageToDict(configuration), ""))
+
+
+def _flat(document: Mapping[str, Any], above: str) -> Iterator[tuple[str, str]]:
+    for name, value in document.items():
+        if isinstance(value, dict) and value:
+            yield from _flat(value, f"{above}{name}.")
+        else:
+            yield f"{above}{name}", _text(value)
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, str):
+        return value
+    return json.dumps(_whole(value), ensure_ascii=False, sort_keys=True)
+
+
+def _whole(value: Any) -> Any:
+    """Writes 3 in place of 3.0: configurations have only one kind of number."""
+    if isinstance(value, dict):
+        return {name: _whole(each) for name, each in value.items()}
+    if isinstance(value, list):
+        return [_whole(each) for each in value]
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+def _is_told(field: str, told: set[str]) -> bool:
+    """Tells whether a field, or an object around it, is among others."""
+    return any(field == each or field.startswith(f"{each}.") for each in told)
+
+
+def _with_source(row: Row, sources: Mapping[str, str]) -> Row:
+    """Adds who declares the desired value, and where this is explained."""
+    if row.field.startswith("configuration."):
+        declared = "configuration"
+    else:
+        declared = "target_version" if row.field == "version" else row.field
+    if declared not in sources:
+        return row
+    why = f"effective_desired_state.desired_state.{declared}"
+    return row._replace(source=sources[declared], why=why)

@@ -1,0 +1,231 @@
+"""One node in full: what it should be, what it is, what happened to it, and what can be done."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from souverix.client import AsyncClient
+from souverix.client.aspects import UNKNOWN_ASPECTS
+from souverix.console.actions import COMMANDS, TRANSITIONS, Offer, find_obstacle
+from souverix.console.pages.charts import Stretch
+from souverix.console.pages.comparison import compare
+from souverix.console.pages.rollouts import FINISHED
+from souverix.console.view import View, if_served
+from souverix.console.words import moment, word
+from souverix.v1 import (
+    command_pb2,
+    connectivity_pb2,
+    domain_pb2,
+    history_pb2,
+    lifecycle_pb2,
+    node_pb2,
+    observation_pb2,
+    reconnect_pb2,
+    rollout_pb2,
+)
+
+#: Entries of each list on the page.
+EVENTS = 20
+
+#: Most rollouts of the fleet that are looked through.
+ROLLOUTS = 1000
+
+#: What people, policies and controllers changed. Connectivity, lifecycle and the node's own events are shown apart.
+DECLARED = (
+    "existence",
+    "placement",
+    "node_spec",
+    "desired_state",
+    "drift_waiver",
+    "return_incident",
+    *UNKNOWN_ASPECTS,
+)
+
+
+#: Names of what an event is about, if its aspect says it badly.
+_SUBJECTS = {"node_spec": "description", "return_incident": "problem with its agent"}
+
+
+class Present(NamedTuple):
+    """What is only known of the present."""
+
+    offers: list[Offer]
+    commands: list[command_pb2.Command]
+    #: Its return after an absence, with a backlog.
+    replay: reconnect_pb2.Reconnect | None
+    #: Those that are not finished, and may still change what it should have.
+    rollouts: list[rollout_pb2.Rollout]
+
+
+async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> View:
+    """Shows one node, now or in the past."""
+    name, past = f"nodes/{path['node']}", moment(query.get("at", ""))
+    (node, present), declared, stages, links, told = await asyncio.gather(
+        _node(client, name, past),
+        _events(client, name, DECLARED, past),
+        _events(client, name, ("lifecycle",), past),
+        _events(client, name, ("link_state",), past),
+        _events(client, name, ("local_event",), past),
+    )
+    writers = (each.principal for each in declared if each.aspect == "desired_state")
+    values = {
+        "node": node,
+        "present": present,
+        "compared": compare(node),
+        "writer": next(writers, ""),
+        "events": [told_event(event) for event in declared],
+        "stages": [(each, _content(each, lifecycle_pb2.LifecycleState())) for each in stages],
+        "told": [_content(each, observation_pb2.LocalEvent()) for each in told],
+        "ledger": ledger_of(
+            links,
+            past.ToDatetime(UTC) if past else datetime.now(UTC),
+            node.connectivity.unreachable_since_time,
+        ),
+        "past": past,
+    }
+    return View("node", node.id, values, (node.domain,))
+
+
+async def _node(
+    client: AsyncClient, name: str, past: Timestamp | None
+) -> tuple[node_pb2.Node, Present | None]:
+    found = await client.call(node_pb2.GetNodeRequest(name=name, as_of_time=past))
+    if past:
+        return found.node, None
+    node = found.node
+    # The role that changes the lifecycle of nodes can also send them commands.
+    obstacle, commands, replays, rollouts = await asyncio.gather(
+        find_obstacle(client, "NodeService/TransitionNode", node.domain),
+        client.call(
+            command_pb2.ListCommandsRequest(domain=node.domain, node=node.id, page_size=EVENTS)
+        ),
+        client.call(node_pb2.ListReconnectsRequest(domain=node.domain, node=node.id)),
+        _rollouts(client, node),
+    )
+    replay = next(iter(replays.reconnects), None)
+    return node, Present(_offers(found, obstacle), list(commands.commands), replay, rollouts)
+
+
+async def _rollouts(client: AsyncClient, node: node_pb2.Node) -> list[rollout_pb2.Rollout]:
+    """Returns the rollouts that may still change what a node should have."""
+    listed, placed = await asyncio.gather(
+        if_served(client.call(rollout_pb2.ListRolloutsRequest(page_size=ROLLOUTS))),
+        client.call(domain_pb2.ListDomainsRequest(domain=node.domain, page_size=1)),
+    )
+    above = {domain for each in placed.domains for domain in each.path}
+    done = node.effective_desired_state.decided_by.values()
+    return [
+        each
+        for each in (listed.rollouts if listed else ())
+        if each.domain in above
+        and each.name not in done
+        and not each.spec.HasField("action")
+        and word(each, "state") not in FINISHED
+    ]
+
+
+def _offers(found: node_pb2.GetNodeResponse, obstacle: str) -> list[Offer]:
+    """Returns the actions on a node. `obstacle` is why the person may do none of them, or empty."""
+    phase = f"not while it is {word(found.node.lifecycle, 'phase') or 'new'}"
+    offers = [Offer(action, obstacle) for action in COMMANDS]
+    for action in TRANSITIONS:
+        constant = f"LIFECYCLE_TRANSITION_{action.upper().replace('-', '_')}"
+        transition = lifecycle_pb2.LifecycleTransition.Value(constant)
+        # Older controllers do not tell which are allowed.
+        is_allowed = not found.allowed_transitions or transition in found.allowed_transitions
+        offers.append(Offer(action, obstacle or ("" if is_allowed else phase)))
+    return offers
+
+
+async def _events(
+    client: AsyncClient, name: str, aspects: Iterable[str], past: Timestamp | None
+) -> list[history_pb2.NodeEvent]:
+    """Returns the newest events of a node, as known now or in the past."""
+    request = node_pb2.ListNodeEventsRequest(
+        name=name, aspects=aspects, end_time=past, page_size=EVENTS
+    )
+    return list((await client.call(request)).events)
+
+
+async def explain_value(
+    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
+) -> View:
+    """Shows the signed events behind one value of a node."""
+    reply = await client.call(
+        node_pb2.ExplainNodeRequest(name=f"nodes/{path['node']}", field=query.get("field", "mode"))
+    )
+    values = {
+        "node": path["node"],
+        "reply": reply,
+        "value": MessageToDict(reply.value) if reply.HasField("value") else "not set",
+        "chain": [(word(each, "role"), told_event(each.event), each.note) for each in reply.chain],
+    }
+    return View("why", "Why", values)
+
+
+def ledger_of(
+    events: Iterable[history_pb2.NodeEvent], now: datetime, unheard_since: Timestamp
+) -> list[Stretch]:
+    """Returns the connectivity of a node over time from its events, which come newest first. It is unknown since its
+    controller is not heard, if `unheard_since` is set.
+    """
+    stretches: list[Stretch] = []
+    end = now
+    if unheard_since.seconds:
+        end = min(unheard_since.ToDatetime(tzinfo=UTC), now)
+        stretches.append(Stretch(connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED, end, now))
+    for event in events:
+        state = _content(event, connectivity_pb2.LinkState())
+        begin = min(event.write_time.ToDatetime(tzinfo=UTC), end)
+        stretches.append(Stretch(state.mode, begin, end))
+        end = begin
+    return stretches[::-1]
+
+
+def _content(event: history_pb2.NodeEvent, message: Any) -> Any:
+    """Returns the content of an event, in a message of its type."""
+    return ParseDict(MessageToDict(event.document), message, ignore_unknown_fields=True)
+
+
+def told_event(event: history_pb2.NodeEvent) -> dict[str, Any]:
+    """Returns what a row about an event shows."""
+    content = MessageToDict(event.document)
+    return {"event": event, "text": _sentence(event.aspect, content)}
+
+
+def _sentence(aspect: str, content: Mapping[str, Any]) -> str:
+    """Tells an event in a few words."""
+    match aspect:
+        case "existence":
+            return "it was registered" if content.get("exists") else "it was deleted"
+        case "placement":
+            return f"it came to {content.get('domain', 'another domain')}"
+        case "lifecycle" | "link_state":
+            name = "phase" if aspect == "lifecycle" else "mode"
+            constant = str(content.get(name, "")).rpartition(f"{name.upper()}_")[2]
+            reason = str(content.get("reason", "")).replace("_", " ")
+            return f"{constant.replace('_', ' ').lower()}: {reason}"
+        case "local_event":
+            parts = (content.get(name, "") for name in ("program", "type", "text"))
+            return " ".join(filter(None, parts))
+        case _ if aspect in UNKNOWN_ASPECTS:
+            return "unknown: only a later release can read it"
+    told = ", ".join(
+        _told(name, value) for name, value in sorted(content.items()) if "hash" not in name
+    )
+    return f"{_SUBJECTS.get(aspect, aspect.replace('_', ' '))}: {told}"
+
+
+def _told(name: str, value: object) -> str:
+    """Tells a field of an event. Of nested values, only the name."""
+    words = name.replace("_", " ")
+    if not isinstance(value, str):
+        return words
+    constant = value.isupper() and "_" in value
+    return f"{words} {value.rpartition('_')[2].lower() if constant else value}"

@@ -1,0 +1,113 @@
+"""Serves a shared console."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from pathlib import Path
+
+import httpx
+import uvicorn
+
+from souverix.client import Context
+from souverix.console.app import Renderer
+from souverix.console.doors import application
+from souverix.console.hand_over import HandOver
+from souverix.console.oidc import Provider
+from souverix.console.sessions import Sessions
+from souverix.console.settings import ConsoleSettings, TlsSection
+from souverix.console.sign_in import RETURN_PATH, SignInDoor
+
+#: Open pages keep a connection. It is cut after this time when the program ends.
+GRACE_S = 1
+
+#: Longest wait for an answer of the provider.
+PROVIDER_TIMEOUT_S = 5
+
+#: For how long a page waits for a controller. Then it says so, and asks again each second.
+RETRY_FOR_S = 5
+
+#: Time between two looks at the certificate's files.
+LOOK_S = 60
+
+_log = logging.getLogger(__name__)
+
+
+class SharedConsole:
+    """A shared console with these settings. Raises `OSError`, `BadInput` if a file cannot be used."""
+
+    def __init__(self, settings: ConsoleSettings) -> None:
+        self.settings = settings
+        controller, sign_in = settings.controller, settings.sign_in
+        file = sign_in.client_secret_file if sign_in is not None else ""
+        self._secret = Path(file).read_text("utf-8").strip() if file else ""
+        self._context = Context(
+            server=",".join(controller.addresses),
+            ca=str(controller.ca),
+            server_name=controller.server_name,
+            # Controllers take the person's name from the token.
+            principal="user:console",
+            retry_for_s=RETRY_FOR_S,
+        )
+        self._context.credentials()
+        self._tls = _read_certificate(settings.tls) if settings.tls is not None else None
+
+    async def serve(self) -> None:
+        """Serves until SIGTERM or SIGINT."""
+        url, session_s = self.settings.public_url, self.settings.session_s
+        renderer = Renderer()
+        # Trusts the roots of this host, like its other programs.
+        async with httpx.AsyncClient(
+            verify=ssl.create_default_context(), timeout=PROVIDER_TIMEOUT_S
+        ) as http:
+            provider = self._provider(http)
+            sessions = Sessions(provider, self._context, renderer, session_s)
+            door = SignInDoor(url, provider, HandOver(self._context), sessions, renderer)
+            host, _, port = self.settings.listen.rpartition(":")
+            tls = self._tls
+            config = uvicorn.Config(
+                application(door),
+                host.strip("[]"),
+                int(port),
+                # Addresses of requests are not logged: one of them has the provider's code.
+                log_level="warning",
+                timeout_graceful_shutdown=GRACE_S,
+                ssl_context_factory=None if tls is None else lambda *_: tls,
+            )
+            renewal = asyncio.create_task(self._renew_certificate())
+            try:
+                await uvicorn.Server(config).serve()
+            finally:
+                renewal.cancel()
+                await sessions.close()
+
+    def _provider(self, http: httpx.AsyncClient) -> Provider | None:
+        sign_in = self.settings.sign_in
+        if sign_in is None:
+            return None
+        redirect_url = self.settings.public_url + RETURN_PATH
+        return Provider(
+            http, sign_in.issuer, sign_in.client_id, self._secret, redirect_url, sign_in.scopes
+        )
+
+    async def _renew_certificate(self) -> None:
+        """Uses a new certificate for new connections, without a restart."""
+        while self._tls is not None and self.settings.tls is not None:
+            await asyncio.sleep(LOOK_S)
+            try:
+                # Tried first: files that do not match would also spoil the certificate in use.
+                _read_certificate(self.settings.tls)
+                self._tls.load_cert_chain(self.settings.tls.certificate, self.settings.tls.key)
+            except OSError as error:
+                _log.error("the certificate cannot be read again: %s", error)
+
+
+def _read_certificate(files: TlsSection) -> ssl.SSLContext:
+    """Returns the TLS settings for browsers. Raises `OSError`."""
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        tls.load_cert_chain(files.certificate, files.key)
+    except OSError as error:  # It does not name the file.
+        raise OSError(f"{files.certificate} with {files.key}: {error}") from error
+    return tls

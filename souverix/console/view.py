@@ -1,0 +1,36 @@
+"""What a page consists of, and what its function gets."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+from souverix.client import AsyncClient, Refused, StatusCode
+
+T = TypeVar("T")
+
+#: Gathers what a page shows: the client, the parts of the path, and the query. Raises `ClientError`.
+Gather = Callable[[AsyncClient, Mapping[str, str], Mapping[str, str]], Awaitable["View"]]
+
+
+class View(NamedTuple):
+    """A page before it is rendered."""
+
+    #: Name of the template, without its ending.
+    template: str
+    title: str
+    values: Mapping[str, Any]
+    #: The domains above, from the root down, for the way back.
+    path: tuple[str, ...] = ()
+    #: Whether an open page updates itself.
+    is_live: bool = True
+
+
+async def if_served(answer: Awaitable[T]) -> T | None:
+    """Returns an answer, or None if the controller is of an earlier release that does not serve the call."""
+    try:
+        return await answer
+    except Refused as refused:
+        if refused.code is not StatusCode.UNIMPLEMENTED:
+            raise
+    return None

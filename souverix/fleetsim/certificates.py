@@ -1,0 +1,42 @@
+"""Certificates of simulated nodes. The domain's authority issues them, in memory, when they are needed.
+
+For tests and demonstrations only: a real agent must never have an authority's key.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+from souverix.node.errors import SettingsInvalid
+from souverix.trust.authority import Authority
+from souverix.trust.errors import CertificateRefused, TrustError
+from souverix.trust.files import Credentials, read_authority
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+
+
+class SimulatedCertificates:
+    """The certificates of one domain's simulated nodes. Raises SettingsInvalid if the authority cannot be used."""
+
+    def __init__(self, authority: Path) -> None:
+        try:
+            self._authority: Authority = read_authority(authority, None, datetime.now(UTC))
+        except (TrustError, CertificateRefused) as error:
+            raise SettingsInvalid(f"authority: {error}") from error
+        self._issued: dict[str, Credentials] = {}
+
+    def of(self, node: str) -> Credentials:
+        """The certificate of a node, which is renewed after half of its lifetime."""
+        now = datetime.now(UTC)
+        held = self._issued.get(node)
+        if held is not None:
+            begun, ends = held.leaf.not_valid_before_utc, held.leaf.not_valid_after_utc
+            if now < begun + (ends - begun) / 2:
+                return held
+        key = new_tls_key()
+        leaf = self._authority.issue(key.public_key(), Kind.NODE, node, now)
+        chain = (leaf, *self._authority.intermediates)
+        fresh = Credentials(key, chain, self._authority.certificates[-1:])
+        self._issued[node] = fresh
+        return fresh

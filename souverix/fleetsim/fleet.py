@@ -1,0 +1,300 @@
+"""A simulated fleet in one process. Its agents are real (protocol, backlog, ledger); hosts and faults are simulated."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import tempfile
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from secrets import SystemRandom
+
+from souverix.fleetsim.calls import SharedConnections, SimulatedRelay
+from souverix.fleetsim.certificates import SimulatedCertificates
+from souverix.fleetsim.faults import LABEL, SCENARIOS, FaultProfile, Misbehaviour, faults_of
+from souverix.fleetsim.faulty_calls import Tally, with_faults
+from souverix.fleetsim.host import SyntheticHost
+from souverix.fleetsim.operator import follow_versions, register
+from souverix.node.agent import Agent
+from souverix.node.clock import Clock, first_set
+from souverix.node.errors import SettingsInvalid, StateUnavailable
+from souverix.node.link.certificates import AgentCertificate
+from souverix.node.link.connection import Dialler
+from souverix.node.logs import EventLog
+from souverix.node.process import stop_on_signals
+from souverix.node.settings import Settings
+from souverix.node.storage.statedir import Database, StateDir, in_memory
+from souverix.trust.channels import ClientTls
+from souverix.trust.files import Credentials, TrustFiles
+from souverix.v1 import node_pb2
+
+START_SPREAD_S = 1.0
+"""Agents start at random times within this period, as in a real fleet, so that the controller is not overloaded."""
+
+STARTS_PER_S = 500
+"""Agents of a large fleet started per second; creating them takes as long."""
+
+PROGRESS_S = 2.0
+"""Seconds between two lines of progress."""
+
+
+@dataclass(frozen=True, slots=True)
+class FleetSettings:
+    """The operator's settings for a simulated fleet.
+
+    `relays` 0: each node has its own stream. `state_dir` None: nothing is stored.
+    """
+
+    shared: Settings
+    nodes: Sequence[str]
+    seed: int
+    scenario: str
+    relays: int
+    state_dir: Path | None
+    registers: bool
+    tell: Callable[[str], None]
+    #: Directory with a relay's certificate, which all streams use. With `relays`: it has one such directory per relay
+    #: id.
+    tls: Path | None = None
+    #: Directory of the authority that issues the nodes' certificates. Required with `tls`, and only then.
+    authority: Path | None = None
+
+
+class SimulatedNode:
+    """One node of the fleet."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        seed: int,
+        faults: FaultProfile,
+        database: Database,
+        config_directory: Path,
+        dialler: Dialler,
+        credentials: Callable[[], Credentials] | None,
+    ) -> None:
+        host = SyntheticHost(settings.node, seed)
+        self.version = settings.software_version or host.software_version
+        labels = dict(settings.labels)
+        if faults.misbehaviour is not Misbehaviour.NONE:
+            labels[LABEL] = faults.misbehaviour.value
+        settings = replace(settings, labels=labels, software_version=self.version)
+        self.spec = settings.spec
+        self.faults = faults
+        self._upgrading = False
+        self.agent = Agent(
+            settings,
+            database,
+            config_directory,
+            host,
+            Clock(),
+            SystemRandom().random,
+            self._describe,
+            dialler,
+            credentials=credentials,
+        )
+
+    def _describe(self, state: node_pb2.ActualState) -> None:
+        state.reported_version = self.version
+
+    async def upgrade(self, version: str, stop: asyncio.Event) -> bool:
+        """Apply a version after the node's upgrade time.
+
+        False if the node does not upgrade, is upgrading, or runs it already.
+        """
+        if self.faults.upgrade_after_s is None or self._upgrading or version == self.version:
+            return False
+        self._upgrading = True
+        try:
+            await first_set(stop, timeout_s=self.faults.upgrade_after_s)
+            self.version = version
+            self.agent.report()
+        finally:
+            self._upgrading = False
+        return True
+
+
+async def run_fleet(settings: FleetSettings) -> None:
+    """Run the agents of a simulated fleet until SIGTERM or SIGINT. Raises OperatorMustAct, StateUnavailable."""
+    _allow_many_files()
+    with tempfile.TemporaryDirectory(prefix="souverix-fleet-") as scratch:
+        directory = settings.state_dir or Path(scratch)
+        state = StateDir.open(directory) if settings.state_dir else None
+        database = state.database if state is not None else in_memory()
+        try:
+            await Fleet(settings, database, directory).run(stop_on_signals())
+        finally:
+            if state is not None:
+                state.close()
+            else:
+                database.close()
+
+
+class Fleet:
+    """A simulated fleet on an open database."""
+
+    def __init__(self, settings: FleetSettings, database: Database, directory: Path) -> None:
+        self._settings = settings
+        self._database = database
+        self._directory = directory
+        self._log = EventLog()
+        self._tally = Tally()
+        self._now_s = Clock().monotonic_s
+        self._began_s = self._now_s()
+        self._nodes: dict[str, SimulatedNode] = {}
+        names = relay_names(settings.nodes, settings.relays)
+        self._certificate = self._certificate_of(names[0] if names else "")
+        authority = settings.authority
+        self._certificates = SimulatedCertificates(authority) if authority is not None else None
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run the fleet until `stop` is set."""
+        async with self._diallers(stop) as dialler_of:
+            scenario = SCENARIOS[self._settings.scenario]
+            for number, node in enumerate(self._settings.nodes):
+                faults = faults_of(scenario, self._settings.seed, node)
+                self._nodes[node] = SimulatedNode(
+                    replace(self._settings.shared, node=node),
+                    self._settings.seed,
+                    faults,
+                    self._database,
+                    self._directory / "nodes" / node / "config",
+                    with_faults(dialler_of(number), faults, self._tally, self._age_s),
+                    partial(self._certificates.of, node) if self._certificates else None,
+                )
+                if number % STARTS_PER_S == 0:
+                    await asyncio.sleep(0)
+            if self._settings.registers:
+                specs = {node: simulated.spec for node, simulated in self._nodes.items()}
+                await register(self._settings.shared.controllers, specs, self._log, self._tls())
+            self._began_s = self._now_s()
+            await self._live(stop)
+
+    async def _live(self, stop: asyncio.Event) -> None:
+        spread_s = max(START_SPREAD_S, len(self._nodes) / STARTS_PER_S)
+        chance = SystemRandom().random
+        telling = asyncio.create_task(self._tell_progress(stop))
+        following = asyncio.create_task(self._follow(stop))
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for node in self._nodes.values():
+                    tasks.create_task(_start_later(node.agent, stop, spread_s * chance()))
+        finally:
+            for task in (telling, following):
+                task.cancel()
+            await asyncio.gather(telling, following, return_exceptions=True)
+
+    def _age_s(self) -> float:
+        return self._now_s() - self._began_s
+
+    # Connections to the controller.
+
+    def _certificate_of(self, relay: str) -> AgentCertificate | None:
+        directory = self._settings.tls
+        if directory is None:
+            return None
+        files = TrustFiles.in_directory(directory / relay if relay else directory)
+        certificate = AgentCertificate(files, self._log)
+        if relay and certificate.identity.name != relay:
+            raise SettingsInvalid(f"tls: {files.certificate} is not of relay {relay}")
+        return certificate
+
+    def _tls(self) -> ClientTls | None:
+        return self._certificate.to_controller() if self._certificate else None
+
+    @asynccontextmanager
+    async def _diallers(self, stop: asyncio.Event) -> AsyncIterator[Callable[[int], Dialler]]:
+        """Yields a function that returns the dialler for the node with a given number."""
+        controllers = self._settings.shared.controllers
+        if not self._settings.relays:
+            shared = SharedConnections(len(self._settings.nodes), self._certificate)
+            try:
+                yield lambda number: shared.dial
+            finally:
+                await shared.close()
+            return
+        relays = [
+            SimulatedRelay(
+                name, controllers, Clock(), SystemRandom().random, self._certificate_of(name)
+            )
+            for name in relay_names(self._settings.nodes, self._settings.relays)
+        ]
+        ended = asyncio.Event()
+        running = [asyncio.create_task(relay.run(ended)) for relay in relays]
+        try:
+            yield lambda number: relays[number % len(relays)].dial
+        finally:
+            ended.set()
+            await asyncio.gather(*running)
+
+    # Upgrades.
+
+    async def _follow(self, stop: asyncio.Event) -> None:
+        if not SCENARIOS[self._settings.scenario].upgrades:
+            return
+        async with asyncio.TaskGroup() as tasks:
+
+            async def begin(node: str, version: str) -> None:
+                tasks.create_task(self._upgrade(node, version, stop))
+
+            nodes = frozenset(self._nodes)
+            controllers = self._settings.shared.controllers
+            await follow_versions(controllers, begin, nodes, self._log, self._tls)
+
+    async def _upgrade(self, node: str, version: str, stop: asyncio.Event) -> None:
+        try:
+            self._tally.upgrades += await self._nodes[node].upgrade(version, stop)
+        except StateUnavailable as error:
+            self._log.error("report_not_kept", of=node, cause=error)
+
+    # Progress.
+
+    async def _tell_progress(self, stop: asyncio.Event) -> None:
+        while not stop.is_set():
+            before, since_s = self._tally.heartbeats, self._now_s()
+            await first_set(stop, timeout_s=PROGRESS_S)
+            lasted_s = max(self._now_s() - since_s, 1e-3)
+            self._settings.tell(self._progress((self._tally.heartbeats - before) / lasted_s))
+
+    def _progress(self, heartbeats_per_s: float) -> str:
+        tally = self._tally
+        age_s = self._age_s()
+        cut_off = sum(node.faults.cut_until_s(age_s) is not None for node in self._nodes.values())
+        words = [
+            datetime.now(UTC).strftime("%H:%M:%S"),
+            f"linked {tally.linked}/{len(self._nodes)}",
+            f"{heartbeats_per_s:,.0f} heartbeats/s",
+            f"{tally.reports} reports",
+            f"{tally.commands} commands",
+        ]
+        more = {
+            "cut off": cut_off,
+            "upgraded": tally.upgrades,
+            "misdeeds": tally.misdeeds,
+            "sent away": tally.sent_away,
+        }
+        words += [f"{told} {count}" for told, count in more.items() if count]
+        return "  ".join(words)
+
+
+def relay_names(nodes: Sequence[str], relays: int) -> list[str]:
+    """Ids of a fleet's relays, derived from the id of its first node."""
+    stem = nodes[0].rstrip("0123456789").rstrip("-") or "simulated"
+    return [f"{stem[:48]}-relay-{number}" for number in range(1, relays + 1)]
+
+
+async def _start_later(agent: Agent, stop: asyncio.Event, delay_s: float) -> None:
+    await first_set(stop, timeout_s=delay_s)
+    if not stop.is_set():
+        await agent.run(stop)
+
+
+def _allow_many_files() -> None:
+    """Raise the limit of open files to the system's maximum, for connections and for configuration files."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != hard:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -1,0 +1,116 @@
+"""The operator of a simulated fleet: registers its nodes, and starts upgrades to declared versions.
+
+It calls the fleet service like any other client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+import grpc
+import grpc.aio
+from google.rpc import code_pb2
+
+from souverix.node.errors import OperatorMustAct
+from souverix.node.logs import EventLog
+from souverix.trust.channels import ClientTls, open_channel
+from souverix.v1 import node_pb2, node_pb2_grpc
+
+BATCH_ITEMS = 500
+"""Most nodes registered in one call, by the protocol."""
+
+CALL_TIMEOUT_S = 30.0
+
+LOOK_INTERVAL_S = 2.0
+"""Seconds between two checks for declared versions."""
+
+LOOKED_AT = 200
+"""Most drifting nodes checked each time; the others follow later."""
+
+_PRINCIPAL = (("souverix-principal", "user:fleet-generator"),)
+
+
+class NotRegistered(OperatorMustAct):
+    """The controller did not register the fleet."""
+
+
+async def register(
+    controllers: Sequence[str],
+    specs: Mapping[str, node_pb2.NodeSpec],
+    log: EventLog,
+    tls: ClientTls | None = None,
+) -> None:
+    """Registers nodes that are not known yet, at the first controller that accepts them. Raises NotRegistered."""
+    cause = ""
+    for address in controllers:
+        try:
+            await _register(address, specs, tls)
+        except grpc.aio.AioRpcError as error:
+            cause = f"{address}: {error.code().name} {error.details()}"
+        else:
+            log.info("registered", nodes=len(specs), controller=address)
+            return
+    raise NotRegistered(f"the fleet cannot be registered: {cause}; leave out --register to enroll")
+
+
+async def _register(
+    address: str, specs: Mapping[str, node_pb2.NodeSpec], tls: ClientTls | None
+) -> None:
+    known = (code_pb2.OK, code_pb2.ALREADY_EXISTS)
+    items = [node_pb2.CreateNodeRequest(node_id=node, spec=spec) for node, spec in specs.items()]
+    async with open_channel(address, (), tls) as channel:
+        stub = node_pb2_grpc.NodeServiceStub(channel)
+        for at in range(0, len(items), BATCH_ITEMS):
+            request = node_pb2.BatchCreateNodesRequest(items=items[at : at + BATCH_ITEMS])
+            answer = await stub.BatchCreateNodes(
+                request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL
+            )
+            for result in answer.results:
+                if result.status.code not in known:
+                    raise NotRegistered(f"{result.name}: {result.status.message}")
+
+
+async def follow_versions(
+    controllers: Sequence[str],
+    upgrade: Callable[[str, str], Awaitable[None]],
+    nodes: frozenset[str],
+    log: EventLog,
+    tls_now: Callable[[], ClientTls | None] = lambda: None,
+) -> None:
+    """Calls `upgrade(node, version)` for each of `nodes` that does not run its target version, until cancelled.
+
+    It may be called again for a node whose upgrade is not reported yet.
+    """
+    turn = 0
+    while True:
+        address = controllers[turn % len(controllers)]
+        try:
+            async with open_channel(address, (), tls_now()) as channel:
+                stub = node_pb2_grpc.NodeServiceStub(channel)
+                while True:
+                    await _look(stub, upgrade, nodes)
+                    await asyncio.sleep(LOOK_INTERVAL_S)
+        except grpc.aio.AioRpcError as error:
+            log.warning("no_versions_now", controller=address, cause=error.code().name)
+            turn += 1
+            await asyncio.sleep(LOOK_INTERVAL_S)
+
+
+async def _look(
+    stub: node_pb2_grpc.NodeServiceStub,
+    upgrade: Callable[[str, str], Awaitable[None]],
+    nodes: frozenset[str],
+) -> None:
+    request = node_pb2.ListNodesRequest(filter="drift.state = DRIFTING", page_size=LOOKED_AT)
+    request.read_mask.paths.append("name")
+    page = await stub.ListNodes(request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL)
+    for listed in page.nodes:
+        node = listed.name.removeprefix("nodes/")
+        if node not in nodes:
+            continue
+        get = node_pb2.GetNodeRequest(name=listed.name)
+        twin = (await stub.GetNode(get, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL)).node
+        version = twin.effective_desired_state.desired_state.target_version
+        if version and version != twin.actual_state.reported_version:
+            await upgrade(node, version)

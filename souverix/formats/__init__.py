@@ -1,0 +1,1 @@
+"""The files that controllers and the command line exchange: bundles and backups."""

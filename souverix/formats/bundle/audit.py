@@ -1,0 +1,288 @@
+"""Verifies an export of the audit log offline, with only a root's public key.
+
+It keeps the facts of the control lane and one segment in memory, however many entries there are.
+
+The file is read more than once. First its control lane is replayed by the same rules that controllers use for their
+logs, until the result no longer changes. This gives the keys, the domains for which they may sign, and the point up to
+which each stream is valid. Then each audit event is checked against the hash chain of its stream, and each signed
+checkpoint (seal) against these keys. Nothing in the file is trusted before that.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import BinaryIO
+
+from federation.errors import InvalidWrite
+from federation.events.chain import chain_start, extend
+from federation.events.clock import stamp_of
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import Lane, StreamId
+from federation.rules.acceptance import PENDING_REASONS, judge_run
+from federation.rules.bounds import CHAIN_CONTRADICTED, KnownInvalidations
+from federation.rules.root_succession import roots_of
+from federation.state.state import State
+from federation.writes.receipt import check_shape
+from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.layout import AUDITORS
+from souverix.formats.bundle.reader import BundleReader
+from souverix.internal.v1 import bundle_pb2, event_pb2
+from souverix.trust.keys import Ed25519Verifier
+
+#: Most replays until the control lane must be stable. Each settles what controllers one level further down wrote.
+MAX_FOLDS = 16
+
+#: The replayed state has no controller of its own, so that it treats no event as its own.
+_NOBODY = ""
+
+
+class Standing(enum.Enum):
+    """What is proved of a stream."""
+
+    #: The whole stream is complete, and signed by keys that lead to the root.
+    PROVED = "PROVED"
+    #: A controller above ended the stream, or discarded events. Later events have no effect anywhere.
+    VOID_AT_END = "VOID_AT_END"
+    #: From some event on, it is unknown whether the signer was allowed to sign.
+    UNPROVED = "UNPROVED"
+    #: The stream was changed, its beginning is missing, or somebody signed it who was not allowed to.
+    BROKEN = "BROKEN"
+
+
+@dataclass(slots=True)
+class StreamReport:
+    """What is proved of one stream, and up to which event."""
+
+    stream: StreamId
+    standing: Standing = Standing.PROVED
+    #: Number of proved events, counted from the first.
+    proved: int = 0
+    #: Number of events in the file.
+    events: int = 0
+    seals: int = 0
+    #: The reason for programs, and the place for people. Both are empty if everything is proved.
+    reason: str = ""
+    where: str = ""
+
+    def stop(self, standing: Standing, reason: str, where: str) -> None:
+        """Records the first problem. Later events are only counted."""
+        if self.standing is Standing.PROVED:
+            self.standing, self.reason, self.where = standing, reason, where
+
+
+@dataclass(slots=True)
+class AuditReport:
+    """The result of a verification."""
+
+    manifest: bundle_pb2.Manifest
+    streams: list[StreamReport]
+    #: Known domains that have no audit stream in the file.
+    uncovered: list[str] = field(default_factory=list)
+
+    @property
+    def first_fault(self) -> StreamReport | None:
+        """The first broken or unproved stream, control lane before audit lane; None if there is none."""
+        bad = (Standing.BROKEN, Standing.UNPROVED)
+        return next((each for each in self.streams if each.standing in bad), None)
+
+
+@dataclass(slots=True)
+class _Claim:
+    """The claimed signer of a file. It is stored until the keys are known that verify it."""
+
+    controller: str = ""
+    key_id: str = ""
+    message: bytes = b""
+    signature: bytes = b""
+
+    def signature_is_good(
+        self, controller: str, key_id: str, message: bytes, signature: bytes
+    ) -> bool:
+        """Stores the claim and accepts it for now."""
+        self.controller, self.key_id = controller, key_id
+        self.message, self.signature = message, signature
+        return True
+
+    def check(self, state: State, domain: str) -> None:
+        """Verifies the signature, for a controller of `domain`. Raises `BundleRefused`."""
+        key = state.keys.public_key(self.controller, self.key_id)
+        if key is None:
+            raise BundleRefused(
+                Reason.KEY_UNKNOWN,
+                f"{self.controller[:63]!r} signed the file by a key that nobody granted it",
+            )
+        if domain not in state.keys.domains_of_key(self.controller, self.key_id):
+            raise BundleRefused(
+                Reason.KEY_UNKNOWN, f"{self.controller} serves no domain {domain[:63]!r}"
+            )
+        if not state.keys.verifier.verify(key, self.message, self.signature):
+            raise BundleRefused(
+                Reason.SIGNATURE_INVALID, f"{self.controller} did not sign this file"
+            )
+
+
+class _Follower:
+    """Checks the numbers and hash chains of streams, from their first event."""
+
+    def __init__(self) -> None:
+        self.reports: dict[StreamId, StreamReport] = {}
+        self._heads: dict[StreamId, tuple[int, bytes]] = {}
+
+    def follows(self, stream: StreamId, run: event_pb2.Run) -> bytes | None:
+        """Counts a run of events.
+
+        Returns the chain hash before it, or None if the stream is not complete up to its end.
+        """
+        report = self.reports.setdefault(stream, StreamReport(stream))
+        report.events += len(run.events)
+        report.seals += 1
+        if report.standing is not Standing.PROVED:
+            return None
+        last, chain_hash = self._heads.get(stream) or (0, chain_start(stream))
+        where = f"events {run.first_sequence} to {run.seal.sequence}"
+        if run.first_sequence != last + 1:
+            report.stop(
+                Standing.BROKEN, "GAP", f"events {last + 1} to {run.first_sequence - 1} lack"
+            )
+        elif extend(chain_hash, run.events) != run.seal.chain_hash:
+            report.stop(Standing.BROKEN, "CHAIN_MISMATCH", where)
+        self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
+        return chain_hash if report.standing is Standing.PROVED else None
+
+
+def verify_audit(
+    file: BinaryIO, root_key: bytes, advance: Callable[[int], None] = lambda events: None
+) -> AuditReport:
+    """Reads an export to its end, more than once, and returns what it proves.
+
+    `root_key` is any root of the export's chain of roots, or the only root if there was no other. `advance` is called
+    with the number of events read.
+
+    Raises `BundleRefused` if the file is damaged, truncated or not an export of an audit log, if the controller that it
+    names did not sign it, or if it belongs to another root.
+    """
+    claim = _Claim()
+    reader = BundleReader(file, claim)
+    manifest = reader.manifest
+    if manifest.audience != AUDITORS or manifest.volumes != 1:
+        raise BundleRefused(
+            Reason.NOT_AN_AUDIT,
+            "the file is a bundle for a controller; an export of the audit log is made by souverixctl audit export",
+        )
+    if manifest.root_chain and root_key not in roots_of(manifest.root_chain):
+        raise BundleRefused(
+            Reason.ROOT_UNKNOWN,
+            "this key is none of the roots that the file names; is it the key of another federation?",
+        )
+    state, control = _fold_control(reader, root_key)
+    if not state.authority.records:
+        raise BundleRefused(
+            Reason.ROOT_UNKNOWN,
+            "nothing in the file was begun by the root of this key; is it the key of another federation?",
+        )
+    claim.check(state, manifest.exporter_domain)
+    audit = _Follower()
+    for stream, run in _runs(reader, Lane.AUDIT):
+        before = audit.follows(stream, run)
+        if before is not None:
+            _judge(state, audit.reports[stream], run, before)
+        advance(len(run.events))
+    reports = [*control, *(audit.reports[stream] for stream in sorted(audit.reports))]
+    told = {stream.domain for stream in audit.reports}
+    return AuditReport(manifest, reports, sorted(set(state.authority.records) - told))
+
+
+def _fold_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[StreamReport]]:
+    """Replays the control lane like a controller.
+
+    Returns the state, and a report for each stream. Raises `BundleRefused`.
+    """
+    foreknown: KnownInvalidations | None = None
+    made_ms = reader.manifest.create_time.ToMilliseconds()
+    for _ in range(MAX_FOLDS):
+        chain = reader.manifest.root_chain
+        state = State(_NOBODY, Ed25519Verifier(), root_key, foreknown, chain)
+        follower = _Follower()
+        for stream, run in _runs(reader, Lane.CONTROL):
+            if follower.follows(stream, run) is not None:
+                commit = event_pb2.Commit(
+                    offset=state.next_offset, runs=[run], time_ms=made_ms, clock=stamp_of(made_ms)
+                )
+                state.apply(state.next_offset, commit)
+        if state.grounds.stand:
+            for stream in follower.reports:
+                _report_control(state, follower.reports[stream])
+            return state, [follower.reports[stream] for stream in sorted(follower.reports)]
+        foreknown = state.grounds.to_foreknow()
+    raise BundleRefused(
+        Reason.MALFORMED, "the file's statements on keys void one another without end"
+    )
+
+
+def _report_control(state: State, report: StreamReport) -> None:
+    held = state.streams.get(report.stream)
+    if held is None:
+        return
+    report.proved = held.applied
+    if held.applied == held.received:
+        return
+    where = f"from event {held.applied + 1} on"
+    if not held.waiting:
+        report.stop(Standing.VOID_AT_END, held.quarantine_reason, where)
+    elif held.quarantine_reason:
+        report.stop(Standing.BROKEN, held.quarantine_reason, where)
+    else:
+        report.stop(Standing.UNPROVED, held.waiting_reason, where)
+
+
+def _judge(state: State, report: StreamReport, run: event_pb2.Run, before: bytes) -> None:
+    """Checks a complete run of events against the keys, and against decisions on its stream.
+
+    `before` is the chain hash before the run.
+    """
+    stream, last = report.stream, run.seal.sequence
+    where = f"events {run.first_sequence} to {last}"
+    limit = state.limit(stream)
+    if limit is not None and last >= limit.last:
+        counting = run.events[: max(0, limit.last - run.first_sequence + 1)]
+        if limit.chain_hash and counting and extend(before, counting) != limit.chain_hash:
+            report.stop(Standing.BROKEN, CHAIN_CONTRADICTED, where)
+            return
+        if last > limit.last:
+            # The controller that ended the stream vouches for the events up to the limit.
+            report.proved = max(report.proved, limit.last if counting else 0)
+            report.stop(Standing.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on")
+            return
+    reason = judge_run(
+        stream, run.seal, None, run.first_sequence, state.keys, state.authority, verified=False
+    )
+    if not reason:
+        report.proved = last
+        return
+    for decision in state.grounds.bounds.decisions(stream):
+        if (
+            decision.first <= run.first_sequence
+            and last <= decision.last
+            and (last < decision.last or decision.chain_hash == run.seal.chain_hash)
+        ):
+            if decision.discards:
+                report.stop(Standing.VOID_AT_END, "DISCARDED", where)
+            else:
+                report.proved = last
+            return
+    report.stop(Standing.UNPROVED if reason in PENDING_REASONS else Standing.BROKEN, reason, where)
+
+
+def _runs(reader: BundleReader, lane: Lane) -> Iterator[tuple[StreamId, event_pb2.Run]]:
+    """The runs of events of a lane. Raises `BundleRefused`."""
+    for content in reader.contents():
+        for run in content.runs:
+            try:
+                stream = stream_from_message(run.stream)
+                check_shape(stream, run)
+            except InvalidWrite as error:
+                raise BundleRefused(Reason.MALFORMED, str(error)) from error
+            if stream.lane is lane:
+                yield stream, run

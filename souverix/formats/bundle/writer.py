@@ -1,0 +1,244 @@
+"""Writes the volumes of one export: segments, hashes, ranges, and the split into volumes.
+
+It keeps at most one segment in memory. The manifest is at the start of a volume, but its content is known only at the
+end. So segments are first written to a temporary file beside the volume, and are copied behind the manifest when the
+export is complete.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import zstandard
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
+
+from federation.events.chain import Signer
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import StreamId
+from souverix.formats.bundle.encryption import encrypt, recipient_key_id
+from souverix.formats.bundle.errors import BundleRefused, Reason
+from souverix.formats.bundle.layout import (
+    ENCRYPTION_BYTES,
+    MAX_CONTENT_BYTES,
+    MAX_MANIFEST_BYTES,
+    MAX_SEGMENTS,
+    MAX_VOLUMES,
+    SEGMENT_BYTES,
+    header,
+    signed_form,
+)
+from souverix.internal.v1 import bundle_pb2, event_pb2, sync_pb2
+
+#: Compression level of segments. Events are similar to each other: level 1 reduces them to a fifth, as fast as the
+#: disk.
+ZSTD_LEVEL = 1
+
+#: Smallest volume size, in bytes: some segments, and a manifest with many ranges.
+MIN_VOLUME_BYTES = 4 * 1024 * 1024
+
+#: Bytes copied at once.
+COPY_BYTES = 1024 * 1024
+
+
+@dataclass(slots=True)
+class _Volume:
+    """An unfinished volume: its segments on disk, and the entries for its manifest."""
+
+    number: int
+    body: Path
+    ranges: dict[StreamId, bundle_pb2.StreamRange] = field(default_factory=dict)
+    payloads: list[bundle_pb2.PayloadPart] = field(default_factory=list)
+    segments: list[bundle_pb2.Segment] = field(default_factory=list)
+    size: int = 0
+
+
+class BundleWriter:
+    """Writes one export. `head` is the manifest without volumes, ranges, segments and encryption.
+
+    Payloads come before everything else. The runs of each stream must be in order and without gaps. Raises `OSError`,
+    also for a full disk; then call `discard` to remove the temporary files. `recipient` is the audience's X25519 public
+    key; None: segments are not encrypted.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        head: bundle_pb2.Manifest,
+        signer: Signer,
+        volume_bytes: int | None = None,
+        recipient: bytes | None = None,
+    ) -> None:
+        if volume_bytes is not None and volume_bytes < MIN_VOLUME_BYTES:
+            raise ValueError(f"a volume has at least {MIN_VOLUME_BYTES} bytes")
+        self.events = 0
+        self._directory = directory
+        self._head = head
+        self._signer = signer
+        self._volume_bytes = volume_bytes
+        self._recipient = X25519PublicKey.from_public_bytes(recipient) if recipient else None
+        self._compressor = zstandard.ZstdCompressor(level=ZSTD_LEVEL)
+        self._content = bundle_pb2.Content()
+        self._content_bytes = 0
+        self._content_events = 0
+        self._volumes: list[_Volume] = []
+
+    def put_payload(self, digest: str, size_bytes: int, offset: int, data: bytes) -> None:
+        """Adds the next bytes of a payload of this size. They begin at `offset`, and fit into a segment."""
+        volume = self._store(bundle_pb2.Content(payload=data))
+        if not volume.payloads or volume.payloads[-1].digest != digest:
+            volume.payloads.append(
+                bundle_pb2.PayloadPart(digest=digest, size_bytes=size_bytes, offset=offset)
+            )
+        volume.payloads[-1].length += len(data)
+
+    def put_run(self, run: event_pb2.Run) -> None:
+        """Adds a run of events."""
+        size = run.ByteSize()
+        self._make_room(size)
+        self._content.runs.append(run)
+        self._content_bytes += size
+        self._content_events += len(run.events)
+        self.events += len(run.events)
+
+    def put_value(self, chunk: sync_pb2.Chunk) -> None:
+        """Adds a blob."""
+        self._make_room(len(chunk.data))
+        self._content.values.append(chunk)
+        self._content_bytes += len(chunk.data)
+
+    def finish(self) -> list[Path]:
+        """Writes the volumes, numbered from 1, and returns their paths.
+
+        An export without events has one empty volume.
+        """
+        self._flush()
+        if not self._volumes:
+            self._begin_volume()
+        if len(self._volumes) > MAX_VOLUMES:
+            raise BundleRefused(
+                Reason.TOO_LARGE,
+                f"{len(self._volumes)} volumes are more than {MAX_VOLUMES}; choose a larger size",
+            )
+        return [self._finished(volume) for volume in self._volumes]
+
+    def discard(self) -> None:
+        """Removes the temporary files."""
+        for volume in self._volumes:
+            volume.body.unlink(missing_ok=True)
+
+    def _make_room(self, size: int) -> None:
+        if self._content_bytes and self._content_bytes + size > SEGMENT_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        if not (self._content.runs or self._content.values):
+            return
+        volume = self._store(self._content, self._content_events)
+        for run in self._content.runs:
+            _extend(volume.ranges, run)
+        self._content = bundle_pb2.Content()
+        self._content_bytes = self._content_events = 0
+
+    def _store(self, content: bundle_pb2.Content, events: int = 0) -> _Volume:
+        """Writes a segment. Returns its volume."""
+        plain = content.SerializeToString()
+        if len(plain) > MAX_CONTENT_BYTES:
+            raise BundleRefused(
+                Reason.TOO_LARGE, f"a run or value makes a segment of {len(plain)} bytes"
+            )
+        stored = self._compressor.compress(plain)
+        volume = self._volume_for(len(stored))
+        if self._recipient is not None:
+            place = (self._head.set_id, volume.number, len(volume.segments))
+            stored = encrypt(stored, self._recipient, *place)
+        with volume.body.open("ab") as body:
+            body.write(stored)
+        volume.size += len(stored)
+        volume.segments.append(
+            bundle_pb2.Segment(
+                size=len(stored),
+                sha256=hashlib.sha256(stored).digest(),
+                content_size=len(plain),
+                events=events,
+            )
+        )
+        return volume
+
+    def _volume_for(self, size: int) -> _Volume:
+        """The volume for a segment of `size` bytes: the last one, or a new one if it is full."""
+        last = self._volumes[-1] if self._volumes else None
+        room = self._volume_bytes
+        if last is None or len(last.segments) == MAX_SEGMENTS:
+            return self._begin_volume()
+        if (
+            room is not None
+            and last.segments
+            and last.size + size + ENCRYPTION_BYTES + _manifest_bytes(last) > room
+        ):
+            return self._begin_volume()
+        return last
+
+    def _begin_volume(self) -> _Volume:
+        number = len(self._volumes) + 1
+        body = self._directory / f"{self._head.set_id}-{number:05}.segments"
+        body.touch(exist_ok=False)
+        volume = _Volume(number, body)
+        self._volumes.append(volume)
+        return volume
+
+    def _finished(self, volume: _Volume) -> Path:
+        """Writes a volume with its manifest, durably, and removes its temporary file."""
+        manifest = bundle_pb2.Manifest()
+        manifest.CopyFrom(self._head)
+        manifest.volume = volume.number
+        manifest.volumes = len(self._volumes)
+        manifest.ranges.extend(volume.ranges.values())
+        manifest.segments.extend(volume.segments)
+        manifest.payloads.extend(volume.payloads)
+        if self._recipient is not None:
+            key_id = recipient_key_id(self._recipient.public_bytes_raw())
+            manifest.encryption.recipient_key_id = key_id
+        said = manifest.SerializeToString()
+        signed = bundle_pb2.SignedManifest(
+            manifest=said,
+            key_id=self._signer.key_id,
+            signature=self._signer.sign(signed_form(said)),
+        ).SerializeToString()
+        if len(signed) > MAX_MANIFEST_BYTES:
+            raise BundleRefused(
+                Reason.TOO_LARGE, f"the manifest of {len(volume.ranges)} streams is too large"
+            )
+        path = self._directory / f"{self._head.set_id}-{volume.number:05}.svxb"
+        with path.open("xb") as file, volume.body.open("rb") as body:
+            file.write(header(len(signed)))
+            file.write(signed)
+            shutil.copyfileobj(body, file, COPY_BYTES)
+            file.flush()
+            os.fsync(file.fileno())
+        volume.body.unlink()
+        return path
+
+
+def _manifest_bytes(volume: _Volume) -> int:
+    """Estimated size of a volume's manifest, in bytes, without `head`: about 150 per range, 100 per payload and 60 per
+    segment.
+    """
+    return 150 * len(volume.ranges) + 100 * len(volume.payloads) + 60 * len(volume.segments)
+
+
+def _extend(ranges: dict[StreamId, bundle_pb2.StreamRange], run: event_pb2.Run) -> None:
+    """Adds a run of events to the ranges of its volume."""
+    stream = stream_from_message(run.stream)
+    held = ranges.get(stream)
+    if held is None:
+        held = ranges[stream] = bundle_pb2.StreamRange(
+            stream=run.stream, first_sequence=run.first_sequence
+        )
+    elif run.first_sequence != held.last_sequence + 1:
+        raise ValueError(f"{stream} goes on at {run.first_sequence} after {held.last_sequence}")
+    held.last_sequence = run.seal.sequence
+    held.chain_hash = run.seal.chain_hash

@@ -1,0 +1,402 @@
+"""One node's agent: connects its storage, reporter, commands and link.
+
+It carries out the effects of the link. The protocol itself is in `link`, commands are in `commands`, reports in
+`reporter`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.clock import Clock, duration, timestamp
+from souverix.node.errors import CommandRefused, DiskRefuses, NumberingBegunAnew
+from souverix.node.host.inventory import Host
+from souverix.node.link import link
+from souverix.node.link.authentication import Authenticator
+from souverix.node.link.certificates import vouch_by
+from souverix.node.link.connection import DIAL_IN_CLEAR, Connection, Dialler
+from souverix.node.link.dialling import DialPlan
+from souverix.node.link.link_states import LinkState, Trigger
+from souverix.node.link.replay import Replay
+from souverix.node.logs import EventLog
+from souverix.node.settings import Settings
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.configuration import ConfigurationStore
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.ledger import Ledger
+from souverix.node.storage.statedir import Database
+from souverix.node.telemetry import BACKLOG, LINKED
+from souverix.node.updates.records import Update
+from souverix.node.updates.states import State
+from souverix.node.version import AGENT_VERSION, PROGRAM
+from souverix.node.work import payloads
+from souverix.node.work.actions import Workers
+from souverix.node.work.applier import Applier, Fetch
+from souverix.node.work.attestation import KEY_FILE, Attestations
+from souverix.node.work.collected_logs import CollectedLogs
+from souverix.node.work.commands import Commands
+from souverix.node.work.components import Components
+from souverix.node.work.decommissioning import OwnersPrograms
+from souverix.node.work.event_socket import serve_events
+from souverix.node.work.local_events import INFO, WARNING
+from souverix.node.work.reporter import Reporter
+from souverix.node.work.scripts import Scripts
+from souverix.payloads.download import download
+from souverix.telemetry.port import OFF, Telemetry
+from souverix.trust.agent_proofs import (
+    SIGNED_KINDS,
+    proof_attachments,
+    proof_message,
+    said_message,
+    voucher_message,
+)
+from souverix.trust.files import Credentials
+from souverix.v1 import node_pb2, reconnect_pb2
+
+T = TypeVar("T")
+
+RUN_BYTES = 8
+"""Random bytes in the id of one run of the agent, so that no two runs of a node have the same id."""
+
+
+class Agent:
+    """One node's agent on an open state directory."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        database: Database,
+        config_directory: Path,
+        host: Host,
+        clock: Clock,
+        chance: Callable[[], float],
+        describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
+        dialler: Dialler = DIAL_IN_CLEAR,
+        telemetry: Telemetry = OFF,
+        credentials: Callable[[], Credentials] | None = None,
+        fetch_payload: Fetch | None = None,
+        encryption_key: Callable[[], reconnect_pb2.EncryptionKey | None] = lambda: None,
+        refused: Callable[[], None] = lambda: None,
+        restart: Callable[[], None] | None = None,
+        linked: Callable[[str], None] = lambda address: None,
+    ) -> None:
+        """`credentials` returns the node's certificate and roots. Without them, the agent believes whoever answers.
+
+        `fetch_payload` is needed with TLS; by default, payloads are fetched without. `encryption_key` returns the
+        node's public key for secret values; None if it has none. `refused` is called if a controller does not accept
+        the node's identity. `restart` stops this agent, and starts it again; None if that is not possible. `linked` is
+        called with the address at which the controller has welcomed the node.
+        """
+        node = settings.node
+        self._credentials = credentials
+        self._encryption_key = encryption_key
+        self._begin_again = restart
+        self._linked = linked
+        self._settings = settings
+        self._clock = clock
+        self._log = EventLog(node)
+        self._spec = node_pb2.NodeSpec(hardware=host.hardware())
+        self._spec.MergeFrom(settings.spec)
+        self._run = secrets.token_hex(RUN_BYTES)
+        # These three belong to one stream.
+        self._authenticator: Authenticator | None = None
+        self._welcome = nodelink_pb2.Welcome()
+        self._frames_signed = 0
+        self._replay: Replay | None = None
+        self._identity = Identity(database, node)
+        self._backlog = Backlog(database, self._identity)
+        self._ledger = Ledger(database, node)
+        plan = DialPlan(settings.controllers, chance)
+        self._link = link.Link(plan, self._identity.fence, settings.heartbeat_s)
+        self._connection = Connection(
+            self._link,
+            self._apply,
+            self._fetch,
+            self._signed,
+            self._opened,
+            clock,
+            dialler,
+            refused,
+        )
+        configuration = ConfigurationStore(config_directory, database, node)
+        state_dir = config_directory.parent
+        self._components = Components(state_dir, settings.components, settings.component_type)
+        logs = CollectedLogs(settings.logs, state_dir)
+        self._reporter = Reporter(
+            host,
+            self._identity,
+            self._backlog,
+            configuration,
+            software_version=settings.software_version,
+            clock=clock,
+            chance=chance,
+            made=self._connection.something_to_send,
+            components=self._components,
+            max_report_age_s=settings.max_report_age_s,
+            describe=describe,
+            collected_logs=logs.kept,
+        )
+        self._attestations = Attestations(
+            state_dir / KEY_FILE,
+            host,
+            self._identity,
+            configuration,
+            self._components,
+            clock,
+            self._run,
+            settings.measured_files,
+            ready=self._attested,
+        )
+        fetch_payload = fetch_payload or partial(
+            payloads.fetch, source=partial(download, settings.controllers, lambda: None)
+        )
+        self._applier = Applier(self._reporter, self._components, fetch_payload)
+        programs = OwnersPrograms(settings.decommissioning, state_dir, node)
+        scripts = Scripts(settings.scripts, state_dir)
+        workers = Workers(self._applier, programs, scripts, logs, self._restart)
+        self._commands = Commands(self._ledger, workers, self._result_ready, telemetry)
+        telemetry.gauge(BACKLOG, lambda: [(self._backlog.waiting,)])
+        telemetry.gauge(LINKED, lambda: [(int(self._link.state is LinkState.LINKED),)])
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run the agent until `stop` is set. Starts without a controller, too. Raises StateUnavailable."""
+        self._commands.recover()
+        fence = self._identity.fence
+        self._log.info(
+            "agent_started",
+            version=AGENT_VERSION,
+            source=self._identity.source,
+            domain=self._identity.domain,
+            fence=fence and link.fence_text(fence),
+            backlog=self._backlog.waiting,
+        )
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._connection.run(stop))
+            tasks.create_task(self._commands.run(stop))
+            tasks.create_task(self._applier.run(stop))
+            tasks.create_task(self._components.run(stop, self._report_change, self._tell_update))
+            tasks.create_task(self._attestations.run(stop))
+            tasks.create_task(self._reporter.run(stop, self._settings.report_interval_s))
+            if self._settings.event_socket:
+                path, events = self._settings.event_socket, self._reporter.events
+                tasks.create_task(serve_events(path, events, stop))
+        self._log.info("agent_stopped", backlog=self._backlog.waiting)
+
+    def report(self) -> None:
+        """Look at the node's state now, and report it if it has changed. Raises StateUnavailable."""
+        self._reporter.report_actual_state()
+
+    def _restart(self) -> None:
+        if self._begin_again is None:
+            raise CommandRefused("this agent is a part of another program, and cannot restart")
+        # From now on, no result is sent. So the restarted agent sends that of the restart.
+        self._link.stop(self._clock.monotonic_s())
+        self._begin_again()
+
+    def _report_change(self) -> None:
+        self._unless_refused(self.report)
+
+    def _tell_update(self, component: str, update: Update) -> None:
+        is_good = update.state is State.SUCCEEDED
+        values = {
+            "component": component,
+            "version": update.target.version,
+            "previous_version": update.previous.version,
+            "state": update.state,
+        }
+        self._reporter.events.decided(
+            "component_updated", update.reason, values, INFO if is_good else WARNING
+        )
+
+    def _apply(self, effect: link.Effect) -> None:
+        match effect:
+            case link.FrameAccepted():
+                self._take(effect.frame, effect.delay_s)
+            case link.KeepFence():
+                self._identity.keep_fence(effect.fence)
+                self._link.fence_kept(effect.fence)
+                self._log.info("fence_met", fence=link.fence_text(effect.fence))
+            case link.LinkLeft():
+                self._replay = None
+                is_refused = effect.trigger in (Trigger.STALE_FENCE, Trigger.NOT_AUTHENTIC)
+                if is_refused:
+                    self._unless_refused(self._identity.count_refused_frame)
+                if effect.stood:
+                    self._reporter.events.absence_began(effect.detail)
+                tell = self._log.warning if effect.stood or is_refused else self._log.info
+                tell(
+                    "link_left" if effect.stood else "dial_failed",
+                    controller=effect.address,
+                    cause=effect.trigger.value,
+                    detail=effect.detail,
+                )
+            case link.Dial():
+                self._welcome, self._frames_signed = nodelink_pb2.Welcome(), 0
+                if self._credentials is not None:
+                    self._authenticator = Authenticator(self._credentials())
+                self._log.info("dialling", controller=effect.address)
+
+    def _take(self, frame: nodelink_pb2.ConnectResponse, delay_s: float) -> None:
+        """Does what a frame of the controller says."""
+        match frame.WhichOneof("kind"):
+            case "welcome":
+                self._welcomed(frame.welcome)
+            case "custody_offer":
+                self._replay = Replay.for_custody(self._backlog, self._identity)
+                self._log.info("custody_offered", waiting=self._backlog.waiting)
+            case "replay_turn":
+                token = self._welcome.session_token
+                self._replay = Replay(self._backlog, self._identity, token, frame.replay_turn)
+                self._log.info("replay_begins", waiting=self._backlog.waiting)
+            case "lock_released":
+                self._replay = None
+                self._log.info("lock_released", backlog=self._backlog.waiting)
+                self._reporter.controller_is_back()
+                self._announce_results()
+            case "isolated":
+                self._replay = None
+                isolated = frame.isolated
+                self._log.error("isolated", reason=isolated.reason, cause=isolated.message)
+                self._announce_results()
+            case "report_ack":
+                self._unless_refused(lambda: self._backlog.acknowledge(frame.report_ack.sequence))
+            case "command":
+                self._unless_refused(lambda: self._commands.receive(frame.command, delay_s))
+            case "desired_state":
+                self._applier.receive(frame.desired_state)
+            case "cancel":
+                self._unless_refused(lambda: self._commands.cancel(frame.cancel.command_id))
+            case "result_ack":
+                self._unless_refused(lambda: self._ledger.acknowledge(frame.result_ack.command_id))
+            case "attestation_challenge":
+                nonce = frame.attestation_challenge.nonce
+                self._attestations.challenged(frame.fence.controller, nonce)
+
+    def _fetch(self, send: link.Send) -> nodelink_pb2.ConnectRequest | None:
+        match send:
+            case link.SendHello():
+                return _frame(hello=self._hello())
+            case link.SendProof():
+                return _frame(proof=self._proof(send))
+            case link.SendReplayChunk():
+                return _frame(replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes))
+            case link.SendHeartbeat():
+                heartbeat = nodelink_pb2.AgentHeartbeat(
+                    ping_ms=send.ping_ms,
+                    rtt=None if send.rtt_s is None else duration(send.rtt_s),
+                    backlog_reports=self._backlog.waiting,
+                    nonce=send.nonce,
+                )
+                return _frame(heartbeat=heartbeat)
+            case link.SendResult():
+                return _frame(result=self._ledger.result(send.command_id))
+            case link.SendAttestation():
+                return _frame(attestation=self._attestations.statement(send.nonce))
+            case link.SendReport():
+                report = self._unless_refused(lambda: self._backlog.next_after(send.after))
+                return _frame(report=report)
+            case link.SendChunk():
+                data = self._backlog.chunk(send.digest)
+                if data is None:
+                    self._log.error("chunk_missing", digest=send.digest)
+                    return None
+                return _frame(chunk=nodelink_pb2.ValueChunk(digest=send.digest, data=data))
+            case link.SendGoodbye():
+                return _frame(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
+
+    def _opened(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
+        return frame if self._authenticator is None else self._authenticator.opened(frame)
+
+    def _signed(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
+        """The frame as it is sent: signed if it changes state and the link passes through a relay."""
+        if not self._welcome.signed or frame.WhichOneof("kind") not in SIGNED_KINDS:
+            return frame
+        raw = frame.SerializeToString(deterministic=True)
+        number = self._frames_signed = self._frames_signed + 1
+        signature = self._identity.sign(said_message(self._welcome.session_token, number, raw))
+        signed = nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
+        return nodelink_pb2.ConnectRequest(signed=signed)
+
+    def _unless_refused(self, work: Callable[[], T]) -> T | None:
+        """Returns the result of `work`; None if the disk refuses. The controller or the agent then tries again."""
+        try:
+            return work()
+        except DiskRefuses as error:
+            self._log.error("disk_refuses", cause=error)
+            return None
+
+    def _proof(self, send: link.SendProof) -> nodelink_pb2.AgentProof:
+        identity = self._identity
+        words = (send.controller, self._settings.node, identity.source, self._run)
+        voucher = voucher_message(*words, identity.public_key, send.nonce)
+        message = proof_message(*words, send.nonce)
+        proof = nodelink_pb2.AgentProof(encryption_key=self._encryption_key())
+        if self._credentials is not None:
+            proof.voucher.CopyFrom(vouch_by(self._credentials(), voucher))
+            message += proof_attachments(proof)
+        proof.signature = identity.sign(message)
+        return proof
+
+    def _hello(self) -> nodelink_pb2.AgentHello:
+        hello = nodelink_pb2.AgentHello(
+            node=self._settings.node,
+            agent_version=AGENT_VERSION,
+            source=self._identity.source,
+            spec=self._spec,
+            backlog_reports=self._backlog.waiting,
+            oldest_report=self._backlog.oldest,
+            clock=timestamp(self._clock.wall_us()),
+            public_key=self._identity.public_key,
+            run=self._run,
+            has_desired_state=self._applier.has_desired_state,
+            highest_fence=self._identity.fence,
+        )
+        if self._authenticator is not None:
+            self._authenticator.complete(hello)
+        return hello
+
+    def _welcomed(self, welcome: nodelink_pb2.Welcome) -> None:
+        self._welcome = welcome
+        durable = welcome.reports_acknowledged
+        if not self._backlog.acknowledged <= durable <= self._backlog.numbered:
+            held = f"{self._backlog.acknowledged} to {self._backlog.numbered}"
+            self._backlog.begin_anew()
+            self._reporter.look_now()
+            self._log.error("numbering_began_anew", controller_has=durable, expected=held)
+            raise NumberingBegunAnew(
+                f"the controller has {durable} reports, we expected {held}: one of us was restored"
+            )
+        self._backlog.acknowledge(durable)
+        self._identity.keep_domain(welcome.domain)
+        self._identity.keep_linked_program(PROGRAM)
+        self._linked(self._link.address)
+        results, backlog = self._announce_results(), self._backlog.waiting
+        self._log.info("linked", domain=welcome.domain, backlog=backlog, results=results)
+        if not welcome.locked:
+            self._reporter.controller_is_back()
+
+    def _announce_results(self) -> int:
+        """Queues all results that the controller has not acknowledged. Returns their number."""
+        unacknowledged = self._ledger.unacknowledged()
+        for command_id in unacknowledged:
+            self._link.result_ready(command_id)
+        return len(unacknowledged)
+
+    def _attested(self, nonce: bytes) -> None:
+        self._link.attested(nonce)
+        self._connection.something_to_send()
+
+    def _result_ready(self, command_id: str) -> None:
+        self._link.result_ready(command_id)
+        self._connection.something_to_send()
+
+
+def _frame(**content: Any) -> nodelink_pb2.ConnectRequest | None:
+    """A frame of one kind; None if its content is None."""
+    return None if None in content.values() else nodelink_pb2.ConnectRequest(**content)

@@ -1,0 +1,1 @@
+"""What an agent reads of its host, and how it erases it."""

@@ -1,0 +1,1 @@
+"""The agent's link to its controller: enrollment, dialling, authentication and replay."""

@@ -1,0 +1,102 @@
+"""Decides which frames of a stream come from the node's controller. Only those are obeyed.
+
+TLS does not decide this: the other end of the stream may be any relay of the domain, also a revoked one.
+"""
+
+from __future__ import annotations
+
+import hmac
+from datetime import UTC, datetime
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from google.protobuf.message import DecodeError
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.errors import NotAuthentic
+from souverix.trust.certificates import MAX_CHAIN, Chain, parse_der, path_of, verify_chain
+from souverix.trust.controller_proofs import FrameTags, challenge_message
+from souverix.trust.errors import CertificateRefused
+from souverix.trust.files import Credentials
+from souverix.trust.identity import Kind
+from souverix.trust.keys import is_signed_by_bearer
+
+Response = nodelink_pb2.ConnectResponse
+
+
+class Authenticator:
+    """Opens the frames of one stream, in order. `credentials` are the node's; they tell its domain and its roots."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        self._credentials = credentials
+        self._own_key = X25519PrivateKey.generate()
+        self._hello: bytes | None = None
+        self._tags: FrameTags | None = None
+
+    def complete(self, hello: nodelink_pb2.AgentHello) -> None:
+        """Adds this stream's exchange key to the hello. The controller must sign exactly this hello."""
+        hello.exchange_key = self._own_key.public_key().public_bytes_raw()
+        self._hello = hello.SerializeToString(deterministic=True)
+
+    def opened(self, frame: Response) -> Response:
+        """Returns what a frame may tell the node. Raises NotAuthentic; the stream must then be left."""
+        match frame.WhichOneof("kind"):
+            case "sealed":
+                return self._content_of(frame.sealed)
+            # What a relay may say itself. Everything else in such a frame is dropped.
+            case "heartbeat_ack":
+                return Response(heartbeat_ack={"ping_ms": frame.heartbeat_ack.ping_ms})
+            case "goodbye":
+                return Response(goodbye=frame.goodbye)
+            case "custody_offer":
+                return Response(custody_offer={})
+            case kind:
+                raise NotAuthentic(f"a frame of kind {kind or 'unknown'} has no seal")
+
+    def _content_of(self, sealed: nodelink_pb2.SealedFrame) -> Response:
+        if self._tags is None:
+            return self._challenge_in(sealed)
+        if not hmac.compare_digest(sealed.seal, self._tags.next_tag(sealed.frame)):
+            raise NotAuthentic("a frame is not the next that the controller sent on this stream")
+        return _parsed(sealed.frame)
+
+    def _challenge_in(self, sealed: nodelink_pb2.SealedFrame) -> Response:
+        chain = self._controller_in(sealed)
+        message = challenge_message(sealed.frame)
+        if not is_signed_by_bearer(chain.leaf.public_key(), message, sealed.seal):
+            raise NotAuthentic(f"the challenge is not signed by {chain.identity.principal}")
+        frame = _parsed(sealed.frame)
+        if frame.challenge.hello.SerializeToString(deterministic=True) != self._hello:
+            raise NotAuthentic("the controller has answered another hello than ours")
+        if frame.fence.controller != chain.identity.name:
+            raise NotAuthentic(f"{chain.identity.principal} shows the fence of another controller")
+        try:
+            self._tags = FrameTags(self._own_key, frame.challenge.exchange_key, sealed.frame)
+        except ValueError as error:
+            raise NotAuthentic("the challenge has no X25519 key") from error
+        return frame
+
+    def _controller_in(self, sealed: nodelink_pb2.SealedFrame) -> Chain:
+        """Returns the verified chain of the frame, if it is that of the controller of the node's domain."""
+        own = self._credentials
+        try:
+            shown = [parse_der(each) for each in sealed.certificates[: MAX_CHAIN + 1]]
+            # A certificate that was issued shows that its time has come, if our clock is behind.
+            now = max([datetime.now(UTC), *(each.not_valid_before_utc for each in shown)])
+            chain = verify_chain(shown, own.roots, now)
+        except CertificateRefused as error:
+            raise NotAuthentic(f"the certificate of the challenge: {error}") from error
+        # The path, not the domain's name: any authority can name a domain below it like ours.
+        path = path_of(own.authorities)
+        if chain.identity.kind is not Kind.CONTROLLER or chain.path != path:
+            raise NotAuthentic(
+                f"the challenge is of {chain.identity.principal} of {' > '.join(chain.path)}, not of the controller "
+                f"of {' > '.join(path)}"
+            )
+        return chain
+
+
+def _parsed(raw: bytes) -> Response:
+    try:
+        return Response.FromString(raw)
+    except DecodeError as error:
+        raise NotAuthentic("a sealed frame is none") from error

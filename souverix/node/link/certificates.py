@@ -1,0 +1,171 @@
+"""The certificate of an agent or a relay: its files, TLS settings for each peer, and signatures with its key.
+
+A relay also checks its agents' certificates here. This module never closes a stream. It reports when the other side has
+accepted a renewed certificate, so that the new connection is known to work before the old one is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+import grpc
+import grpc.aio
+from cryptography import x509
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.errors import SettingsInvalid
+from souverix.node.logs import EventLog
+from souverix.trust.agent_proofs import encryption_key_message
+from souverix.trust.certificates import parse_pem, to_der, to_pem, verify_chain
+from souverix.trust.channels import ClientTls, ListenerTls, Options, open_channel
+from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
+from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
+from souverix.trust.identity import Identity, Kind, nodes_name_of
+from souverix.trust.keys import TlsKey, sign_as_bearer
+from souverix.trust.keys import to_pem as key_to_pem
+from souverix.v1 import reconnect_pb2
+
+LOOK_S = 5.0
+"""How often the files are checked, in seconds: a renewed certificate is in use within this time."""
+
+PROOF_TIMEOUT_S = 10.0
+"""Time limit for the other side to accept a renewed certificate."""
+
+_LEAF, _ABOVE = "x509_pem_cert", "x509_pem_cert_chain"
+"""gRPC's names for the certificates that a client presented, in PEM: its leaf, and the chain above it."""
+
+_PROOF = "/grpc.health.v1.Health/Check"
+"""Called to learn whether a certificate is accepted. The answer itself does not matter."""
+
+_NOT_TAKEN = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.UNAUTHENTICATED,
+    grpc.StatusCode.PERMISSION_DENIED,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+)
+
+
+class AgentCertificate:
+    """The certificate of a node or relay, read from its files. Raises SettingsInvalid if they cannot be used."""
+
+    def __init__(self, files: TrustFiles, log: EventLog) -> None:
+        self.files = files
+        self._log = log
+        try:
+            self._held = ReloadedCredentials(files)
+            self.identity: Identity = self._held.current.identity
+        except (FilesUnusable, CertificateRefused) as error:
+            raise SettingsInvalid(f"tls: {error}") from error
+
+    def current(self) -> Credentials:
+        """The credentials in use. Reads replaced files; files that cannot be used are logged and ignored."""
+        try:
+            if self._held.reload():
+                until = self._held.current.leaf.not_valid_after_utc.isoformat()
+                self._log.info("certificate_renewed", valid_until=until)
+        except TrustError as error:
+            self._log.error("certificate_unreadable", cause=error)
+        return self._held.current
+
+    def to_nodes_service(self) -> ClientTls:
+        """For an agent: TLS settings to dial the controller of its domain, or a relay."""
+        credentials = self.current()
+        return ClientTls.of(credentials, nodes_name_of(credentials.controller_name()))
+
+    def to_controller(self) -> ClientTls:
+        """For a relay: TLS settings to dial the controller of its domain."""
+        credentials = self.current()
+        return ClientTls.of(credentials, credentials.controller_name())
+
+    def listener(self) -> grpc.ServerCredentials:
+        """For a relay: TLS settings of the listener for its agents."""
+        return ListenerTls(self._held).credentials()
+
+    async def renewed(self, used: ClientTls, address: str, options: Options) -> None:
+        """Returns once there is a certificate other than `used`, and the server at `address` has accepted it."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            credentials = self.current()
+            if credentials.chain_pem == used.chain_pem:
+                continue
+            fresh = ClientTls.of(credentials, used.server_name)
+            if await _is_taken(fresh, address, options):
+                return
+            self._log.warning("certificate_not_taken", controller=address)
+
+    def confirmed(self, public_key: bytes) -> reconnect_pb2.EncryptionKey:
+        """A key for secret values, confirmed by the current certificate for everybody who trusts its root."""
+        held = self.current()
+        message = encryption_key_message(self.identity.name, public_key)
+        return reconnect_pb2.EncryptionKey(
+            public_key=public_key,
+            certificates=[to_der(each) for each in held.certificates if each not in held.roots],
+            signature=sign_as_bearer(held.key, message),
+        )
+
+    def replace(self, key: TlsKey, certificates: Sequence[x509.Certificate]) -> None:
+        """Replaces key and chain in the file, both or neither. Raises FilesUnusable."""
+        pem = key_to_pem(key) + to_pem(certificates)
+        write_file(self.files.certificate, pem, private=True)
+        self.current()
+
+    @property
+    def is_replaceable(self) -> bool:
+        """Whether key and chain are in one file, so that they can be replaced together."""
+        return self.files.certificate == self.files.key
+
+    def judge_agent(self, context: Any, node: str = "") -> str:
+        """For a relay: the reason why the calling agent is not that of `node` in this domain; empty if it is.
+
+        Without `node`, it may be that of any node in this domain.
+        """
+        shown = context.auth_context()
+        leaf, above = shown.get(_LEAF), shown.get(_ABOVE, [b""])
+        if not leaf:
+            return "no certificate was shown"
+        own = self._held.current
+        try:
+            certificates = dict.fromkeys(parse_pem(leaf[0] + above[0]))
+            chain = verify_chain(tuple(certificates), own.roots, datetime.now(UTC))
+            # Compare the path, not the authority. While the domain's authority is replaced, leaves of both are
+            # presented. The controller decides which of them are valid: it gets the certificate that vouches for the
+            # agent's key.
+            if chain.path != own.path:
+                return f"{chain.identity} was issued by way of {' > '.join(chain.path)}, not {' > '.join(own.path)}"
+        except CertificateRefused as error:
+            return str(error)
+        named = chain.identity
+        if named.kind is Kind.RELAY or (named.kind, named.name) == (Kind.NODE, node or named.name):
+            return ""
+        return f"the certificate is of {named.principal}, not of {node or 'a node'}"
+
+
+def vouch_by(credentials: Credentials, message: bytes) -> nodelink_pb2.KeyBinding:
+    """Signs a message with the key of a certificate."""
+    return nodelink_pb2.KeyBinding(
+        certificate=to_der(credentials.leaf), signature=sign_as_bearer(credentials.key, message)
+    )
+
+
+def certificate_of(files: TrustFiles, name: str, kinds: Sequence[Kind]) -> AgentCertificate:
+    """The certificate of a node or relay. Raises SettingsInvalid if it belongs to another name or kind."""
+    certificate = AgentCertificate(files, EventLog(name))
+    identity = certificate.identity
+    if identity.name != name or identity.kind not in kinds:
+        raise SettingsInvalid(
+            f"tls: the certificate is of {identity}, and this is {' or '.join(kinds)} {name}"
+        )
+    return certificate
+
+
+async def _is_taken(tls: ClientTls, address: str, options: Options) -> bool:
+    async with open_channel(address, options, tls) as channel:
+        ask: Any = channel.unary_unary(_PROOF)
+        try:
+            await ask(b"", timeout=PROOF_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            return error.code() not in _NOT_TAKEN
+        return True

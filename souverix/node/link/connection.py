@@ -1,0 +1,253 @@
+"""Drives one node's link over gRPC: channel, stream and tasks.
+
+The link decides what to do, and the agent does it. There is one stream at a time: the old one is cancelled
+before the next is dialled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import grpc
+import grpc.aio
+
+from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
+from souverix.node.clock import Clock, first_set
+from souverix.node.errors import NotAuthentic, NumberingBegunAnew, ReplayRefused, StateUnavailable
+from souverix.node.link.certificates import AgentCertificate
+from souverix.node.link.link import CLOSING_TIMEOUT_S, Dial, Effect, Link, Send, SendGoodbye
+from souverix.node.link.link_states import LinkState, Trigger
+from souverix.trust.channels import open_channel
+
+MAX_MESSAGE_BYTES = 1024 * 1024
+"""Largest frame in either direction: a chunk of 256 KiB or a configuration of 256 KiB fits easily."""
+
+
+def channel_options(max_message_bytes: int) -> tuple[tuple[str, int], ...]:
+    """The options of all channels of agents and relays."""
+    return (
+        ("grpc.max_receive_message_length", max_message_bytes),
+        ("grpc.max_send_message_length", max_message_bytes),
+        # Each dial makes a new connection: the link does the back-off, not gRPC.
+        ("grpc.use_local_subchannel_pool", 1),
+        ("grpc.enable_retries", 0),
+        ("grpc.enable_http_proxy", 0),
+    )
+
+
+CHANNEL_OPTIONS = (
+    *channel_options(MAX_MESSAGE_BYTES),
+    # An agent receives little, so gRPC need not measure how much the path carries. Its pings would cost a tenth of the
+    # bytes of an idle link.
+    ("grpc.http2.bdp_probe", 0),
+)
+
+
+class Call(Protocol):
+    """A stream to a controller, with the interface of gRPC's client."""
+
+    async def read(self) -> Any:
+        """The next frame, or grpc.aio.EOF. Raises grpc.aio.AioRpcError if the stream broke."""
+        ...
+
+    async def write(self, request: nodelink_pb2.ConnectRequest) -> None:
+        """Send a frame. Raises grpc.aio.AioRpcError or asyncio.InvalidStateError if the stream has ended."""
+        ...
+
+    async def done_writing(self) -> None:
+        """Close our side of the stream."""
+        ...
+
+    def cancel(self) -> Any:
+        """Cancel the stream."""
+        ...
+
+
+Dialler = Callable[[str], AbstractAsyncContextManager[Call]]
+"""Opens a stream to an address."""
+
+
+def new_dialler(certificate: AgentCertificate | None) -> Dialler:
+    """Opens each stream on its own connection, by mutual TLS; without a certificate in clear, on this machine only.
+
+    A stream is cancelled once a renewed certificate has been accepted on another connection.
+    """
+
+    @asynccontextmanager
+    async def dial(address: str) -> AsyncIterator[Call]:
+        tls = certificate.to_nodes_service() if certificate else None
+        async with open_channel(address, CHANNEL_OPTIONS, tls) as channel:
+            call: Call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
+
+            async def change_over() -> None:
+                if certificate and tls:
+                    await certificate.renewed(tls, address, CHANNEL_OPTIONS)
+                    call.cancel()
+
+            changing = asyncio.create_task(change_over())
+            try:
+                yield call
+            finally:
+                changing.cancel()
+                await asyncio.gather(changing, return_exceptions=True)
+
+    return dial
+
+
+DIAL_IN_CLEAR = new_dialler(None)
+
+
+@dataclass(eq=False)
+class Connection:
+    """One node's connection to its controller, kept open until it is told to stop.
+
+    `apply` carries out an effect of the link; it raises StateUnavailable, NumberingBegunAnew, ReplayRefused. `fetch`
+    returns the frame for a permission, or None if there is nothing to send; it raises StateUnavailable. `signed` signs
+    a frame if the link requires it. `opened` returns what an incoming frame may tell the node; it raises NotAuthentic.
+    `refused` is called if the controller does not accept the node's identity.
+    """
+
+    link: Link
+    apply: Callable[[Effect], None]
+    fetch: Callable[[Send], nodelink_pb2.ConnectRequest | None]
+    signed: Callable[[nodelink_pb2.ConnectRequest], nodelink_pb2.ConnectRequest]
+    opened: Callable[[nodelink_pb2.ConnectResponse], nodelink_pb2.ConnectResponse]
+    clock: Clock
+    dial: Dialler
+    refused: Callable[[], None] = lambda: None
+
+    def __post_init__(self) -> None:
+        self._now_s = self.clock.monotonic_s
+        self._to_send = asyncio.Event()
+        self._moved = asyncio.Event()
+
+    def something_to_send(self) -> None:
+        """Wake the writer: a report or a result is ready."""
+        self._to_send.set()
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Dial again and again until `stop` is set; then say goodbye."""
+        stopper = asyncio.create_task(self._stop_when(stop))
+        try:
+            while self.link.state is not LinkState.STOPPED:
+                for effect in self.link.tick(self._now_s()):
+                    self.apply(effect)
+                    if isinstance(effect, Dial):
+                        await self._stream(effect.address)
+                await self._until_moved()
+        finally:
+            stopper.cancel()
+
+    async def _stop_when(self, stop: asyncio.Event) -> None:
+        await stop.wait()
+        self.link.stop(self._now_s())
+        self._to_send.set()
+        self._moved.set()
+
+    async def _stream(self, address: str) -> None:
+        async with self.dial(address) as call:
+            reader = asyncio.create_task(self._read(call))
+            writer = asyncio.create_task(self._write(call))
+            watcher = asyncio.create_task(self._watch())
+            try:
+                await asyncio.wait({reader, watcher}, return_when=asyncio.FIRST_COMPLETED)
+                if self.link.state is LinkState.STOPPED:
+                    await asyncio.wait({reader}, timeout=CLOSING_TIMEOUT_S)
+            finally:
+                call.cancel()
+                for task in (reader, writer, watcher):
+                    task.cancel()
+                ends = await asyncio.gather(reader, writer, watcher, return_exceptions=True)
+        for end in ends:
+            if isinstance(end, Exception):
+                raise end
+
+    async def _read(self, call: Call) -> None:
+        """Hand frames to the link until the stream ends or the link leaves it."""
+        detail = "the controller closed the stream"
+        try:
+            while (frame := await call.read()) is not grpc.aio.EOF:
+                if frame.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY:
+                    self.refused()
+                self._carry_out(self.link.receive(self.opened(frame), self._now_s()))
+                self._to_send.set()
+                self._moved.set()
+                if self.link.state is LinkState.DISCONNECTED:
+                    return
+        except NotAuthentic as error:
+            self._leave(Trigger.NOT_AUTHENTIC, str(error))
+        except grpc.aio.AioRpcError as error:
+            detail = f"{error.code().name} {error.details()}"
+            if error.code() is grpc.StatusCode.UNAUTHENTICATED:
+                self.refused()
+        self._leave(Trigger.STREAM_ENDED, detail)
+
+    async def _write(self, call: Call) -> None:
+        """Send what the link permits until it leaves the stream. `_read` reports how the stream ended."""
+        try:
+            while self.link.state not in (LinkState.DISCONNECTED, LinkState.STOPPED):
+                self._to_send.clear()
+                frame = self._next_frame()
+                if frame is None:
+                    await self._until(self._to_send, self.link.heartbeat_due_s())
+                    continue
+                await call.write(self.signed(frame))
+                if frame.HasField("goodbye"):
+                    self.link.sent(SendGoodbye(), self._now_s())
+                    await call.done_writing()
+                    self._moved.set()
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            return
+
+    async def _watch(self) -> None:
+        """Call the link's `tick`, so that it notices silence. Returns when the link has left the stream."""
+        while self.link.state not in (LinkState.DISCONNECTED, LinkState.STOPPED):
+            self._carry_out(self.link.tick(self._now_s()))
+            await self._until_moved()
+
+    def _next_frame(self) -> nodelink_pb2.ConnectRequest | None:
+        """The most urgent frame, or None. It is noted as sent before it leaves, because the answer may come at once."""
+        now_s = self._now_s()
+        try:
+            for send in self.link.willing(now_s):
+                frame = self.fetch(send)
+                if frame is None:
+                    self.link.drop(send)
+                    continue
+                if not isinstance(send, SendGoodbye):
+                    chunk = frame.replay_chunk
+                    last = frame.report.sequence or chunk.first_sequence + len(chunk.reports) - 1
+                    is_end = bool(chunk.signature)
+                    self.link.sent(send, now_s, last, frame.ByteSize(), is_end=is_end)
+                return frame
+        except StateUnavailable as error:
+            self._leave(Trigger.OWN_FAILURE, str(error))
+        return None
+
+    def _carry_out(self, effects: list[Effect]) -> None:
+        try:
+            for effect in effects:
+                self.apply(effect)
+        except StateUnavailable as error:
+            self._leave(Trigger.OWN_FAILURE, str(error))
+        except (NumberingBegunAnew, ReplayRefused) as error:
+            self._leave(Trigger.PROTOCOL_BROKEN, str(error))
+
+    def _leave(self, trigger: Trigger, detail: str) -> None:
+        for effect in self.link.leave(trigger, detail, self._now_s()):
+            self.apply(effect)
+        self._moved.set()
+
+    async def _until_moved(self) -> None:
+        """Wait until the link may have something to do: at its deadline, or when its state may have changed."""
+        self._moved.clear()
+        if self.link.state is not LinkState.STOPPED:
+            await self._until(self._moved, self.link.deadline_s())
+
+    async def _until(self, event: asyncio.Event, deadline_s: float) -> None:
+        left_s = max(deadline_s - self._now_s(), 0.0)
+        await first_set(event, timeout_s=None if left_s == float("inf") else left_s)

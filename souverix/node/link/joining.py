@@ -1,0 +1,380 @@
+"""How a machine without a valid certificate gets one from an enrollment listener: by a token, or by its old one.
+
+It must never send a token to a server that has not proved to be the controller of the token's domain, under a root that
+the installer named. The key is made on this machine and stays here. It is kept while the machine waits for approval, so
+that the program can be stopped and started again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+import grpc
+import grpc.aio
+from cryptography import x509
+from google.protobuf.message import Message
+from google.rpc import error_details_pb2, status_pb2
+
+from souverix.agent.v1 import join_pb2, join_pb2_grpc
+from souverix.node.errors import JoiningRefused, JoiningUnavailable, SettingsInvalid
+from souverix.node.link.connection import channel_options
+from souverix.trust import files
+from souverix.trust.authority import new_request
+from souverix.trust.certificates import (
+    dns_names_of,
+    fingerprint,
+    parse_der,
+    to_der,
+    to_pem,
+    verify_chain,
+)
+from souverix.trust.channels import ClientTls, open_channel, served_certificate
+from souverix.trust.errors import TrustError
+from souverix.trust.identity import Kind, dns_name_of
+from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, new_tls_key, public_key_hash, read_tls_key
+from souverix.trust.keys import to_pem as key_to_pem
+from souverix.trust.renewal import sign
+
+KEY_FILE = "enrolling-key.pem"
+"""The key of a machine whose certificate is not issued yet."""
+
+RETRY_S = 2.0
+"""Pause, in seconds, between two rounds through the addresses if none answers."""
+
+CALL_TIMEOUT_S = 20.0
+"""Time limit for one call: a commit at the controller, over a slow link."""
+
+OPTIONS = channel_options(256 * 1024)
+
+DETAILS = "grpc-status-details-bin"
+"""Metadata in which a server gives the reason of a refusal."""
+
+_LATER = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.RESOURCE_EXHAUSTED,
+)
+"""Status codes after which a retry, or another address, may help."""
+
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Pinned:
+    """The roots that the installer trusts: the certificates themselves, or the fingerprint of one."""
+
+    roots: tuple[x509.Certificate, ...] = ()
+    fingerprint: str = ""
+
+    def of(self, told: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
+        """The trusted roots among those that the server sent. Raises JoiningRefused."""
+        if self.roots:
+            return self.roots
+        found = tuple(root for root in told if fingerprint(root) == self.fingerprint)
+        if not found:
+            shown = ", ".join(fingerprint(root) for root in told) or "none"
+            raise JoiningRefused(
+                f"no root there has the fingerprint {self.fingerprint} (they are: {shown}); this is another "
+                "federation, or somebody in between. Nothing was sent; ask whoever made the token"
+            )
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class Believed:
+    """A controller that has proved its identity."""
+
+    tls: ClientTls
+    roots: tuple[x509.Certificate, ...]
+    #: The domains from the root's down to the controller's.
+    path: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """Somebody must first approve this machine."""
+
+    retry_after_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Issued:
+    """A certificate that matches the key, and the roots that it depends on."""
+
+    certificates: tuple[x509.Certificate, ...]
+    roots: tuple[x509.Certificate, ...]
+
+
+async def believe(
+    address: str,
+    domain: str,
+    pinned: Pinned,
+    now: Callable[[], datetime] = lambda: datetime.now(UTC),
+) -> Believed:
+    """Checks that a server is a domain's controller. Sends no secrets. Raises JoiningRefused, JoiningUnavailable."""
+    try:
+        shown = await asyncio.to_thread(served_certificate, address)
+        # Accept only this certificate first, because gRPC knows no root yet. Its chain is fetched and verified below.
+        only = ClientTls(to_pem([shown]), next(iter(dns_names_of(shown)), None))
+        async with _stub(address, only) as stub:
+            told = await _asked(address, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
+        roots = pinned.of([parse_der(root) for root in told.roots])
+        chain = verify_chain([parse_der(c) for c in told.certificates], roots, now())
+    except OSError as error:
+        raise JoiningUnavailable(f"{address}: {error.strerror or error}") from error
+    except TrustError as error:
+        raise JoiningRefused(f"{address} is not to be believed: {error}") from error
+    who = chain.identity
+    if chain.leaf != shown or (who.kind, who.domain) != (Kind.CONTROLLER, domain):
+        raise JoiningRefused(
+            f"{address} is {who.principal} of domain {who.domain}, not the controller of {domain}; nothing was sent"
+        )
+    name = dns_name_of(chain.path, who.trust_domain)
+    return Believed(ClientTls(to_pem(roots), name), roots, chain.path)
+
+
+async def _own_controller(address: str, held: files.Credentials) -> Believed:
+    """Like `believe`, for a machine that has a certificate. Any authority can name a domain below it like the
+    machine's, so the whole path must be the same.
+    """
+    believed = await believe(address, held.identity.domain, Pinned(roots=held.roots))
+    if believed.path != held.path:
+        raise JoiningRefused(
+            f"{address} is the controller of {' > '.join(believed.path)}, not of {' > '.join(held.path)}; nothing "
+            "was sent"
+        )
+    return believed
+
+
+async def enroll(
+    address: str, pinned: Pinned, token: str, node: str, key: TlsKey
+) -> Issued | Waiting:
+    """Requests a certificate with a token; may be repeated. Raises JoiningRefused, JoiningUnavailable."""
+    domain = token.partition(".")[0]
+    believed = await believe(address, domain, pinned)
+    request = join_pb2.EnrollRequest(token=token, node=node, request=new_request(key))
+    async with _stub(address, believed.tls) as stub:
+        answer = await _asked(address, stub.Enroll, request)
+    if answer.HasField("pending"):
+        return Waiting(max(1.0, answer.pending.retry_after.ToTimedelta().total_seconds()))
+    return checked(answer.issued, believed.roots, key, (Kind.NODE, Kind.RELAY), believed.path, node)
+
+
+async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
+    """Has an expired certificate issued again, for a new key. Raises JoiningRefused, JoiningUnavailable."""
+    who = old.identity
+    believed = await _own_controller(address, old)
+    async with _stub(address, believed.tls) as stub:
+        begun = await _asked(address, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
+        request = new_request(key)
+        asked = join_pb2.RecoverCertificateRequest(
+            certificate=to_der(old.leaf),
+            request=request,
+            nonce=begun.nonce,
+            signature=sign(old.key, begun.nonce, request),
+        )
+        answer = await _asked(address, stub.RecoverCertificate, asked)
+    return checked(answer.issued, believed.roots, key, (who.kind,), believed.path, who.name)
+
+
+async def wipe_order(address: str, old: files.Credentials) -> str:
+    """Returns the id of the order by which this node must wipe itself. Raises JoiningRefused, also if there is none,
+    and JoiningUnavailable.
+    """
+    believed = await _own_controller(address, old)
+    async with _stub(address, believed.tls) as stub:
+        request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
+        answer = await _asked(address, stub.GetWipeOrder, request)
+    return str(answer.order)
+
+
+async def confirm_wipe(
+    addresses: Sequence[str],
+    domain: str,
+    roots: tuple[x509.Certificate, ...],
+    confirmation: join_pb2.ConfirmWipeRequest,
+) -> None:
+    """Tells the domain's controller that this node is wiped. Raises JoiningRefused, JoiningUnavailable."""
+
+    async def confirm(address: str) -> None:
+        believed = await believe(address, domain, Pinned(roots=roots))
+        async with _stub(address, believed.tls) as stub:
+            await _asked(address, stub.ConfirmWipe, confirmation)
+
+    await _at_any(addresses, time.monotonic(), confirm)
+
+
+def checked(
+    issued: join_pb2.IssuedCertificate,
+    roots: tuple[x509.Certificate, ...],
+    key: TlsKey,
+    kinds: Sequence[Kind],
+    path: tuple[str, ...],
+    name: str,
+) -> Issued:
+    """Returns the issued certificate if it matches the request, and the path of its domain. Raises JoiningRefused."""
+    try:
+        certificates = tuple(parse_der(c) for c in issued.certificates)
+        chain = verify_chain(certificates, roots, datetime.now(UTC))
+    except TrustError as error:
+        raise JoiningRefused(f"what was issued is not to be used: {error}") from error
+    who = chain.identity
+    if (
+        who.kind not in kinds
+        or (chain.path, who.name) != (path, name)
+        or chain.leaf.public_key() != key.public_key()
+    ):
+        raise JoiningRefused(f"what was issued is a certificate of {who}, not the one asked for")
+    return Issued(certificates, roots)
+
+
+@asynccontextmanager
+async def _stub(address: str, tls: ClientTls) -> Any:
+    async with open_channel(address, OPTIONS, tls) as channel:
+        yield join_pb2_grpc.JoinServiceStub(channel)
+
+
+async def _asked(address: str, method: Any, request: Message) -> Any:
+    """The answer to a call. Raises JoiningRefused, JoiningUnavailable."""
+    try:
+        return await method(request, timeout=CALL_TIMEOUT_S)
+    except grpc.aio.AioRpcError as error:
+        text = f"{address}: {refusal_text(error)}"
+        if error.code() in _LATER:
+            raise JoiningUnavailable(text) from error
+        raise JoiningRefused(text) from error
+
+
+def refusal_text(error: grpc.aio.AioRpcError) -> str:
+    """The message of a refusal, with its reason."""
+    reason = ""
+    for key, value in error.trailing_metadata() or ():
+        if key == DETAILS and isinstance(value, bytes):
+            info = error_details_pb2.ErrorInfo()
+            for detail in status_pb2.Status.FromString(value).details:
+                if detail.Unpack(info):
+                    reason = f" ({info.reason})"
+    return f"{error.details() or error.code().name}{reason}"
+
+
+# For the installer: afterwards a directory has a certificate.
+
+
+def pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> Pinned:
+    """The roots that the installer trusts: by fingerprint, from a file, or from roots.pem in the directory.
+
+    Raises SettingsInvalid if there are none, FilesUnusable.
+    """
+    if fingerprint:
+        plain = fingerprint.replace(":", "").lower()
+        if len(plain) != 64 or any(c not in "0123456789abcdef" for c in plain):
+            raise SettingsInvalid(
+                "--root-fingerprint is the SHA-256 of the root, 64 hexadecimal digits, as it was given with the token"
+            )
+        return Pinned(fingerprint=plain)
+    path = roots or directory / files.ROOTS_FILE
+    if roots is None and not path.exists():
+        raise SettingsInvalid(
+            "whom is the controller to be believed by? Give --root-fingerprint as it was told with the token, or "
+            f"--roots FILE, or put {files.ROOTS_FILE} into {directory}"
+        )
+    return Pinned(roots=files.read_roots(path))
+
+
+async def enroll_into(
+    directory: Path,
+    addresses: Sequence[str],
+    token: str,
+    node: str,
+    pinned: Pinned,
+    timeout_s: float,
+) -> None:
+    """Enrolls the machine. Afterwards the directory has `identity.pem` and `roots.pem`.
+
+    Waits for approval for up to `timeout_s`. Raises SettingsInvalid, JoiningRefused, JoiningUnavailable, TrustError.
+    """
+    if token.count(".") != 2:
+        raise SettingsInvalid(
+            "the token is not of the form DOMAIN.ID.SECRET; was all of it copied?"
+        )
+    domain = token.partition(".")[0]
+    key = _kept_key(directory)
+    deadline_s = time.monotonic() + timeout_s
+    told = False
+
+    def ask(address: str) -> Awaitable[Issued | Waiting]:
+        return enroll(address, pinned, token, node, key)
+
+    while isinstance(outcome := await _at_any(addresses, deadline_s, ask), Waiting):
+        if not told:
+            told = True
+            shown = public_key_hash(key.public_key()).hex()
+            click.echo(
+                f"{node} waits for approval; its key is {shown}. Whoever may approves it by:\n"
+                f"  souverixctl enrollment approve {domain}/{node}"
+            )
+        if time.monotonic() + outcome.retry_after_s > deadline_s:
+            raise JoiningUnavailable(
+                f"{node} still waits for approval; run the same command again to go on waiting"
+            )
+        await asyncio.sleep(outcome.retry_after_s)
+    _write(directory, key, outcome)
+    (directory / KEY_FILE).unlink(missing_ok=True)
+    until = outcome.certificates[0].not_valid_after_utc
+    click.echo(
+        f"{node} is enrolled in {domain}: {directory / files.IDENTITY_FILE}, good until {until:%Y-%m-%d %H:%M} UTC"
+    )
+
+
+async def recover_in(directory: Path, addresses: Sequence[str], timeout_s: float) -> None:
+    """Has the certificate in a directory issued again. Raises JoiningRefused, JoiningUnavailable, TrustError."""
+    old = files.TrustFiles.in_directory(directory).read()
+    key, deadline_s = new_tls_key(), time.monotonic() + timeout_s
+    issued = await _at_any(addresses, deadline_s, lambda address: recover(address, old, key))
+    _write(directory, key, issued)
+    until = issued.certificates[0].not_valid_after_utc
+    click.echo(
+        f"the certificate of {old.identity.principal} is good until {until:%Y-%m-%d %H:%M} UTC"
+    )
+
+
+async def _at_any(
+    addresses: Sequence[str], deadline_s: float, ask: Callable[[str], Awaitable[T]]
+) -> T:
+    """The first answer from any of the addresses. Raises JoiningRefused, JoiningUnavailable."""
+    while True:
+        for address in addresses:
+            try:
+                return await ask(address)
+            except JoiningUnavailable as error:
+                last = error
+        if time.monotonic() + RETRY_S > deadline_s:
+            raise last
+        await asyncio.sleep(RETRY_S)
+
+
+def _kept_key(directory: Path) -> TlsKey:
+    """The key of an enrollment that was started here earlier, or a new one."""
+    path = directory / KEY_FILE
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        if not path.exists():
+            files.write_file(path, key_to_pem(new_tls_key()), private=True)
+        return read_tls_key(path.read_bytes()[:MAX_KEY_BYTES])
+    except OSError as error:
+        raise SettingsInvalid(f"{path} cannot be used: {error.strerror}") from error
+
+
+def _write(directory: Path, key: TlsKey, issued: Issued) -> None:
+    """Writes the roots first, because a certificate is useless without them."""
+    files.write_roots(directory, issued.roots)
+    files.write_identity(directory, key_to_pem(key), issued.certificates)

@@ -1,0 +1,494 @@
+"""The link between a node and its controller, as a state machine.
+
+It decides the order of frames on the stream: who speaks first, what may be sent when, when a stream is closed, and
+which frames are refused. The transitions are in `souverix.node.link.link_states`.
+
+The module is sans-IO: frames and times come in, effects and permissions to send come out. It must never read a clock,
+open a socket or touch storage.
+
+There is no send queue. `willing` names what may be sent now, most urgent first, and the driver reads it from durable
+storage. So nothing piles up in memory, however slow the stream is.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.clock import span_s
+from souverix.node.link.congestion_window import CongestionWindow
+from souverix.node.link.dialling import DialPlan
+from souverix.node.link.link_states import (
+    IN_PLACE,
+    STANDING,
+    TRANSITIONS,
+    UNFENCED,
+    LinkState,
+    Trigger,
+)
+
+HANDSHAKE_TIMEOUT_S = 5.0
+"""Time limit for a dialled address to connect and welcome us. Satellite links need seconds, not minutes."""
+
+CLOSING_TIMEOUT_S = 2.0
+"""Time limit for sending the goodbye when the agent stops, so that it does not delay a shutdown."""
+
+DEFAULT_LEASE_TTL_S = 10.0
+"""Lease TTL if the controller sets none."""
+
+SHORTEST_HEARTBEAT_S = 0.05
+"""Shortest heartbeat interval accepted, so that a wrong value cannot make the node flood its controller."""
+
+SHORTEST_LEASE_TTL_S = 0.2
+"""Shortest lease TTL accepted. Below it, ordinary scheduling delays would look like silence."""
+
+LONGEST_LEASE_TTL_S = 300.0
+"""Longest lease TTL accepted. So a dead stream is closed within this time, whatever the controller says."""
+
+HEARTBEATS_PER_LEASE = 2
+"""Least number of heartbeats within a lease TTL, so that a healthy stream is never silent."""
+
+STEADY_LINK_S = 5.0
+"""How long a link must stand before the back-off is reset. Otherwise links that end at once would cause a busy loop."""
+
+CONFIRMATION_INTERVAL_S = 240.0
+"""Time after which the controller itself must answer a heartbeat. Other answers may be a relay's.
+
+It bounds how long a relay can hold a node without a controller, or delay a frame. It is long, because a relay cannot
+combine these heartbeats: 100,000 nodes cause 400 a second.
+"""
+
+CONFIRMATION_TIMEOUT_S = 60.0
+"""Time limit for that answer, unless the lease TTL is longer. On a slow link, it waits behind other frames."""
+
+REPORT_WINDOW = 64
+"""Most reports sent but not acknowledged: enough to fill a slow link, and few for the controller to hold."""
+
+MAX_WANTED_CHUNKS = 1024
+"""Most chunks that the controller may request at a time: 256 MiB, more than any inventory."""
+
+NONCE_BYTES = 32
+"""Length of the nonce in an attestation challenge, and in a heartbeat."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dial:
+    """Effect: open a stream to this address."""
+
+    address: str
+
+
+@dataclass(frozen=True, slots=True)
+class KeepFence:
+    """Effect: store this fence durably before any later effect is carried out."""
+
+    fence: nodelink_pb2.Fence
+
+
+@dataclass(frozen=True, slots=True)
+class FrameAccepted:
+    """Effect: do what this frame of the controller says. A command was under way for at most `delay_s`."""
+
+    frame: nodelink_pb2.ConnectResponse
+    delay_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class LinkLeft:
+    """Effect: close the stream. `stood` is true if the controller had welcomed us."""
+
+    address: str
+    trigger: Trigger
+    detail: str
+    stood: bool
+
+
+Effect = Dial | KeepFence | FrameAccepted | LinkLeft
+
+
+@dataclass(frozen=True, slots=True)
+class SendHello:
+    """Permission: send the hello, which identifies the node."""
+
+
+@dataclass(frozen=True, slots=True)
+class SendProof:
+    """Permission: prove to this controller that we hold the node's key."""
+
+    controller: str
+    nonce: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class SendReplayChunk:
+    """Permission: send the next part of the backlog, of about `max_bytes`."""
+
+    max_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class SendHeartbeat:
+    """Permission: send a heartbeat. `rtt_s` is the last measured round trip; None before the first.
+
+    With a `nonce`, it asks the controller itself to answer.
+    """
+
+    ping_ms: int
+    rtt_s: float | None
+    nonce: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class SendResult:
+    """Permission: send the recorded result of this command."""
+
+    command_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class SendAttestation:
+    """Permission: send the statement for the challenge with this nonce."""
+
+    nonce: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class SendReport:
+    """Permission: send the first report numbered above `after`."""
+
+    after: int
+
+
+@dataclass(frozen=True, slots=True)
+class SendChunk:
+    """Permission: send the chunk with this digest."""
+
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class SendGoodbye:
+    """Permission: say goodbye."""
+
+
+Send = (
+    SendHello
+    | SendProof
+    | SendHeartbeat
+    | SendReplayChunk
+    | SendResult
+    | SendAttestation
+    | SendReport
+    | SendChunk
+    | SendGoodbye
+)
+
+
+class Link:
+    """One node's link. All times are monotonic seconds."""
+
+    def __init__(
+        self, plan: DialPlan, fence: nodelink_pb2.Fence | None, heartbeat_s: float
+    ) -> None:
+        self.state = LinkState.DISCONNECTED
+        self.rtt_s: float | None = None
+        self._plan = plan
+        self._pace = CongestionWindow()
+        self._fence = fence
+        self._default_heartbeat_s = heartbeat_s
+        #: The address that was dialled last.
+        self.address = ""
+        self._linked_at_s = 0.0
+        self._silent_at_s = 0.0
+        self._lease_ttl_s = DEFAULT_LEASE_TTL_S
+        self._heartbeat_s = heartbeat_s
+        self._heartbeat_at_s = 0.0
+        #: When the controller must be asked to confirm the link, and the nonce that it must return.
+        self._confirm_at_s = 0.0
+        self._nonce = b""
+        #: When the nonce was first sent, and the earliest time at which the controller can have opened the link.
+        self._asked_s = math.inf
+        self._opened_s = 0.0
+        self._hello_sent = False
+        self._challenge: SendProof | None = None
+        self._has_turn = False
+        #: The nonce of the open attestation challenge, and whether its statement is ready.
+        self._attestation = b""
+        self._has_attested = False
+        self._reports_sent = 0
+        self._reports_acknowledged = 0
+        self._results: deque[str] = deque()
+        self._wanted: deque[str] = deque()
+
+    def deadline_s(self) -> float:
+        """When `tick` must be called next."""
+        if self.state is LinkState.DISCONNECTED:
+            return self._plan.next().not_before_s
+        return self._silent_at_s
+
+    def heartbeat_due_s(self) -> float:
+        """When the next heartbeat is due; infinity if no link stands."""
+        return self._heartbeat_at_s if self.state in STANDING else float("inf")
+
+    def tick(self, now_s: float) -> list[Effect]:
+        """Act on the time: dial when the pause is over, and leave a stream that is silent for too long."""
+        if self.state is LinkState.DISCONNECTED:
+            dialling = self._plan.next()
+            if now_s < dialling.not_before_s:
+                return []
+            self._move(Trigger.DIAL_DUE)
+            self.address = dialling.address
+            self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
+            self._hello_sent = False
+            self._challenge = None
+            return [Dial(dialling.address)]
+        if now_s > self._silent_at_s:
+            return self.leave(Trigger.SILENCE, "nothing was heard for too long", now_s)
+        return []
+
+    def receive(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> list[Effect]:
+        """Process a frame that `souverix.node.link.authentication` has opened. Returns its effects, in their order.
+
+        A frame that comes after a lease TTL of silence is ignored: it may have been written before a successor was
+        elected. A goodbye is accepted under any fence, and its fence is not kept: it can only end the stream, and
+        replicas that are not the master send it, too.
+        """
+        if self.state not in IN_PLACE:
+            return []
+        if now_s > self._silent_at_s:
+            return self.tick(now_s)
+        kind = frame.WhichOneof("kind")
+        if kind == "goodbye":
+            detail, retry_after_s = goodbye_said(frame.goodbye)
+            return self.leave(Trigger.SENT_AWAY, detail, now_s, retry_after_s)
+        if kind not in IN_PLACE[self.state]:
+            detail = f"a frame of kind {kind or 'unknown'} while {self.state.value}"
+            return self.leave(Trigger.PROTOCOL_BROKEN, detail, now_s)
+        if self.state in STANDING and self._is_unconfirmed(now_s):
+            detail = "heartbeats are answered, but not by the controller"
+            return self.leave(Trigger.NOT_AUTHENTIC, detail, now_s)
+        effects: list[Effect] = []
+        if kind not in UNFENCED:
+            if not frame.HasField("fence"):
+                return self.leave(Trigger.PROTOCOL_BROKEN, "a frame without a fence", now_s)
+            if self._fence is not None and is_lower(frame.fence, self._fence):
+                detail = f"fence {fence_text(frame.fence)}, highest {fence_text(self._fence)}"
+                return self.leave(Trigger.STALE_FENCE, detail, now_s)
+            if frame.fence != self._fence:
+                effects.append(KeepFence(frame.fence))
+        if self.state in STANDING:
+            self._silent_at_s = now_s + self._lease_ttl_s
+        problem = self._take(frame, now_s)
+        if problem:
+            return effects + self.leave(Trigger.PROTOCOL_BROKEN, problem, now_s)
+        if kind == "command" and frame.HasField("link_age"):
+            delay_s = max(0.0, now_s - self._opened_s - span_s(frame.link_age))
+            return [*effects, FrameAccepted(frame, delay_s)]
+        return [*effects, FrameAccepted(frame)]
+
+    def _take(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> str:
+        """Processes a frame that is in place. Returns how it breaks the protocol; empty if it does not."""
+        match frame.WhichOneof("kind"):
+            case "challenge":
+                self._challenge = SendProof(frame.fence.controller, frame.challenge.nonce)
+            case "welcome":
+                self._welcomed(frame.welcome, now_s)
+            case "custody_offer":
+                self._move(Trigger.CUSTODY_OFFERED)
+                self._silent_at_s, self._has_turn = now_s + self._lease_ttl_s, True
+            case "replay_turn":
+                self._has_turn = True
+            case "lock_released":
+                self._move(Trigger.LOCK_RELEASED)
+            case "isolated":
+                self._move(Trigger.ISOLATED)
+            case "heartbeat_ack":
+                ping_ms = frame.heartbeat_ack.ping_ms
+                self.rtt_s = max(0.0, now_s - ping_ms / 1000)
+                self._pace.answered(ping_ms, now_s, self._lease_ttl_s)
+                if frame.heartbeat_ack.nonce == self._nonce:
+                    # The two clocks drift apart on a link that stands for months.
+                    self._opened_s = self._asked_s - span_s(frame.link_age)
+                    self._confirmed(now_s)
+            case "report_ack":
+                sequence = frame.report_ack.sequence
+                if sequence > self._reports_sent:
+                    return (
+                        f"report {sequence} acknowledged, but only {self._reports_sent} were sent"
+                    )
+                self._reports_acknowledged = max(self._reports_acknowledged, sequence)
+            case "want_values":
+                self._wanted = deque(dict.fromkeys([*self._wanted, *frame.want_values.digests]))
+                if len(self._wanted) > MAX_WANTED_CHUNKS:
+                    return f"more than {MAX_WANTED_CHUNKS} chunks wanted at a time"
+            case "attestation_challenge":
+                nonce = frame.attestation_challenge.nonce
+                if len(nonce) != NONCE_BYTES:
+                    return f"a challenge to attest with a nonce of {len(nonce)} bytes, not {NONCE_BYTES}"
+                self._attestation, self._has_attested = nonce, False
+        return ""
+
+    def _welcomed(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
+        self._move(Trigger.WELCOMED_LOCKED if welcome.locked else Trigger.WELCOMED)
+        ttl_s = span_s(welcome.lease_ttl) if welcome.HasField("lease_ttl") else DEFAULT_LEASE_TTL_S
+        self._lease_ttl_s = min(max(ttl_s, SHORTEST_LEASE_TTL_S), LONGEST_LEASE_TTL_S)
+        self._plan.spread_over(span_s(welcome.return_spread))
+        heartbeat_s = self._default_heartbeat_s
+        if welcome.HasField("heartbeat_interval"):
+            heartbeat_s = span_s(welcome.heartbeat_interval)
+        heartbeat_s = min(heartbeat_s, self._lease_ttl_s / HEARTBEATS_PER_LEASE)
+        self._heartbeat_s = max(heartbeat_s, SHORTEST_HEARTBEAT_S)
+        self._heartbeat_at_s = self._linked_at_s = now_s
+        self._confirmed(now_s)
+        self._silent_at_s = now_s + self._lease_ttl_s
+        self._reports_acknowledged = self._reports_sent = welcome.reports_acknowledged
+        self._has_turn = False
+        self._attestation, self._has_attested = b"", False
+        self._results.clear()
+        self._wanted.clear()
+
+    def _confirmed(self, now_s: float) -> None:
+        self._confirm_at_s = now_s + CONFIRMATION_INTERVAL_S
+        self._nonce, self._asked_s = secrets.token_bytes(NONCE_BYTES), math.inf
+
+    def _is_unconfirmed(self, now_s: float) -> bool:
+        return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._lease_ttl_s)
+
+    def fence_kept(self, fence: nodelink_pb2.Fence) -> None:
+        """Tells the link that the fence is durable. Until then, each frame with it causes another KeepFence."""
+        self._fence = fence
+
+    def leave(
+        self, trigger: Trigger, detail: str, now_s: float, retry_after_s: float | None = None
+    ) -> list[Effect]:
+        """End the stream because of `trigger`. The next address is dialled after its pause."""
+        stood = self.state in STANDING
+        if not self._move(trigger):
+            return []
+        self.rtt_s = None
+        self._pace.cut()
+        steady = stood and now_s - self._linked_at_s >= STEADY_LINK_S
+        self._plan.ended(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
+        return [LinkLeft(self.address, trigger, detail, stood)]
+
+    def stop(self, now_s: float) -> None:
+        """Stop the link. A link that stands says goodbye first."""
+        if self._move(Trigger.STOP_ASKED):
+            self._silent_at_s = now_s + CLOSING_TIMEOUT_S
+
+    def result_ready(self, command_id: str) -> None:
+        """Queue a recorded result. Ignored in states that allow none; when such a state ends, all are queued."""
+        if self.state in (LinkState.LINKED, LinkState.ISOLATED) and command_id not in self._results:
+            self._results.append(command_id)
+
+    def attested(self, nonce: bytes) -> None:
+        """Tells the link that the statement for a challenge is ready. Ignored if another challenge is open, or none."""
+        self._has_attested |= nonce == self._attestation and nonce != b""
+
+    def willing(self, now_s: float) -> Iterator[Send]:
+        """Yields what may be sent now, most urgent first. The driver sends the first that it can fetch.
+
+        The order is: heartbeats, the replay, attestation statements, results, reports, and the chunks that reports
+        name. In the state RETURNING only heartbeats are sent, and the backlog when it is the node's turn. Frames that
+        may be large wait while the congestion window is full.
+        """
+        if self.state is LinkState.HANDSHAKE:
+            if not self._hello_sent:
+                yield SendHello()
+            elif self._challenge is not None:
+                yield self._challenge
+        if self.state is LinkState.CLOSING:
+            yield SendGoodbye()
+        if self.state is LinkState.CUSTODY and self._has_turn:
+            yield SendReplayChunk(self._pace.piece_bytes)
+        if self.state not in STANDING:
+            return
+        if now_s >= self._heartbeat_at_s or self._pace.asks:
+            nonce = self._nonce if now_s >= self._confirm_at_s else b""
+            yield SendHeartbeat(round(now_s * 1000), self.rtt_s, nonce)
+        if self._has_turn and self.state is LinkState.RETURNING and self._pace.has_room:
+            yield SendReplayChunk(self._pace.piece_bytes)
+        if self._has_attested:
+            yield SendAttestation(self._attestation)
+        while self._results:
+            yield SendResult(self._results[0])
+        if not self._pace.has_room:
+            return
+        in_flight = self._reports_sent - self._reports_acknowledged
+        if self.state is LinkState.LINKED and in_flight < REPORT_WINDOW:
+            yield SendReport(self._reports_sent)
+        while self._wanted:
+            yield SendChunk(self._wanted[0])
+
+    def drop(self, send: Send) -> None:
+        """Forget what `send` names: it was sent, or is missing and must not block the others."""
+        match send:
+            case SendResult():
+                self._results.popleft()
+            case SendAttestation():
+                self._attestation, self._has_attested = b"", False
+            case SendChunk():
+                self._wanted.popleft()
+
+    def sent(
+        self, send: Send, now_s: float, report: int = 0, size: int = 0, *, is_end: bool = False
+    ) -> None:
+        """Record what was sent: its size, the number of its last report, and whether it ends the replay."""
+        self._pace.sent(size)
+        self.drop(send)
+        match send:
+            case SendHello():
+                self._hello_sent = True
+            case SendProof():
+                self._challenge, self._opened_s = None, now_s
+            case SendReplayChunk():
+                self._reports_sent = max(self._reports_sent, report)
+                self._has_turn = not is_end
+            case SendHeartbeat():
+                self._heartbeat_at_s = now_s + self._heartbeat_s
+                self._pace.pinged(send.ping_ms)
+                if send.nonce == self._nonce:
+                    self._asked_s = min(self._asked_s, send.ping_ms / 1000)
+            case SendReport():
+                self._reports_sent = report
+            case SendGoodbye():
+                self._move(Trigger.GOODBYE_SENT)
+
+    def _move(self, trigger: Trigger) -> bool:
+        edge = TRANSITIONS.get((self.state, trigger))
+        if edge is None:
+            return False
+        self.state = edge.to
+        return True
+
+
+def goodbye_said(goodbye: nodelink_pb2.LinkGoodbye) -> tuple[str, float | None]:
+    """The reason that a controller gives for its goodbye, and after how many seconds it wants to be dialled again."""
+    known = goodbye.reason in nodelink_pb2.LinkEnd.values()
+    reason = nodelink_pb2.LinkEnd.Name(goodbye.reason) if known else str(goodbye.reason)
+    retry_after_s = span_s(goodbye.retry_after) if goodbye.HasField("retry_after") else None
+    return f"{reason} {goodbye.message}".rstrip(), retry_after_s
+
+
+def is_lower(offered: nodelink_pb2.Fence, highest: nodelink_pb2.Fence) -> bool:
+    """Whether `offered` is lower than the highest fence met. A node refuses the frames of a former master by it.
+
+    The placement decides first. Within one placement only one controller may speak. So the fence of another controller
+    is lower, whatever its numbers: the tokens of two controllers come from two etcds and cannot be compared.
+    """
+    if offered.placement_epoch != highest.placement_epoch:
+        return offered.placement_epoch < highest.placement_epoch
+    theirs = (offered.incarnation, offered.fencing_token)
+    return offered.controller != highest.controller or theirs < (
+        highest.incarnation,
+        highest.fencing_token,
+    )
+
+
+def fence_text(fence: nodelink_pb2.Fence) -> str:
+    """The fence for log lines: placement, controller, incarnation of its log, token of its lease."""
+    return f"{fence.placement_epoch}/{fence.controller}/{fence.incarnation}/{fence.fencing_token}"

@@ -1,0 +1,131 @@
+"""Renews the certificate of an agent or a relay automatically, after two thirds of its lifetime.
+
+If the certificate is not valid now, it is recovered at the enrollment listener. It may have expired, or it may start in
+the future because a clock was ahead when it was issued. This module only replaces the file. Other modules see the new
+certificate there, and change their streams.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import grpc
+import grpc.aio
+from cryptography import x509
+
+from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
+from souverix.node.clock import first_set
+from souverix.node.errors import JoiningRefused, JoiningUnavailable
+from souverix.node.link.certificates import AgentCertificate
+from souverix.node.link.joining import (
+    CALL_TIMEOUT_S,
+    OPTIONS,
+    Issued,
+    checked,
+    recover,
+    refusal_text,
+)
+from souverix.node.logs import EventLog
+from souverix.trust.authority import new_request, renewal_time
+from souverix.trust.certificates import to_der
+from souverix.trust.channels import ClientTls, open_channel
+from souverix.trust.errors import TrustError
+from souverix.trust.files import Credentials
+from souverix.trust.keys import TlsKey, new_tls_key
+from souverix.trust.renewal import sign
+
+LOOK_S = 30.0
+"""How often, in seconds, the renewer checks whether the certificate is due."""
+
+FIRST_PAUSE_S = 30.0
+LONGEST_PAUSE_S = 900.0
+"""Pauses after a failure, in seconds. They double, which gives about thirty attempts in eight hours."""
+
+SPREAD = 0.25
+"""Fraction of the remaining lifetime over which machines that were enrolled together spread their renewals."""
+
+
+@dataclass(eq=False)
+class Renewer:
+    """Keeps one certificate valid.
+
+    `to_server` returns the TLS settings for `addresses`. `enrollment` are the addresses of listeners where an expired
+    certificate is recovered; without them, a person must do it. `refused` is called if a controller refuses.
+    """
+
+    certificate: AgentCertificate
+    to_server: Callable[[], ClientTls]
+    addresses: Sequence[str]
+    enrollment: Sequence[str]
+    chance: Callable[[], float]
+    refused: Callable[[], None] = lambda: None
+
+    def __post_init__(self) -> None:
+        self._log = EventLog(self.certificate.identity.name)
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Renews until `stop` is set."""
+        if not self.certificate.is_replaceable:
+            self._log.warning("not_renewed", cause="certificate and key lie in two files")
+            return
+        pause_s, part = FIRST_PAUSE_S, self.chance() * SPREAD
+        while not stop.is_set():
+            leaf = self.certificate.current().leaf
+            due = renewal_time(leaf)
+            due += (leaf.not_valid_after_utc - due) * part
+            wait_s = LOOK_S
+            if datetime.now(UTC) >= due or _is_unusable(leaf):
+                if await self.renew():
+                    pause_s, part = FIRST_PAUSE_S, self.chance() * SPREAD
+                else:
+                    wait_s = pause_s * (0.5 + self.chance() / 2)
+                    pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            await first_set(stop, timeout_s=wait_s)
+
+    async def renew(self) -> bool:
+        """Renews now, at the first address that answers. Returns whether it succeeded."""
+        old, key = self.certificate.current(), new_tls_key()
+        addresses, ask = self.addresses, self._renewed
+        if _is_unusable(old.leaf):
+            addresses, ask = self.enrollment, recover
+            if not addresses:
+                self._log.error(
+                    "certificate_not_valid_now",
+                    cause="name the enrollment listener (--enrollment HOST:PORT), or run souverix-node recover",
+                )
+        for address in addresses:
+            try:
+                issued = await ask(address, old, key)
+            except (JoiningRefused, JoiningUnavailable) as error:
+                self._log.warning("not_renewed", controller=address, cause=error)
+                if isinstance(error, JoiningRefused):
+                    self.refused()
+                continue
+            try:
+                self.certificate.replace(key, issued.certificates)
+                return True
+            except TrustError as error:
+                self._log.error("not_renewed", cause=error)
+                return False
+        return False
+
+    async def _renewed(self, address: str, old: Credentials, key: TlsKey) -> Issued:
+        request = new_request(key)
+        asked = renewal_pb2.RenewCertificateRequest(
+            certificate=to_der(old.leaf), request=request, signature=sign(old.key, b"", request)
+        )
+        async with open_channel(address, OPTIONS, self.to_server()) as channel:
+            stub = renewal_pb2_grpc.RenewalServiceStub(channel)
+            try:
+                answer = await stub.RenewCertificate(asked, timeout=CALL_TIMEOUT_S)
+            except grpc.aio.AioRpcError as error:
+                raise JoiningUnavailable(refusal_text(error)) from error
+        who = old.identity
+        return checked(answer.issued, old.roots, key, (who.kind,), old.path, who.name)
+
+
+def _is_unusable(leaf: x509.Certificate) -> bool:
+    return not leaf.not_valid_before_utc <= datetime.now(UTC) <= leaf.not_valid_after_utc

@@ -1,0 +1,127 @@
+"""Splits the backlog into chunks when it is the node's turn to replay.
+
+It decides where chunks and replays end, and computes the hash chain over their reports. It deletes nothing: the backlog
+deletes a report when the controller has acknowledged it.
+"""
+
+from __future__ import annotations
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.errors import ReplayRefused
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.identity import Identity
+from souverix.trust.agent_proofs import (
+    MAX_CUSTODY_REPORTS,
+    chain_next,
+    chain_start,
+    custody_message,
+    end_message,
+)
+
+CHUNK_BYTES = 128 * 1024
+"""Most bytes of reports in a chunk, even on a fast link. The controller accepts four times as many."""
+
+CHUNK_REPORTS = 256
+"""Most reports in a chunk: as many as the controller commits at once."""
+
+
+class Replay:
+    """One replay: the reports that wait at the node now, up to the controller's limits."""
+
+    def __init__(
+        self,
+        backlog: Backlog,
+        identity: Identity,
+        token: bytes | None,
+        turn: nodelink_pb2.ReplayTurn,
+    ) -> None:
+        """`token` is that of the session; None if there is none, because a relay stores the reports.
+
+        Raises ReplayRefused if the controller wants reports that are deleted or never existed; StateUnavailable.
+        """
+        self._backlog = backlog
+        self._identity = identity
+        self._token = token
+        self._turn = turn
+        if turn.first_sequence != backlog.acknowledged + 1:
+            raise ReplayRefused(
+                f"the controller wants reports from {turn.first_sequence}, the oldest that waits is "
+                f"{backlog.acknowledged + 1}"
+            )
+        self._left = backlog.waiting
+        self._sent = 0
+        self._size = 0
+        self._number = 1
+        self._last = turn.first_sequence - 1
+        self._head = chain_start(identity.node, identity.source, turn.first_sequence)
+        self._skip_staged()
+
+    @classmethod
+    def for_custody(cls, backlog: Backlog, identity: Identity) -> Replay:
+        """The batch for a relay that offers to store reports. The relay has no say in it. Raises StateUnavailable."""
+        turn = nodelink_pb2.ReplayTurn(
+            first_sequence=backlog.acknowledged + 1,
+            max_reports=MAX_CUSTODY_REPORTS,
+            max_bytes=CHUNK_BYTES,
+        )
+        return cls(backlog, identity, None, turn)
+
+    def next_chunk(self, max_bytes: int) -> nodelink_pb2.ReplayChunk:
+        """The next chunk. It ends with the report that reaches `max_bytes`; the last chunk is signed.
+
+        A batch that a relay stores and forwards is a single chunk by the protocol, so there `max_bytes` is ignored.
+        Raises StateUnavailable.
+        """
+        if self._token is None or max_bytes > CHUNK_BYTES:
+            max_bytes = CHUNK_BYTES
+        chunk = nodelink_pb2.ReplayChunk(number=self._number, first_sequence=self._last + 1)
+        size = 0
+        while len(chunk.reports) < CHUNK_REPORTS and size < max_bytes and not self._is_full():
+            raw = self._take()
+            if raw is None:
+                break
+            chunk.reports.append(raw)
+            size += len(raw)
+        self._number += 1
+        chunk.chain_hash = self._head
+        if self._is_full() or not chunk.reports:
+            chunk.remaining_reports = self._left
+            if self._token is None:
+                end = custody_message(self._last, self._head)
+            else:
+                end = end_message(self._token, self._last, self._left, self._head)
+            chunk.signature = self._identity.sign(end)
+        return chunk
+
+    def _skip_staged(self) -> None:
+        """Continue after the reports that the controller staged before the link was lost, if the hashes agree."""
+        turn = self._turn
+        fresh = (self._left, self._sent, self._size, self._last, self._head)
+        while self._last < turn.staged_sequence:
+            if self._take() is None:
+                break
+        if self._last == turn.staged_sequence and self._head == turn.staged_hash:
+            self._number = turn.next_chunk
+        else:
+            self._left, self._sent, self._size, self._last, self._head = fresh
+
+    def _is_full(self) -> bool:
+        bounds = self._turn
+        return (
+            not self._left
+            or self._sent >= bounds.max_reports
+            or (bool(bounds.max_bytes) and self._size >= bounds.max_bytes)
+        )
+
+    def _take(self) -> bytes | None:
+        report = self._backlog.next_after(self._last)
+        if report is None:
+            self._left = 0
+            return None
+        raw = report.SerializeToString(deterministic=True)
+        self._head = chain_next(self._head, raw)
+        self._last = report.sequence
+        self._left = max(0, self._left - 1)
+        self._sent += 1
+        self._size += len(raw)
+        return raw

@@ -1,0 +1,179 @@
+"""Runs the agent of this host as a process: signals, the state directory, and the parts of the agent."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from secrets import SystemRandom
+
+from souverix.node.agent import Agent
+from souverix.node.clock import Clock
+from souverix.node.errors import SettingsInvalid
+from souverix.node.host.linux_host import LinuxHost
+from souverix.node.link.certificates import AgentCertificate, certificate_of
+from souverix.node.link.connection import new_dialler
+from souverix.node.link.renewing import Renewer
+from souverix.node.link.uplink import Uplink
+from souverix.node.logs import EventLog
+from souverix.node.settings import Settings
+from souverix.node.storage.node_secrets import NodeSecrets
+from souverix.node.storage.statedir import StateDir, when_possible
+from souverix.node.telemetry import begin_telemetry
+from souverix.node.work.components import keep_updating
+from souverix.node.work.payloads import fetch
+from souverix.node.work.wiping import is_ordered, watch_for_order, wipe
+from souverix.telemetry.port import Telemetry
+from souverix.trust.errors import TrustError
+from souverix.trust.identity import Kind
+from souverix.v1 import node_pb2, reconnect_pb2
+
+CHANCE = SystemRandom().random
+
+
+class Stop(asyncio.Event):
+    """Ends the program once it is set."""
+
+    is_restart = False
+
+    def restart(self) -> None:
+        """Ends the program, and starts it again."""
+        self.is_restart = True
+        self.set()
+
+
+async def run_node(settings: Settings, settings_file: Path | None = None) -> None:
+    """Run the agent of this host until SIGTERM or SIGINT. Raises OperatorMustAct, StateUnavailable.
+
+    If the settings name no node, it is the one to which the state directory already belongs. Components are declared in
+    `settings_file`. If the node must wipe itself, it does only that.
+    """
+    refused = asyncio.Event()
+
+    async def run(state: StateDir, stop: Stop) -> None:
+        node, known = settings.node, state.nodes()
+        if not node:
+            if len(known) != 1:
+                raise SettingsInvalid("which node is this? Add --node ID, or node in the file")
+            [node] = known
+        state.claim(node)
+        certificate = None
+        if settings.tls is not None:
+            certificate = certificate_of(settings.tls, node, (Kind.NODE, Kind.RELAY))
+        telemetry = begin_telemetry(settings.telemetry, node)
+        try:
+            agent = host_agent(
+                replace(settings, node=node),
+                state,
+                certificate,
+                telemetry,
+                stop.restart,
+                refused=refused.set,
+            )
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(agent.run(stop))
+                if settings.components and not settings.updates_by_service and settings_file:
+                    tasks.create_task(keep_updating(settings_file, state.path, stop))
+                if certificate is not None:
+                    to_server, addresses = certificate.to_nodes_service, settings.controllers
+                    renewer = Renewer(
+                        certificate,
+                        to_server,
+                        addresses,
+                        settings.enrollment,
+                        CHANCE,
+                        refused.set,
+                    )
+                    tasks.create_task(renewer.run(stop))
+                    tasks.create_task(watch_for_order(settings, certificate, refused, stop))
+        finally:
+            await asyncio.to_thread(telemetry.stop)
+
+    path = Path(settings.state_dir)
+    if not is_ordered(path):
+        await run_on(path, run)
+    if is_ordered(path):
+        await wipe(settings, stop_on_signals())
+
+
+async def run_on(path: Path, run: Callable[[StateDir, Stop], Awaitable[None]]) -> None:
+    """Calls `run` with the state directory, once its disk allows it, and an event that SIGTERM and SIGINT set.
+
+    For a restart, it replaces this program by a new one with the same arguments and process id. So it needs no service
+    manager.
+    """
+    stop = stop_on_signals()
+    state = await when_possible(lambda: StateDir.open(path), stop)
+    if state is not None:
+        try:
+            await run(state, stop)
+        finally:
+            state.close()
+    if stop.is_restart:
+        os.execv(sys.executable, sys.orig_argv)  # noqa: S606 these are our own arguments
+
+
+def host_agent(
+    settings: Settings,
+    state: StateDir,
+    certificate: AgentCertificate | None,
+    telemetry: Telemetry,
+    restart: Callable[[], None],
+    describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
+    refused: Callable[[], None] = lambda: None,
+) -> Agent:
+    """The agent of this host. `describe` adds what else runs here to the reported state. `restart` and `refused` are
+    those of Agent.
+    """
+    tls = certificate.to_nodes_service if certificate else lambda: None
+    uplink = Uplink(settings, state.path, tls)
+
+    def describe_all(actual: node_pb2.ActualState) -> None:
+        uplink.describe(actual)
+        describe(actual)
+
+    return Agent(
+        settings,
+        state.database,
+        state.path / "config",
+        LinuxHost(),
+        Clock(),
+        CHANCE,
+        describe_all,
+        new_dialler(certificate),
+        telemetry,
+        certificate.current if certificate else None,
+        partial(fetch, source=uplink.fetch),
+        partial(_encryption_key, NodeSecrets(state.path), certificate),
+        refused,
+        restart,
+        uplink.prefer,
+    )
+
+
+def _encryption_key(
+    secrets: NodeSecrets, certificate: AgentCertificate | None
+) -> reconnect_pb2.EncryptionKey | None:
+    """The node's public key for secret values; None if the disk has none and accepts none now."""
+    try:
+        public_key = secrets.read_or_make_key().public_key().public_bytes_raw()
+    except TrustError as error:
+        EventLog().error("no_key_for_secrets", cause=error)
+        return None
+    if certificate is None:
+        return reconnect_pb2.EncryptionKey(public_key=public_key)
+    return certificate.confirmed(public_key)
+
+
+def stop_on_signals() -> Stop:
+    """Returns an event that SIGTERM and SIGINT set."""
+    stop = Stop()
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop.set)
+    return stop

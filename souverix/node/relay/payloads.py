@@ -1,0 +1,56 @@
+"""Passes payloads on to the agents of a relay. It fetches each from the controller once, and keeps a copy."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from souverix.node.link.certificates import AgentCertificate
+from souverix.payloads.download import Source
+from souverix.payloads.errors import PayloadError, PayloadUnavailable
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.transfers import Payloads
+from souverix.v1 import payload_pb2, payload_pb2_grpc
+
+MAX_COPIES_BYTES = 4 * 1024**3
+"""Disk space for copies: the present and the next version of a few large images."""
+
+
+class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
+    """DownloadPayload for the agents of a relay. Uploads and all else are for controllers."""
+
+    def __init__(
+        self, directory: Path, source: Source, certificate: AgentCertificate | None
+    ) -> None:
+        self._certificate = certificate
+        self._payloads = Payloads(PayloadStore(directory, MAX_COPIES_BYTES), source)
+
+    @property
+    def missing(self) -> list[payload_pb2.Payload]:
+        """The payloads that agents have asked for and that did not arrive, with the reason."""
+        return self._payloads.missing
+
+    async def stop(self) -> None:
+        """Ends all fetches. They continue when an agent asks again."""
+        await self._payloads.stop()
+
+    async def DownloadPayload(  # noqa: N802 the method's name in the contract
+        self, request: payload_pb2.DownloadPayloadRequest, context: Any
+    ) -> AsyncGenerator[payload_pb2.DownloadPayloadResponse, None]:
+        """Sends a payload, which may be arriving from the controller at the same time."""
+        problem = self._certificate and self._certificate.judge_agent(context)
+        if problem:
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, problem)
+        try:
+            asked = (request.digest, request.offset, request.piece_bytes)
+            async with aclosing(self._payloads.read(*asked)) as pieces:
+                async for piece in pieces:
+                    yield payload_pb2.DownloadPayloadResponse(**piece._asdict())
+        except PayloadError as error:
+            await context.abort(error.code, str(error))
+        except OSError as error:
+            await context.abort(PayloadUnavailable.code, f"the relay's disk does not work: {error}")

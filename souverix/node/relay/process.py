@@ -1,0 +1,155 @@
+"""A relay as a process: settings, listener, and the parts of the relay.
+
+Its own host is a node, too. The agent of this node dials the relay's own listener.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import grpc
+import grpc.aio
+
+from souverix.agent.v1 import nodelink_pb2_grpc, renewal_pb2_grpc
+from souverix.node.clock import Clock, timestamp
+from souverix.node.errors import AddressUnavailable
+from souverix.node.link.certificates import AgentCertificate, certificate_of
+from souverix.node.link.connection import MAX_MESSAGE_BYTES
+from souverix.node.link.dialling import DialPlan
+from souverix.node.link.renewing import Renewer
+from souverix.node.link.uplink import Uplink
+from souverix.node.logs import EventLog
+from souverix.node.process import CHANCE, Stop, host_agent, run_on
+from souverix.node.relay.payloads import RelayPayloads
+from souverix.node.relay.server import RelayRenewal, RelayServer
+from souverix.node.relay.store import VERSIONS, RelayStore
+from souverix.node.settings import Settings
+from souverix.node.storage.statedir import StateDir, open_database, when_possible
+from souverix.node.telemetry import (
+    CARRIED,
+    KEPT_BYTES,
+    KEPT_REPORTS,
+    RELAY_SERVICE_NAME,
+    begin_telemetry,
+)
+from souverix.node.version import AGENT_VERSION
+from souverix.payloads.link_limits import NO_LIMITS
+from souverix.settings.addresses import NOT_BOUND
+from souverix.telemetry.port import OFF, Telemetry
+from souverix.trust.identity import Kind
+from souverix.v1 import node_pb2, payload_pb2_grpc
+
+STOP_GRACE_S = 1.0
+"""How long agents' streams may take to end when the relay stops."""
+
+MAX_STREAMS_A_CONNECTION = 20_000
+"""Most streams on one connection. Many nodes may share one, as simulated nodes do."""
+
+
+async def run_relay(settings: Settings) -> None:
+    """Run a relay until SIGTERM or SIGINT. Raises OperatorMustAct, StateUnavailable."""
+
+    async def run(state: StateDir, stop: Stop) -> None:
+        state.claim(settings.node)
+        file, content, telemetry = state.path / "relay.db", "the reports that it keeps", OFF
+        database = await when_possible(lambda: open_database(file, VERSIONS, content), stop)
+        if database is None:
+            return
+        try:
+            store = RelayStore(database, settings.node)
+            telemetry = begin_telemetry(settings.telemetry, settings.node, RELAY_SERVICE_NAME)
+            await _run_parts(settings, state, store, telemetry, stop)
+        finally:
+            database.close()
+            await asyncio.to_thread(telemetry.stop)
+
+    await run_on(Path(settings.state_dir), run)
+
+
+async def _run_parts(
+    settings: Settings,
+    state: StateDir,
+    store: RelayStore,
+    telemetry: Telemetry,
+    stop: Stop,
+) -> None:
+    node, controllers, certificate = settings.node, settings.controllers, None
+    if settings.tls is not None:
+        certificate = certificate_of(settings.tls, node, (Kind.RELAY,))
+    relay = RelayServer(node, DialPlan(controllers, CHANCE), store, Clock(), certificate)
+    uplink = Uplink(
+        settings, state.path, certificate.to_controller if certificate else lambda: None
+    )
+    payloads = RelayPayloads(state.path / "payloads", uplink.fetch, certificate)
+
+    def carried() -> int:
+        return len(relay.upstream.session or ())
+
+    def describe(state: node_pb2.ActualState) -> None:
+        """Adds the relay's own state to the reports of its node, whose link is that of the relay."""
+        uplink.describe(state)
+        state.relay.nodes = carried()
+        state.relay.kept_reports = store.kept_reports
+        state.relay.kept_bytes = store.kept_bytes
+        oldest_us = store.oldest_us()
+        if oldest_us is not None:
+            state.relay.oldest_kept_time.CopyFrom(timestamp(oldest_us))
+        state.relay.missing_payloads.extend(payloads.missing)
+
+    telemetry.gauge(CARRIED, lambda: [(carried(),)])
+    telemetry.gauge(KEPT_REPORTS, lambda: [(store.kept_reports,)])
+    telemetry.gauge(KEPT_BYTES, lambda: [(store.kept_bytes,)])
+    own_node = replace(settings, controllers=(settings.listen,), uplink=NO_LIMITS)
+    agent = host_agent(own_node, state, certificate, telemetry, stop.restart, describe)
+    log = EventLog(node)
+    server = _listener(relay, payloads, settings.listen, certificate)
+    await server.start()
+    log.info("relay_started", version=AGENT_VERSION, kept=store.kept_reports)
+    writing = asyncio.create_task(relay.run())
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(relay.upstream.run(stop))
+            tasks.create_task(agent.run(stop))
+            if certificate is not None:
+                to_server, enrollment = certificate.to_controller, settings.enrollment
+                renewer = Renewer(certificate, to_server, controllers, enrollment, CHANCE)
+                tasks.create_task(renewer.run(stop))
+    finally:
+        writing.cancel()
+        await payloads.stop()
+        await server.stop(STOP_GRACE_S)
+        relay.write()
+        log.info("relay_stopped", kept=store.kept_reports)
+
+
+def _listener(
+    relay: RelayServer,
+    payloads: RelayPayloads,
+    address: str,
+    certificate: AgentCertificate | None,
+) -> grpc.aio.Server:
+    """The server for the relay's agents. Raises AddressUnavailable if the address cannot be bound."""
+    server = grpc.aio.server(
+        options=[
+            ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+            ("grpc.max_concurrent_streams", MAX_STREAMS_A_CONNECTION),
+            ("grpc.so_reuseport", 0),
+        ]
+    )
+    nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(relay, server)
+    payload_pb2_grpc.add_PayloadServiceServicer_to_server(payloads, server)
+    # gRPC reports a failure by an exception or by port 0, depending on its version.
+    try:
+        if certificate is None:
+            port = server.add_insecure_port(address)
+        else:
+            renewal = RelayRenewal(relay.upstream)
+            renewal_pb2_grpc.add_RenewalServiceServicer_to_server(renewal, server)
+            port = server.add_secure_port(address, certificate.listener())
+    except RuntimeError:
+        port = 0
+    if not port:
+        raise AddressUnavailable(f"listen {address} {NOT_BOUND}")
+    return server

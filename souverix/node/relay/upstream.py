@@ -1,0 +1,209 @@
+"""The relay's stream to its controller: dials, keeps one session open, and sends stored batches.
+
+`RelaySession` decides about frames. This module must never answer a node itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+import grpc.aio
+
+from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
+from souverix.node.clock import Clock, first_done, first_set
+from souverix.node.link.certificates import AgentCertificate
+from souverix.node.link.connection import channel_options
+from souverix.node.link.dialling import DialPlan
+from souverix.node.link.link import STEADY_LINK_S, goodbye_said
+from souverix.node.logs import EventLog
+from souverix.node.relay.session import RelaySession, RelaySessionBroken
+from souverix.node.version import AGENT_VERSION
+from souverix.trust.channels import ClientTls, open_channel
+
+HANDSHAKE_TIMEOUT_S = 10.0
+"""Time limit for a dialled address to connect and welcome the relay."""
+
+GATHER_S = 0.02
+"""Pause before data is sent, so that many nodes share messages. It is short compared to a round trip."""
+
+DEPOSIT_TIMEOUT_S = 60.0
+"""Time limit for the answer to a stored batch. Without an answer it is sent again in the next session."""
+
+MAX_MESSAGE_BYTES = 4 * 1024 * 1024
+"""Largest message in either direction: a batch of 1 MiB and its last frame, which may be as large."""
+
+_OPTIONS = channel_options(MAX_MESSAGE_BYTES)
+
+
+End = tuple[str, float | None]
+"""Why a stream ended, and after how many seconds the controller wants to be dialled again."""
+
+
+@dataclass(eq=False)
+class Upstream:
+    """The stream to the controller, kept open until told to stop. `changed` is called when a session begins or ends."""
+
+    relay: str
+    source: str
+    plan: DialPlan
+    clock: Clock
+    changed: Callable[[], None]
+    certificate: AgentCertificate | None = None
+
+    def __post_init__(self) -> None:
+        #: The session with the controller and its connection, or None.
+        self.session: RelaySession | None = None
+        self.channel: grpc.aio.Channel | None = None
+        self._now_s = self.clock.monotonic_s
+        self._log = EventLog(self.relay)
+        self._wake = asyncio.Event()
+        self._room = asyncio.Event()
+        self._deposits: list[relay_pb2.Deposit] = []
+        self._asked: dict[tuple[str, str], asyncio.Future[relay_pb2.DepositAck | None]] = {}
+
+    async def room(self) -> None:
+        """Wait until the session accepts further frames, or is over."""
+        while (session := self.session) is not None and not session.has_room:
+            self._room.clear()
+            await self._room.wait()
+
+    async def deposit(self, deposit: relay_pb2.Deposit) -> relay_pb2.DepositAck | None:
+        """Send a stored batch. Returns the controller's answer, or None if there was none.
+
+        Only one batch of the same node and source may be sent at a time.
+        """
+        if self.session is None:
+            return None
+        key = (deposit.node, deposit.source)
+        self._asked[key] = asyncio.Future()
+        self._deposits.append(deposit)
+        self._wake.set()
+        try:
+            async with asyncio.timeout(DEPOSIT_TIMEOUT_S):
+                return await self._asked[key]
+        except TimeoutError:
+            return None
+        finally:
+            self._asked.pop(key, None)
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Dial again and again until `stop` is set; then say goodbye."""
+        while not stop.is_set():
+            dialling = self.plan.next()
+            await first_set(stop, timeout_s=max(0.0, dialling.not_before_s - self._now_s()))
+            if stop.is_set():
+                return
+            began_s = self._now_s()
+            cause, retry_after_s = await self._stream(dialling.address, stop)
+            self._log.info("upstream_left", controller=dialling.address, cause=cause)
+            now_s = self._now_s()
+            steady = now_s - began_s >= STEADY_LINK_S
+            self.plan.ended(dialling.address, now_s, steady=steady, retry_after_s=retry_after_s)
+
+    async def _stream(self, address: str, stop: asyncio.Event) -> End:
+        tls = self.certificate.to_controller() if self.certificate else None
+        async with open_channel(address, _OPTIONS, tls) as channel:
+            call = relay_pb2_grpc.RelayLinkServiceStub(channel).Connect()
+            self.channel = channel
+            try:
+                return await self._converse(call, address, stop, tls)
+            except grpc.aio.AioRpcError as error:
+                return f"{error.code().name} {error.details()}", None
+            except RelaySessionBroken as error:
+                return str(error), None
+            except (TimeoutError, asyncio.InvalidStateError):
+                return "no welcome in time", None
+            finally:
+                self.channel = None
+                call.cancel()
+                self._over()
+
+    async def _converse(
+        self, call: Any, address: str, stop: asyncio.Event, tls: ClientTls | None
+    ) -> End:
+        hello = relay_pb2.RelayHello(
+            relay=self.relay, source=self.source, relay_version=AGENT_VERSION
+        )
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            await call.write(relay_pb2.RelayLinkServiceConnectRequest(hello=hello))
+            first = await call.read()
+        if first is grpc.aio.EOF:
+            return "the controller closed the stream", None
+        if first.HasField("goodbye"):
+            return goodbye_said(first.goodbye)
+        if not first.HasField("welcome"):
+            raise RelaySessionBroken("what came first was no welcome")
+        session = RelaySession(first.welcome, self._now_s(), self._wake.set)
+        self.session = session
+        self._log.info("upstream_linked", controller=address)
+        self.changed()
+        return await first_done(
+            self._read(call, session),
+            self._write(call, session, stop),
+            self._until_renewed(tls, address),
+        )
+
+    async def _until_renewed(self, tls: ClientTls | None, address: str) -> End:
+        """Returns once a renewed certificate was accepted on another connection, so that the stream ends."""
+        if self.certificate is None or tls is None:
+            await asyncio.Event().wait()
+        else:
+            await self.certificate.renewed(tls, address, _OPTIONS)
+        return "the certificate was renewed", 0.0
+
+    async def _read(self, call: Any, session: RelaySession) -> End:
+        while (response := await call.read()) is not grpc.aio.EOF:
+            now_s = self._now_s()
+            if session.is_silent(now_s):
+                return "nothing was heard for a lease", None
+            match response.WhichOneof("kind"):
+                case "goodbye":
+                    return goodbye_said(response.goodbye)
+                case "deposit":
+                    session.heard_s = now_s
+                    ack = response.deposit
+                    asked = self._asked.get((ack.node, ack.source))
+                    if asked is not None and not asked.done():
+                        asked.set_result(ack)
+                case _:
+                    session.receive(response, now_s)
+                    self._wake.set()
+        return "the controller closed the stream", None
+
+    async def _write(self, call: Any, session: RelaySession, stop: asyncio.Event) -> End:
+        while True:
+            self._wake.clear()
+            now_s = self._now_s()
+            if session.is_silent(now_s):
+                return "nothing was heard for a lease", None
+            if stop.is_set():
+                goodbye = nodelink_pb2.AgentGoodbye(reason="the relay stops")
+                await call.write(relay_pb2.RelayLinkServiceConnectRequest(goodbye=goodbye))
+                await call.done_writing()
+                return "the relay stops", None
+            for message in session.messages(now_s):
+                await call.write(message)
+            self._room.set()
+            while self._deposits:
+                deposit = self._deposits.pop(0)
+                await call.write(relay_pb2.RelayLinkServiceConnectRequest(deposit=deposit))
+            if not self._wake.is_set():
+                wait_s = session.heartbeat_due_s() - self._now_s()
+                await first_set(self._wake, stop, timeout_s=max(0.0, wait_s))
+            await asyncio.sleep(GATHER_S)
+
+    def _over(self) -> None:
+        session, self.session = self.session, None
+        if session is None:
+            return
+        session.end()
+        self._room.set()
+        self._deposits.clear()
+        for answer in self._asked.values():
+            if not answer.done():
+                answer.set_result(None)
+        self.changed()

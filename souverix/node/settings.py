@@ -1,0 +1,204 @@
+"""The operator's settings: `souverix.settings.declaration` explains how they are declared.
+
+Without TLS the agent dials and listens on loopback only. Otherwise anybody on the network path could read reports and
+forge commands.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any
+
+from souverix.node.errors import SettingsInvalid
+from souverix.node.updates.declaration import Components
+from souverix.node.work.decommissioning import DecommissioningSettings
+from souverix.payloads.link_limits import LinkLimits
+from souverix.settings.addresses import Address, host_of, is_loopback
+from souverix.settings.declaration import Rule, above_zero, from_table, max_entries, one_of
+from souverix.settings.toml_file import read_toml
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.trust.files import TrustFiles
+from souverix.v1 import node_pb2
+
+KINDS = {
+    "edge": node_pb2.NODE_KIND_EDGE,
+    "dc": node_pb2.NODE_KIND_DC,
+    "gateway": node_pb2.NODE_KIND_GATEWAY,
+    "relay": node_pb2.NODE_KIND_RELAY,
+    "virtual": node_pb2.NODE_KIND_VIRTUAL,
+}
+
+DEFAULT_HEARTBEAT_S = 5.0
+
+#: A change of a linked node is known after this time at the latest.
+DEFAULT_REPORT_INTERVAL_S = 300.0
+
+#: Four reports a day cost little in the logs. If one is lost in a way that nobody notices, it matters for this time.
+DEFAULT_MAX_REPORT_AGE_S = 6 * 3600.0
+
+_FEW = max_entries(64)
+
+_Id = Annotated[
+    str,
+    Rule(
+        "1 to 63 lower-case letters, digits or '-', with no '-' at either end",
+        re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?").fullmatch,
+    ),
+]
+
+_Word = Annotated[
+    str,
+    Rule("at most 128 printable characters", lambda word: len(word) <= 128 and word.isprintable()),
+]
+
+#: A node reports at least once a day.
+_Interval = Annotated[float, above_zero(86_400)]
+
+#: The limit for the name of a part in an attestation statement is 256 bytes.
+_File = Annotated[
+    str,
+    Rule(
+        "the path of a file from /, with at most 256 bytes",
+        lambda path: Path(path).is_absolute() and 1 < len(path.encode()) <= 256,
+    ),
+]
+
+
+_Log = Annotated[
+    str,
+    Rule(
+        "the path of a file from /, or the name of a systemd unit",
+        re.compile(r"/.+|[A-Za-z0-9_][^/\s]*").fullmatch,
+    ),
+]
+
+#: Linux allows 107 bytes.
+_Socket = Annotated[
+    str,
+    Rule(
+        "a path from /, with at most 107 bytes",
+        lambda path: Path(path).is_absolute() and len(path.encode()) <= 107,
+    ),
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """The settings of one node's agent, or of a relay and its node."""
+
+    #: Id of the node. Required for the first run; afterwards, the state directory contains it.
+    node: _Id = ""
+    #: Replicas of one controller, tried in turn. Required.
+    controllers: Annotated[tuple[Address, ...], _FEW] = ()
+    #: Enrollment listeners of the controller. Empty: an expired certificate is not recovered, and the
+    #: node does not wipe itself after an emergency.
+    enrollment: Annotated[tuple[Address, ...], _FEW] = ()
+    #: Where agents connect. Required for relays, and only for them.
+    listen: Address = ""
+    #: Directory for backlog, ledger and configuration. It is created if it is missing. Required.
+    state_dir: str = ""
+    #: Instead of this table, `tls` and the option `--tls` can name a directory with identity.pem and roots.pem. Without
+    #: either, there is no TLS, and only loopback addresses are accepted.
+    tls: TrustFiles | None = None
+    #: Kind of the node. The default of a relay is "relay".
+    kind: Annotated[str, one_of(*KINDS)] = "edge"
+    #: Name of the node, for people. Empty: the id is shown.
+    display_name: _Word = ""
+    #: Component that the node runs.
+    component_type: _Word = ""
+    #: Region of the node, for people.
+    region: _Word = ""
+    #: Zone of the node, for people.
+    zone: _Word = ""
+    #: Tags of the node, for filters.
+    tags: Annotated[tuple[_Word, ...], _FEW] = ()
+    #: Labels of the node, for filters.
+    labels: Annotated[dict[_Word, _Word], _FEW] = field(default_factory=dict)
+    #: Version of the software that the node runs, as reported.
+    software_version: _Word = ""
+    #: Files that the node attests besides its own program: those that decide what it does, not a directory tree.
+    measured_files: Annotated[tuple[_File, ...], _FEW] = ()
+    #: What the fleet configures and updates on this node (docs/components.md).
+    components: Components = field(default_factory=dict)
+    #: True: a service of its own updates the components (deploy/systemd/souverix-updates.service). Otherwise the agent
+    #: starts this process.
+    updates_by_service: bool = False
+    uplink: LinkLimits = field(default_factory=LinkLimits)
+    decommissioning: DecommissioningSettings = field(default_factory=DecommissioningSettings)
+    #: Scripts that operators may run on this node, by name (docs/agent.md).
+    scripts: Annotated[dict[_Id, _File], _FEW] = field(default_factory=dict)
+    #: Logs that operators may collect: paths of files, and names of systemd units.
+    logs: Annotated[tuple[_Log, ...], max_entries(16)] = ()
+    #: Unix socket on which programs of the node tell events. Empty: they cannot.
+    event_socket: _Socket = ""
+    #: Heartbeat interval, if the controller does not set one.
+    heartbeat_s: _Interval = DEFAULT_HEARTBEAT_S
+    #: Time between two looks at the node. Changes are reported. An applied configuration is reported at once.
+    report_interval_s: _Interval = DEFAULT_REPORT_INTERVAL_S
+    #: Age of the last report after which the node's state is reported again, even if nothing has changed.
+    max_report_age_s: _Interval = DEFAULT_MAX_REPORT_AGE_S
+    #: The option `--otlp-endpoint` sets `endpoint`.
+    telemetry: TelemetrySettings = field(default_factory=TelemetrySettings)
+
+    @property
+    def spec(self) -> node_pb2.NodeSpec:
+        """How the node describes itself when it enrolls."""
+        return node_pb2.NodeSpec(
+            kind=KINDS[self.kind],
+            display_name=self.display_name,
+            component_type=self.component_type,
+            region=self.region,
+            zone=self.zone,
+            tags=self.tags,
+            labels=self.labels,
+        )
+
+
+def checked(**given: Any) -> Settings:
+    """Returns settings in their declared types. Raises SettingsInvalid."""
+    tls = given.get("tls")
+    if isinstance(tls, str):
+        given["tls"] = TrustFiles.in_directory(Path(tls)) if tls else None
+    try:
+        return from_table(Settings, given)
+    except ValueError as error:
+        raise SettingsInvalid(str(error)) from error
+
+
+def load_settings(
+    file: Path | None, command_line: Mapping[str, Any], *required: str, **defaults: str
+) -> Settings:
+    """Returns the settings of a TOML file, overridden by those of the command line.
+
+    None and empty values do not override. Raises SettingsInvalid, also if a required setting is missing.
+    """
+    table: dict[str, Any] = {**defaults}
+    if file is not None:
+        try:
+            table |= read_toml(file)
+            checked(**table)
+        except (ValueError, SettingsInvalid) as error:
+            raise SettingsInvalid(f"{file}: {error}") from error
+    table |= {name: value for name, value in command_line.items() if value not in (None, (), {})}
+    if endpoint := table.pop("otlp_endpoint", None):
+        table["telemetry"] = {**table.get("telemetry", {}), "endpoint": endpoint}
+    settings = checked(**table)
+    for name in required:
+        if not getattr(settings, name):
+            option = name.removesuffix("s").replace("_", "-")
+            raise SettingsInvalid(f"{name} is required: add --{option}, or {name} in the file")
+    for address in (*settings.controllers, *filter(None, [settings.listen])):
+        if settings.tls is None and not is_loopback(host_of(address)):
+            raise SettingsInvalid(
+                f"{address} is not on this machine's loopback: without TLS the agent dials and listens on "
+                "127.0.0.0/8, [::1] and localhost only; give it a certificate with --tls DIR"
+            )
+    return settings
+
+
+def split_addresses(_context: object, _option: object, words: Sequence[str]) -> tuple[str, ...]:
+    """Splits the addresses in an option of the command line, which are repeated or joined by commas."""
+    return tuple(part.strip() for word in words for part in word.split(",") if part.strip())

@@ -1,0 +1,47 @@
+"""The metrics of agents and relays, and the start of their telemetry. docs/telemetry.md has the same table."""
+
+from __future__ import annotations
+
+from souverix.node.errors import SettingsInvalid
+from souverix.telemetry.port import Metric, Telemetry, TelemetryUnavailable
+from souverix.telemetry.settings import TelemetrySettings
+from souverix.telemetry.started import start
+
+SERVICE_NAME = "souverix-node"
+RELAY_SERVICE_NAME = "souverix-relay"
+
+BACKLOG = Metric(
+    "souverix.agent.backlog",
+    "gauge",
+    "{report}",
+    "Reports that the controller has not acknowledged",
+)
+LINKED = Metric(
+    "souverix.agent.linked",
+    "gauge",
+    "1",
+    "1 if the agent is connected to its controller, otherwise 0",
+)
+AGENT_METRICS = (BACKLOG, LINKED)
+
+CARRIED = Metric(
+    "souverix.relay.nodes", "gauge", "{node}", "Nodes that are connected through the relay"
+)
+KEPT_REPORTS = Metric(
+    "souverix.relay.kept.reports",
+    "gauge",
+    "{report}",
+    "Reports that the relay stores for an unreachable controller",
+)
+KEPT_BYTES = Metric("souverix.relay.kept.size", "gauge", "By", "Size of the stored reports")
+RELAY_METRICS = (CARRIED, KEPT_REPORTS, KEPT_BYTES)
+
+
+def begin_telemetry(
+    settings: TelemetrySettings, node: str, service_name: str = SERVICE_NAME
+) -> Telemetry:
+    """Starts telemetry for one node's agent, or for a relay. Raises SettingsInvalid if it is not available here."""
+    try:
+        return start(settings, service_name, {"service.instance.id": node})
+    except TelemetryUnavailable as error:
+        raise SettingsInvalid(str(error)) from error

@@ -1,0 +1,74 @@
+"""`python -P -m souverix.node.updates SETTINGS_FILE STATE_DIR`: keeps the components of this node as they should be.
+
+It ends on SIGTERM. An agent that starts it adds `--with-agent`: then it also ends with its standard input, and so with
+that agent. An update continues when the agent starts again.
+
+Without that option it is a service, and may have more rights than the agent. Then the updaters' files are in
+STATE_DIR-updates, where the agent cannot write.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from souverix.node.logs import set_up_logs
+from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.updates.component import Component
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, components_in
+from souverix.node.updates.work_directory import take_over
+from souverix.trust.durable_files import make_private_directory
+
+WITH_AGENT = "--with-agent"
+
+POLL_S = 1.0
+"""Seconds between two looks for new targets."""
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Runs until it is stopped. Raises ValueError for wrong settings, OSError for unusable directories."""
+    # Absolute, because updaters run in a directory of their own.
+    settings_file, state_dir = (Path(each).absolute() for each in arguments[:2])
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    signal.signal(
+        signal.SIGINT, signal.SIG_IGN
+    )  # The agent gets it too, and ends this process's input.
+    set_up_logs("info")
+    with_agent = WITH_AGENT in arguments
+    work_dir = state_dir if with_agent else Path(f"{state_dir.resolve()}-updates")
+    make_private_directory(work_dir)
+    directory = AgentFiles(state_dir, COMPONENTS_DIRECTORY)
+    directory.create()
+    with directory.open("lock", create=True) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        declared = components_in(settings_file)
+        take_over(directory, declared, work_dir)
+        components = [Component(name, each, state_dir, work_dir) for name, each in declared.items()]
+        run(components, with_agent=with_agent)
+
+
+def run(components: Sequence[Component], *, with_agent: bool) -> None:
+    """Steps one component after the other, because two installations at a time may block each other."""
+    ended = False
+    while not ended:
+        pause_s = min([POLL_S, *(component.step() for component in components)])
+        if with_agent:
+            ended = _input_ends(pause_s)
+        else:
+            time.sleep(pause_s)
+
+
+def _input_ends(timeout_s: float) -> bool:
+    """Waits for the end of standard input, and returns whether it has ended."""
+    ready, _, _ = select.select([sys.stdin], [], [], timeout_s)
+    return bool(ready) and not os.read(sys.stdin.fileno(), 1024)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,187 @@
+"""Calls an updater, and reads what it prints."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Final
+
+from souverix.node.updates.records import Measured
+from souverix.trust.canonical_json import canonical_object
+
+LATER: Final = 75
+"""Exit code: not now, call the verb again. The value of EX_TEMPFAIL in sysexits.h."""
+
+REFUSED: Final = 77
+"""Exit code: refused for good. The value of EX_NOPERM in sysexits.h."""
+
+TIMED_OUT: Final = 256
+"""Instead of an exit code, which is smaller: the updater was killed, because it took too long."""
+
+_TEMPORARY: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ETXTBSY)
+"""Why a program cannot be started only now: too little memory, too many processes or files, or it is being written."""
+
+END_TIMEOUT_S = 5.0
+"""Time that an updater has to end by itself when it is stopped."""
+
+RUN_VARIABLE = "SOUVERIX_RUN"
+"""Identifies a call in the environment of all processes that belong to it."""
+
+LOOK_S = 0.05
+"""Pause until killed processes are gone."""
+
+MAX_OUTPUT_BYTES = 64 * 1024
+"""The end of the output that is read. Configurations come as files, so this is much."""
+
+MAX_OUTPUT_ON_DISK_BYTES = 16 * 1024 * 1024
+"""Above this, earlier output is deleted, so that an updater that prints without end does not fill the disk."""
+
+OUTPUT_LOOK_S = 1.0
+"""Pause between two looks at the size of the output."""
+
+MAX_REASON = 500
+"""Longest reason, in characters."""
+
+MAX_VALUES = 64
+"""Most named values of a component. They travel in every report."""
+
+MAX_CONFIG_BYTES = 256 * 1024
+"""Largest configuration file that is read. The agent accepts none that is larger."""
+
+
+@dataclass(frozen=True, slots=True)
+class Called:
+    """How a call ended. `output` is the end of what the updater printed."""
+
+    exit_code: int
+    output: str
+
+    @property
+    def reason(self) -> str:
+        """The last lines of the output, as one."""
+        lines = [line.strip() for line in self.output.splitlines() if line.strip()]
+        told = "; ".join(lines[-3:])[-MAX_REASON:]
+        if self.exit_code == TIMED_OUT:
+            return f"it took too long, and was stopped. {told}".strip()
+        return told or f"exit code {self.exit_code}"
+
+
+def call(
+    program: Path, verb: str, environment: Mapping[str, str], directory: Path, timeout_s: float
+) -> Called:
+    """Runs the updater in `directory` and waits for its end. What it started ends with it, if it takes too long or if
+    this process is stopped.
+    """
+    with TemporaryFile() as output:
+        try:
+            process = subprocess.Popen(
+                [program, verb],
+                cwd=directory,
+                env={**os.environ, **environment},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+        except OSError as error:
+            reason = f"{program} cannot be run: {error.strerror}"
+            return Called(LATER if error.errno in _TEMPORARY else REFUSED, reason)
+        exit_code, end_s = TIMED_OUT, time.monotonic() + timeout_s
+        try:
+            while exit_code == TIMED_OUT and time.monotonic() < end_s:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    exit_code = process.wait(min(timeout_s, OUTPUT_LOOK_S))
+                if os.fstat(output.fileno()).st_blocks * 512 > MAX_OUTPUT_ON_DISK_BYTES:
+                    output.truncate(0)  # The updater goes on writing at its place.
+        finally:
+            _end(process)
+        output.seek(max(0, output.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES))
+        return Called(exit_code, output.read().decode(errors="replace"))
+
+
+def end_leftovers(run: str) -> None:
+    """Kills what is left of a call whose caller was killed: every process with this `SOUVERIX_RUN` in its environment.
+
+    Otherwise two calls of one updater could write the same files.
+    """
+    wanted = f"{RUN_VARIABLE}={run}".encode()
+    while left := [pid for pid in _process_ids() if wanted in _environment_of(pid)]:
+        for pid in left:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(LOOK_S)
+
+
+def _process_ids() -> list[int]:
+    return [int(each.name) for each in Path("/proc").iterdir() if each.name.isdecimal()]
+
+
+def _environment_of(pid: int) -> list[bytes]:
+    try:
+        return Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+    except OSError:  # It has ended, or belongs to another user.
+        return []
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    """Ends a running updater and what it started, if necessary by force. What a finished one left running goes on."""
+    if process.poll() is not None:
+        return
+    deadline_s = time.monotonic() + END_TIMEOUT_S
+    with contextlib.suppress(ProcessLookupError):  # All have ended.
+        os.killpg(process.pid, signal.SIGTERM)
+        while time.monotonic() < deadline_s:
+            time.sleep(LOOK_S)
+            process.poll()  # A process that has ended exists until then.
+            os.killpg(process.pid, 0)
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
+def measured_in(output: str) -> Measured:
+    """What `inspect` printed. Lines that are not of the form `name=value` are ignored.
+
+    A component with a damaged configuration has failed, and has none. So it gets the declared one again. Raises
+    ValueError if the configuration cannot be read.
+    """
+    told = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
+    values = {
+        name.removeprefix("value."): value[:MAX_REASON]
+        for name, value in told.items()
+        if name.startswith("value.")
+    }
+    measured = Measured(
+        version=told.get("version", "").strip()[:MAX_REASON],
+        health=told.get("health", "").strip(),
+        reason=told.get("reason", "").strip()[:MAX_REASON],
+        values=dict(sorted(values.items())[:MAX_VALUES]),
+    )
+    config_file = told.get("config_file", "")
+    data = _content(Path(config_file)) if config_file else None
+    if data is None:
+        return measured
+    try:
+        if len(data) > MAX_CONFIG_BYTES:
+            raise ValueError(f"it is larger than {MAX_CONFIG_BYTES} bytes")
+        return replace(measured, config=canonical_object(data))
+    except ValueError as error:
+        return replace(measured, health="failed", reason=f"{config_file} is damaged: {error}")
+
+
+def _content(file: Path) -> bytes | None:
+    """The content of a file, of a large one only the beginning; None if there is no file."""
+    try:
+        with file.open("rb") as opened:
+            return opened.read(MAX_CONFIG_BYTES + 1)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ValueError(f"{file} cannot be read: {error.strerror}") from error

@@ -1,0 +1,127 @@
+"""The files that an updater gets: its own directory, the configuration, and the content of a version.
+
+Updaters open them by their paths. So a service with more rights than the agent keeps them where the agent cannot write,
+and copies each payload there before it checks the digest.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import BinaryIO
+
+from souverix.node.host.erasing import erase
+from souverix.node.storage.agent_files import AgentFiles
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIRECTORY
+from souverix.trust.durable_files import write_durably
+
+UPDATER_DIRECTORY = "files"
+
+
+class PayloadUnusable(Exception):
+    """The agent's file of a payload is missing or damaged."""
+
+
+class WorkDirectory:
+    """The work directory of one component. `path` may be the directory of `shared`, the agent's files of it."""
+
+    def __init__(self, path: Path, shared: AgentFiles) -> None:
+        self._path = path
+        self._is_separate = path != shared.path
+        self._fetched = shared.below(PAYLOADS_DIRECTORY)
+        self.config_file = path / "config.json"
+
+    def updater_directory(self) -> Path:
+        """Returns the directory for the updater's own files, and creates it if necessary. Raises OSError."""
+        directory = self._path / UPDATER_DIRECTORY
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return directory
+
+    def write_config(self, config: str) -> None:
+        """Writes `config_file`. Raises OSError."""
+        self.updater_directory()
+        write_durably(self.config_file, config.encode(), private=True)
+
+    def payload_file(self, digest: str) -> Path:
+        """Returns where the updater finds a payload."""
+        return self._path / PAYLOADS_DIRECTORY / _name_of(digest)
+
+    def provide_payload(self, digest: str) -> None:
+        """Makes sure that `payload_file` has this digest. Raises PayloadUnusable, and OSError if the copy fails."""
+        if self._is_separate and self.payload_file(digest).exists():
+            return
+        try:
+            fetched = self._fetched.open(_name_of(digest))
+        except OSError as error:
+            problem = f"the content of the version is not here: {error.strerror}"
+            raise PayloadUnusable(problem) from error
+        with fetched:
+            if self._is_separate:
+                self._copy(fetched, digest)
+            else:
+                _check(fetched, digest)
+
+    def discard_fetched(self, digest: str) -> None:
+        """Deletes the agent's file of a payload, so that the agent fetches it again. Raises OSError."""
+        self._fetched.remove(_name_of(digest))
+
+    def remove_copies(self) -> None:
+        """Deletes the copies of payloads."""
+        if self._is_separate:
+            shutil.rmtree(self._path / PAYLOADS_DIRECTORY, ignore_errors=True)
+
+    def erase(self) -> None:
+        """Overwrites and deletes everything, because it may hold secrets. Raises OSError."""
+        if self._is_separate and self._path.exists():
+            erase(self._path)
+
+    def _copy(self, fetched: BinaryIO, digest: str) -> None:
+        file = self.payload_file(digest)
+        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        draft = file.with_name("draft")
+        try:
+            with draft.open("w+b") as copy:
+                shutil.copyfileobj(fetched, copy)
+                copy.seek(0)
+                _check(copy, digest)
+                os.fsync(copy.fileno())
+            draft.replace(file)
+        finally:
+            draft.unlink(missing_ok=True)
+
+
+def take_over(components: AgentFiles, names: Iterable[str], work_dir: Path) -> None:
+    """Copies the updaters' files from the agent's directory, at the first start with `work_dir`. Raises OSError.
+
+    Updaters keep the configuration in force and their way back there. Without them, components would be restarted.
+    """
+    taken, draft = work_dir / COMPONENTS_DIRECTORY, work_dir / "draft"
+    if taken.exists():
+        return
+    erase(draft)
+    draft.mkdir(mode=0o700)
+    for name in names:
+        earlier = components.below(name).below(UPDATER_DIRECTORY)
+        if earlier.exists():
+            earlier.copy_to(draft / name / UPDATER_DIRECTORY)
+    if any(draft.iterdir()):
+        os.sync()
+    draft.rename(taken)
+
+
+def _name_of(digest: str) -> str:
+    return digest.removeprefix("sha256:")
+
+
+def _check(file: BinaryIO, digest: str) -> None:
+    hasher = hashlib.sha256()
+    try:
+        while block := file.read(1024 * 1024):
+            hasher.update(block)
+    except OSError as error:
+        raise PayloadUnusable(f"the content cannot be read: {error.strerror}") from error
+    if hasher.hexdigest() != _name_of(digest):
+        raise PayloadUnusable("the content is damaged")

@@ -1,0 +1,1 @@
+"""What an agent does: it carries out commands, applies the desired state, and reports."""

@@ -1,0 +1,309 @@
+"""Puts configurations, policies and versions in force: by command, or because the node's domain corrects drift.
+
+Components are changed by their updating process (`souverix.node.work.components`). If the node's own version and
+configuration belong to none of them, the configuration is kept as a file for other programs
+(`souverix.node.storage.configuration`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from google.protobuf.struct_pb2 import Struct
+
+from souverix.node.clock import first_done, first_set, timestamp
+from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
+from souverix.node.logs import EventLog
+from souverix.node.storage.configuration import DEFAULT_NAME, Policy, check_document
+from souverix.node.updates.records import RESTART, Target, Update
+from souverix.node.updates.states import State
+from souverix.node.work.components import Components
+from souverix.node.work.local_events import WARNING
+from souverix.node.work.reporter import Reporter
+from souverix.payloads.errors import PayloadAbsent, PayloadError
+from souverix.payloads.files import is_digest
+from souverix.trust.documents import Json, document_of, sha256_digest
+from souverix.v1 import command_pb2
+
+CHECK_S = 30.0
+"""Seconds between two checks whether the node still has its desired state."""
+
+MAX_WORD_BYTES = 128
+"""Longest id of a policy, and longest version, in bytes, by the protocol."""
+
+Output = dict[str, Json]
+
+#: What is wanted of the node itself, or of one component.
+Part = command_pb2.ApplyConfig | command_pb2.ApplyComponent
+
+#: Brings a payload (its digest) into a directory. Raises PayloadError, OSError.
+Fetch = Callable[[str, Path], Awaitable[object]]
+
+
+class Applier:
+    """Applies what is wanted of one node."""
+
+    def __init__(self, reporter: Reporter, components: Components, fetch: Fetch) -> None:
+        self.reporter = reporter
+        self._components = components
+        self._fetch = fetch
+        self._log = EventLog(reporter.identity.node)
+        self._desired: command_pb2.ApplyConfig | None = None
+        self._received = asyncio.Event()
+        #: One change at a time: the desired state must not replace what a command is doing.
+        self._turn = asyncio.Lock()
+
+    @property
+    def has_desired_state(self) -> bool:
+        """Whether the node keeps to a desired state that it received, also before a restart."""
+        if self._desired is not None:
+            return bool(self._desired.ByteSize())
+        return any(map(self._components.standing_target, self._components.names))
+
+    async def apply(self, wanted: command_pb2.ApplyConfig, command: str) -> Output:
+        """Does what a command asks for, once. `command` identifies it, also after a restart.
+
+        Raises CommandRefused, StateUnavailable, UpdateFailed.
+        """
+        targets = targets_of(wanted, self._components.main, command)
+        known = {name: targets[name] for name in self._components.names if name in targets}
+        is_kept = not self._components.main and (wanted.HasField("document") or wanted.policy)
+        if not (known or is_kept):
+            raise UpdateFailed("this node has no component whose version could change")
+        async with self._turn:
+            if is_kept:
+                self._keep(wanted)
+            await _for_each(known, self._update)
+        return self._output(wanted)
+
+    async def restart(self, name: str, command: str) -> None:
+        """Has the updater of a component restart it, once. `command` identifies the command, also after a restart.
+
+        Raises CommandRefused, StateUnavailable, UpdateFailed.
+        """
+        if name not in self._components.names:
+            known = ", ".join(self._components.names) or "none"
+            raise CommandRefused(f"this node has no component {name[:63]!r}; it has: {known}")
+        async with self._turn:
+            present = self._components.target(name)
+            kept = present if self._components.fits(name, present) else Target()
+            update = await self._update(name, replace(kept, command=f"{RESTART}{command}"))
+        if update is None:
+            raise UpdateFailed(
+                "the process that updates is older than the agent, and cannot restart components"
+            )
+
+    def receive(self, desired: command_pb2.ApplyConfig) -> None:
+        """Takes the desired state to which the node keeps from now on. Empty: none."""
+        if desired != self._desired:
+            self._desired = desired
+            self._received.set()
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Keeps the node to its desired state until `stop` is set."""
+        told = ""
+        while not stop.is_set():
+            self._received.clear()
+            if self._desired is not None:
+                cause = ""
+                try:
+                    async with self._turn:
+                        # The content of a version can take hours to arrive.
+                        replaced = first_set(stop, self._received, timeout_s=None)
+                        await first_done(self._keep_to(self._desired), replaced)
+                except AgentError as error:
+                    cause = str(error)
+                    self._log.error("desired_state_not_applied", cause=cause)
+                if cause and cause != told:
+                    events = self.reporter.events
+                    events.decided("desired_state_not_applied", cause, severity=WARNING)
+                told = cause
+            await first_set(stop, self._received, timeout_s=CHECK_S)
+
+    async def _keep_to(self, desired: command_pb2.ApplyConfig) -> None:
+        """Brings the node to its desired state where it differs."""
+        if not self._components.main:
+            self._keep_where_it_differs(desired)
+        targets = targets_of(desired, self._components.main)
+        wanted = {name: targets.get(name, Target()) for name in self._components.names}
+        await _for_each(wanted, self._want)
+
+    async def _want(self, name: str, target: Target) -> None:
+        present = self._components.target(name)
+        if target != present or self._components.lacks_content(name, target):
+            target = await self._with_content(name, target)
+        self._components.fetching.pop(name, None)
+        if target != present:
+            self._components.want(name, target)
+
+    def _keep_where_it_differs(self, desired: command_pb2.ApplyConfig) -> None:
+        store, policy = self.reporter.configuration, _policy_of(desired)
+        is_followed = store.last_applied()[0] == policy
+        if desired.HasField("document"):
+            in_force, name = store.in_force(), _name_in(desired)
+            spelled = spelled_of(desired.document, name)
+            held = (in_force.name, in_force.digest) if in_force is not None else None
+            if not is_followed or held != (name, sha256_digest(spelled)):
+                self._keep(desired)
+        elif policy is not None and not is_followed:
+            self._keep(desired)
+
+    def _keep(self, wanted: command_pb2.ApplyConfig) -> None:
+        """Stores a configuration and its policy as files, and reports them."""
+        store, policy = self.reporter.configuration, _policy_of(wanted)
+        now_us = self.reporter.clock.wall_us()
+        if wanted.HasField("document"):
+            name = _name_in(wanted)
+            store.apply(name, document_of(wanted.document), now_us, policy)
+        elif policy is not None:
+            store.follow(policy, now_us)
+        told = self._output(wanted)
+        name = str(told.get("config_name") or wanted.policy)
+        self.reporter.events.decided("configuration_applied", name, told)
+        self.reporter.report_actual_state()
+
+    async def _update(self, name: str, target: Target) -> Update | None:
+        """Brings a component to a target once. Afterwards, the desired state of the domain holds again.
+
+        Returns the update, or None if none was needed. Raises UpdateFailed.
+        """
+        standing = self._components.standing_target(name)
+        try:
+            target = await self._with_content(name, target)
+        finally:
+            self._components.fetching.pop(name, None)
+        update = await self._components.bring(name, replace(target, standing=standing))
+        if standing is not None:
+            self._components.want(name, standing)
+        if update is not None and update.state is not State.SUCCEEDED:
+            raise UpdateFailed(f"{update.state}: {update.reason}")
+        return update
+
+    async def _with_content(self, name: str, target: Target) -> Target:
+        """Fetches the content of a version that the component does not have.
+
+        If nobody has uploaded it, the target is returned without it: the updater may get it by itself. Raises
+        UpdateFailed.
+        """
+        if not target.payload or self._components.has_version(name, target.version):
+            return target
+        self._components.remove_old_payloads(name, target)
+        fetching = self._components.fetching.get(name)
+        if fetching is None or fetching.target != target:
+            now_us = self.reporter.clock.wall_us()
+            fetching = Update(target=target, previous=Target(), start_us=now_us, change_us=now_us)
+            self._components.fetching[name] = fetching
+        try:
+            await self._fetch(target.payload, self._components.payloads(name))
+        except PayloadAbsent:
+            return replace(target, payload="")
+        except (PayloadError, OSError) as error:
+            reason = f"the content of {target.version} is not here: {error}"
+            self._components.fetching[name] = replace(fetching, reason=reason)
+            raise UpdateFailed(reason) from error
+        return target
+
+    def _output(self, wanted: command_pb2.ApplyConfig) -> Output:
+        told: Output = {"apply_time": timestamp(self.reporter.clock.wall_us()).ToJsonString()}
+        if wanted.HasField("document"):
+            name = _name_in(wanted)
+            spelled = spelled_of(wanted.document, name)
+            told |= {"config_name": name, "config_hash": sha256_digest(spelled)}
+        if wanted.policy:
+            told |= {"policy": wanted.policy, "policy_version": wanted.policy_version}
+        if wanted.target_version and self._components.main:
+            told["version"] = wanted.target_version
+        ignored = sorted(set(wanted.components) - set(self._components.names))
+        if ignored:
+            told["ignored_components"] = [*ignored]
+        return told
+
+
+async def _for_each(
+    targets: Mapping[str, Target], change: Callable[[str, Target], Awaitable[object]]
+) -> None:
+    """Changes components at the same time, because the content of a version can take hours to arrive.
+
+    Raises UpdateFailed, which names those that failed, and other errors as they are.
+    """
+    changes = (change(name, target) for name, target in targets.items())
+    failures = []
+    results = await asyncio.gather(*changes, return_exceptions=True)
+    for name, result in zip(targets, results, strict=True):
+        if isinstance(result, UpdateFailed):
+            failures.append(f"{name}: {result}")
+        elif isinstance(result, BaseException):
+            raise result
+    if failures:
+        raise UpdateFailed("; ".join(failures))
+
+
+def check_wanted(wanted: command_pb2.ApplyConfig) -> None:
+    """Raises CommandRefused if a configuration, policy or version cannot be applied by any node."""
+    if not (_is_about_node(wanted) or wanted.components):
+        raise CommandRefused("apply_config needs a document; an empty one is {}")
+    parts: list[Part] = [wanted, *wanted.components.values()]
+    for part in parts:
+        if part.HasField("document"):
+            spelled_of(part.document, _name_in(wanted))
+    _check_words(wanted)
+
+
+def _check_words(wanted: command_pb2.ApplyConfig) -> None:
+    """Raises CommandRefused if a word cannot be passed on to an updater, or names a file outside of its directory."""
+    parts: list[Part] = [wanted, *wanted.components.values()]
+    for text in (wanted.policy, wanted.policy_version, *(part.target_version for part in parts)):
+        if len(text.encode()) > MAX_WORD_BYTES or not text.isprintable():
+            raise CommandRefused(
+                f"policies and versions have at most {MAX_WORD_BYTES} bytes each, all printable"
+            )
+    for part in parts:
+        if part.payload_digest and not is_digest(part.payload_digest):
+            raise CommandRefused(f"{part.payload_digest[:80]!r} is no digest of a payload")
+
+
+def spelled_of(document: Struct, name: str) -> bytes:
+    """The canonical JSON of a document. Raises CommandRefused."""
+    try:
+        return check_document(name, document_of(document))
+    except ValueError as error:
+        raise CommandRefused(f"the document cannot be kept: {error}") from error
+
+
+def targets_of(wanted: command_pb2.ApplyConfig, main: str, command: str = "") -> dict[str, Target]:
+    """What the components should be, by name. Raises CommandRefused.
+
+    What is wanted of the node itself is for the main component, unless something is wanted of that by its name.
+    """
+    _check_words(wanted)
+    parts: dict[str, Part] = {**wanted.components}
+    if main and _is_about_node(wanted):
+        parts.setdefault(main, wanted)
+    name = _name_in(wanted)
+    return {
+        component: Target(
+            version=part.target_version,
+            payload=part.payload_digest,
+            config=spelled_of(part.document, name).decode() if part.HasField("document") else "",
+            config_name=name if part.HasField("document") else "",
+            command=command,
+            policy=wanted.policy,
+            policy_version=wanted.policy_version,
+        )
+        for component, part in parts.items()
+    }
+
+
+def _is_about_node(wanted: command_pb2.ApplyConfig) -> bool:
+    return wanted.HasField("document") or bool(wanted.policy or wanted.target_version)
+
+
+def _name_in(wanted: command_pb2.ApplyConfig) -> str:
+    return wanted.config_name or DEFAULT_NAME
+
+
+def _policy_of(wanted: command_pb2.ApplyConfig) -> Policy | None:
+    return Policy(wanted.policy, wanted.policy_version) if wanted.policy else None

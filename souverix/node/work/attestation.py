@@ -1,0 +1,149 @@
+"""Answers attestation challenges: measures the host, and signs the measurements with a key in a file.
+
+It handles one challenge at a time, and only the newest. The link sends the statement when it may. The signed form is
+described in docs/attestation.md. Anybody who can read the state directory can sign as the node. So the signature proves
+that the statement comes from the agent, but not that the host is honest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from souverix.agent.v1.nodelink_pb2 import AttestationStatement
+from souverix.node.clock import Clock, first_set, timestamp
+from souverix.node.errors import StateUnavailable
+from souverix.node.host.inventory import Host
+from souverix.node.host.measurements import UNREADABLE, Part, Register, files_register, text_part
+from souverix.node.host.sbom import sbom_value
+from souverix.node.logs import EventLog
+from souverix.node.storage.configuration import ConfigurationStore
+from souverix.node.storage.identity import Identity
+from souverix.node.work.components import Components
+from souverix.trust.agent_proofs import SOFTWARE_SCHEME, Speaker, statement_message
+from souverix.trust.errors import FilesUnusable
+from souverix.trust.files import write_file
+
+KEY_FILE = "attestation.key"
+
+
+def sign(key_file: Path, speaker: Speaker, statement: AttestationStatement) -> None:
+    """Adds scheme, key and signature. Makes the key if it is missing. Raises StateUnavailable."""
+    key = _read_or_make(key_file)
+    statement.scheme = SOFTWARE_SCHEME
+    statement.public_key = key.public_key().public_bytes_raw()
+    statement.signature = key.sign(statement_message(statement, speaker))
+
+
+@dataclass(eq=False)
+class Attestations:
+    """Attests one node. `ready` is called with the nonce of each challenge whose statement is ready to be sent."""
+
+    key_file: Path
+    host: Host
+    identity: Identity
+    configuration: ConfigurationStore
+    components: Components
+    clock: Clock
+    run_id: str
+    files: Sequence[str]
+    ready: Callable[[bytes], None]
+
+    def __post_init__(self) -> None:
+        self._log = EventLog(self.identity.node)
+        self._challenge: tuple[str, bytes] | None = None
+        self._asked = asyncio.Event()
+        self._statement = AttestationStatement()
+
+    def challenged(self, controller: str, nonce: bytes) -> None:
+        """Start on a controller's challenge. It replaces an earlier one that was not answered yet."""
+        self._challenge = (controller, nonce)
+        self._asked.set()
+
+    def statement(self, nonce: bytes) -> AttestationStatement | None:
+        """The statement for a challenge, or None if it is no longer there."""
+        return self._statement if self._statement.nonce == nonce else None
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Answer challenges until `stop` is set."""
+        while not stop.is_set():
+            await first_set(stop, self._asked, timeout_s=None)
+            self._asked.clear()
+            challenge, self._challenge = self._challenge, None
+            if challenge is None or stop.is_set():
+                continue
+            try:
+                self._statement = await self._made(*challenge)
+            except StateUnavailable as error:
+                self._log.error("not_attested", cause=error)
+                continue
+            self.ready(self._statement.nonce)
+
+    async def _made(self, controller: str, nonce: bytes) -> AttestationStatement:
+        speaker = Speaker(controller, self.identity.node, self.identity.source, self.run_id)
+        statement = AttestationStatement(nonce=nonce, time=timestamp(self.clock.wall_us()))
+        # Read here, because the database may only be used in this thread.
+        configuration = await self._measured_configuration()
+
+        def measure_and_sign() -> None:
+            registers = [*self.host.registers(), configuration, self._measured_packages()]
+            if self.files:
+                registers.append(files_register(self.files))
+            for register in sorted(registers, key=lambda register: register.name):
+                added = statement.registers.add(name=register.name, value=register.value)
+                for part in register.parts:
+                    added.events.add(name=part.name, digest=part.digest)
+            sign(self.key_file, speaker, statement)
+
+        await asyncio.to_thread(measure_and_sign)
+        return statement
+
+    async def _measured_configuration(self) -> Register:
+        """The configuration in force: that of the component, if the node has one. Without parts: there is none.
+
+        Raises StateUnavailable if the component cannot be inspected: what is not known is no other configuration.
+        """
+        if self.components.main:
+            config = await self.components.configuration()
+            parts = (text_part(self.components.main, config),) if config else ()
+            return Register("configuration", parts)
+        try:
+            in_force = self.configuration.in_force()
+        except StateUnavailable:
+            return Register("configuration", (Part("unreadable", UNREADABLE),))
+        if in_force is None:
+            return Register("configuration", ())
+        return Register("configuration", (Part(in_force.name, _bytes_of(in_force.digest)),))
+
+    def _measured_packages(self) -> Register:
+        """The digest of the host's SBOM."""
+        sbom = sbom_value(self.host.packages(), self.host.inventory().os)
+        digest = UNREADABLE if sbom is None else _bytes_of(sbom.reference.digest)
+        return Register("packages", (Part("sbom", digest),))
+
+
+def _bytes_of(digest: str) -> bytes:
+    return bytes.fromhex(digest.removeprefix("sha256:"))
+
+
+def _read_or_make(file: Path) -> Ed25519PrivateKey:
+    """Reads the key from a file, or makes one that only the owner can read. Raises StateUnavailable."""
+    try:
+        if file.exists():
+            return Ed25519PrivateKey.from_private_bytes(file.read_bytes())
+        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except (OSError, ValueError) as error:
+        raise StateUnavailable(
+            f"the attestation key {file} cannot be used: {error}; move it away to have another made, which a "
+            "domain-admin must accept"
+        ) from error
+    key = Ed25519PrivateKey.generate()
+    try:
+        write_file(file, key.private_bytes_raw(), private=True)
+    except FilesUnusable as error:
+        raise StateUnavailable(f"{error}: make room on its disk, or look for its errors") from error
+    return key

@@ -1,0 +1,77 @@
+"""Collects the logs that the node's owner named into one archive, which the node's inventory names as a blob."""
+
+from __future__ import annotations
+
+import io
+import os
+import subprocess
+import tarfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from souverix.node.errors import CommandRefused, DiskRefuses
+from souverix.node.host.packages import Blob, cut
+from souverix.trust.durable_files import write_durably
+
+VALUE_NAME = "logs"
+MEDIA_TYPE = "application/gzip"
+
+FILE = "logs.tar.gz"
+"""The archive in the agent's state directory. It is kept until the next collection, because a controller that lost the
+blob asks for it again."""
+
+MAX_LOG_BYTES = 1024 * 1024
+"""The end of a log that is collected."""
+
+_READ_JOURNAL = """
+timeout 60 journalctl --unit "$1" --lines 20000 --no-pager --output short-iso 2>&1 | tail -c "$2"
+"""
+
+
+class CollectedLogs:
+    """The logs of one node. `sources` are paths of files, and names of systemd units."""
+
+    def __init__(self, sources: Sequence[str], state_dir: Path) -> None:
+        self._sources = sources
+        self._file = state_dir / FILE
+
+    def collect(self) -> Blob:
+        """Replaces the archive. Blocks on the disk. A log that cannot be read contains the reason instead.
+
+        Raises CommandRefused if the owner named no logs, DiskRefuses.
+        """
+        if not self._sources:
+            raise CommandRefused("the owner of this node named no `logs` in the agent's settings")
+        archive = io.BytesIO()
+        with tarfile.open(fileobj=archive, mode="w:gz") as tar:
+            for source in self._sources:
+                content = _end_of_file(source) if "/" in source else _end_of_journal(source)
+                entry = tarfile.TarInfo(source.lstrip("/"))
+                entry.size = len(content)
+                tar.addfile(entry, io.BytesIO(content))
+        try:
+            write_durably(self._file, archive.getvalue(), private=True)
+        except OSError as error:
+            raise DiskRefuses(f"{self._file} cannot be written: {error.strerror}") from error
+        return cut(archive.getvalue(), VALUE_NAME, MEDIA_TYPE)
+
+    def kept(self) -> Blob | None:
+        """The archive of the last collection. None: there is none, or it cannot be read."""
+        try:
+            return cut(self._file.read_bytes(), VALUE_NAME, MEDIA_TYPE)
+        except OSError:
+            return None
+
+
+def _end_of_file(path: str) -> bytes:
+    try:
+        with Path(path).open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - MAX_LOG_BYTES))
+            return file.read(MAX_LOG_BYTES)
+    except OSError as error:
+        return f"{path} cannot be read: {error.strerror}\n".encode()
+
+
+def _end_of_journal(unit: str) -> bytes:
+    command = ("sh", "-c", _READ_JOURNAL, "sh", unit, str(MAX_LOG_BYTES))
+    return subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout

@@ -1,0 +1,222 @@
+"""Accepts commands, runs them in order, and makes sure that each has exactly one result.
+
+It decides which commands are accepted or refused, and what happens to commands that a restart interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.clock import US_PER_S, first_set, timestamp
+from souverix.node.errors import CommandRefused, StateUnavailable, StepFailed, UpdateFailed
+from souverix.node.logs import EventLog
+from souverix.node.storage.ledger import INTERRUPTED, MAX_OPEN, Entry, EntryState, Ledger, outcome
+from souverix.node.work.actions import Handler, Workers, handler_of
+from souverix.node.work.applier import Output
+from souverix.node.work.local_events import WARNING
+from souverix.telemetry.context import parse
+from souverix.telemetry.port import OFF, Telemetry
+from souverix.trust.documents import struct_of
+from souverix.v1 import command_pb2
+
+MAX_COMMAND_ID_BYTES = 200
+"""Longest command id accepted. Ids are digests, so they are short; the limit also bounds the size of the ledger."""
+
+LAST_VALID_SECOND = 253_402_300_799
+"""The end of the year 9999, the last valid second of a protobuf Timestamp."""
+
+STOP_GRACE_S = 5.0
+"""How long the agent waits for the running command when it stops. Updates of components can take minutes. They continue
+after the restart, and the command gets its result then."""
+
+STORAGE_RETRY_S = 2.0
+"""Pause before the next write to the ledger after the disk refused one."""
+
+
+@dataclass(eq=False)
+class Commands:
+    """One node's commands. `finished` is called with the id of each command whose result is ready to be sent."""
+
+    ledger: Ledger
+    workers: Workers
+    finished: Callable[[str], None]
+    telemetry: Telemetry = OFF
+
+    def __post_init__(self) -> None:
+        #: The traceparent of each waiting command. Lost at a restart; a repeat of the command brings it again.
+        self._traces: dict[str, str] = {}
+        self._reporter = self.workers.applier.reporter
+        self._clock = self._reporter.clock
+        self._node = self._reporter.identity.node
+        self._log = EventLog(self._node)
+        self._wake = asyncio.Event()
+
+    def recover(self) -> None:
+        """Decide what happens to the commands that the last stop interrupted. Call once, before `run`.
+
+        It is unknown whether such a command took effect. So an at-most-once command has failed, and others run again.
+        Raises StateUnavailable.
+        """
+        for entry in self.ledger.begun():
+            if not entry.at_most_once:
+                self.ledger.put_back(entry.command_id)
+                self._log.info("command_again", command=entry.command_id)
+                continue
+            failed = command_pb2.DELIVERY_STATE_FAILED
+            result = outcome(entry.command_id, failed, self._clock.wall_us(), INTERRUPTED)
+            self.ledger.finish(EntryState.BEGUN, result)
+            self._log.warning("command_interrupted", command=entry.command_id)
+
+    def receive(self, frame: nodelink_pb2.CommandFrame, delay_s: float = 0.0) -> None:
+        """Record a new command, or answer a repeated one from the ledger. Raises StateUnavailable.
+
+        `delay_s` is the time that the frame was under way. It counts, or a relay could outlast the expiry.
+        """
+        command_id = frame.command_id
+        if not command_id or len(command_id.encode()) > MAX_COMMAND_ID_BYTES:
+            self._log.warning("command_without_usable_id", length=len(command_id))
+            return
+        if self.ledger.knows(command_id):
+            self._log.info("command_repeated", command=command_id, attempt=frame.attempt)
+            if self.ledger.result(command_id) is not None:
+                self.finished(command_id)
+            return
+        now_us = self._clock.wall_us()
+        if frame.traceparent and len(self._traces) < MAX_OPEN:
+            self._traces[command_id] = parse(frame.traceparent)
+        self.ledger.purge(now_us)
+        if not self.ledger.has_room(now_us):
+            self._log.error("ledger_full", command=command_id)
+            return
+        times = (frame.send_time.seconds, frame.expire_time.seconds)
+        if not 0 < min(times) <= max(times) <= LAST_VALID_SECOND:
+            self._reject(frame, now_us, "a command needs a send_time and an expire_time")
+        elif self.ledger.open_commands() >= MAX_OPEN:
+            self._reject(frame, now_us, f"{MAX_OPEN} commands wait already; issue it later")
+        else:
+            left_us = frame.expire_time.ToMicroseconds() - frame.send_time.ToMicroseconds()
+            self.ledger.record(frame, now_us, now_us + left_us - round(delay_s * US_PER_S))
+            self._log.info("command_taken", command=command_id, attempt=frame.attempt)
+            self._wake.set()
+
+    def cancel(self, command_id: str) -> None:
+        """Cancel a command if it still waits. Otherwise its result tells what happened. Raises StateUnavailable."""
+        granted = self._end(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
+        self._log.info("cancel_asked", command=command_id, granted=granted)
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run commands in the order of arrival until `stop` is set. A running command may finish first.
+
+        They run one at a time, except those that can take days.
+        """
+        async with asyncio.TaskGroup() as long:
+            while not stop.is_set():
+                self._wake.clear()
+                pause_s: float | None = None
+                try:
+                    entry = self.ledger.next_pending()
+                    if entry is not None:
+                        await self._carry_out(entry, stop, long)
+                        continue
+                except StateUnavailable as error:
+                    self._log.error("ledger_unavailable", cause=error)
+                    pause_s = STORAGE_RETRY_S
+                await first_set(stop, self._wake, timeout_s=pause_s)
+
+    async def _carry_out(self, entry: Entry, stop: asyncio.Event, long: asyncio.TaskGroup) -> None:
+        if self._clock.wall_us() >= entry.expire_us:
+            self._end(entry.command_id, command_pb2.DELIVERY_STATE_EXPIRED)
+            return
+        try:
+            handler = handler_of(entry.action)
+            handler.check(entry.action)
+        except CommandRefused as refusal:
+            self._end(entry.command_id, command_pb2.DELIVERY_STATE_REJECTED, str(refusal))
+            return
+        if not self.ledger.begin(entry.command_id):
+            return
+        if handler.is_long:
+            long.create_task(self._perform(handler, entry, stop))
+        else:
+            await self._perform(handler, entry, stop)
+
+    async def _perform(self, handler: Handler, entry: Entry, stop: asyncio.Event) -> None:
+        """Runs a command that was recorded as begun, and records its result."""
+        named = {
+            "souverix.command.id": entry.command_id,
+            "souverix.node": self._node,
+        }
+        parent = self._traces.get(entry.command_id, "")
+        with self.telemetry.span(
+            "command.run", kind="CONSUMER", parent=parent, attributes=named
+        ) as span:
+            result = outcome(entry.command_id, command_pb2.DELIVERY_STATE_SUCCEEDED, 0)
+            try:
+                output = await self._output_of(handler, entry, stop)
+                if output is None:
+                    return
+                result.output.CopyFrom(struct_of(output))
+            except CommandRefused as refusal:
+                result.state = command_pb2.DELIVERY_STATE_REJECTED
+                result.error_message = str(refusal)
+            except (StateUnavailable, StepFailed, UpdateFailed) as failure:
+                span.failed(type(failure).__name__)
+                result.state = command_pb2.DELIVERY_STATE_FAILED
+                result.error_message = str(failure)
+            result.time.CopyFrom(timestamp(self._clock.wall_us()))
+            result.traceparent = span.context
+            await self._keep_result(result, stop)
+
+    async def _output_of(
+        self, handler: Handler, entry: Entry, stop: asyncio.Event
+    ) -> Output | None:
+        """Runs a command. None: the agent stops, and the command takes too long to wait for its end."""
+        work = asyncio.create_task(handler.run(self.workers, entry.action, entry.receive_us))
+        stopped = asyncio.create_task(stop.wait())
+        try:
+            await asyncio.wait((work, stopped), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((work,), timeout=STOP_GRACE_S)
+            return await work if work.done() else None
+        finally:
+            stopped.cancel()
+            work.cancel()
+
+    async def _keep_result(self, result: nodelink_pb2.CommandResult, stop: asyncio.Event) -> None:
+        """Record the result of a command that ran, before any other runs. Retries while the disk refuses."""
+        while True:
+            try:
+                self._finish(EntryState.BEGUN, result)
+                return
+            except StateUnavailable as error:
+                self._log.error("result_not_kept", command=result.command_id, cause=error)
+            if stop.is_set():
+                return
+            await asyncio.sleep(STORAGE_RETRY_S)
+
+    def _reject(self, frame: nodelink_pb2.CommandFrame, now_us: int, reason: str) -> None:
+        self.ledger.record(frame, now_us, now_us)
+        self._end(frame.command_id, command_pb2.DELIVERY_STATE_REJECTED, reason)
+
+    def _end(self, command_id: str, state: command_pb2.DeliveryState, reason: str = "") -> bool:
+        """Ends a command that has not run. Returns False if it no longer waits."""
+        result = outcome(command_id, state, self._clock.wall_us(), reason)
+        ended = self._finish(EntryState.PENDING, result)
+        if ended and state == command_pb2.DELIVERY_STATE_REJECTED:
+            values = {"command": command_id}
+            self._reporter.events.decided("command_refused", reason, values, WARNING)
+        return ended
+
+    def _finish(self, before: EntryState, result: nodelink_pb2.CommandResult) -> bool:
+        """Records a result and announces it. Returns False if the command is not in the state `before`."""
+        result.traceparent = result.traceparent or self._traces.get(result.command_id, "")
+        if not self.ledger.finish(before, result):
+            return False
+        self._traces.pop(result.command_id, None)
+        state = command_pb2.DeliveryState.Name(result.state).removeprefix("DELIVERY_STATE_")
+        error = result.error_message
+        self._log.info("command_finished", command=result.command_id, state=state, error=error)
+        self.finished(result.command_id)
+        return True

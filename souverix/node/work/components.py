@@ -1,0 +1,399 @@
+"""The components of this node as the agent sees them: what they are, what they should be, and their updating process.
+
+The process itself is `souverix.node.updates`. The agent gives it targets, and reads its records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import json
+import math
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from itertools import islice, takewhile
+from pathlib import Path
+from typing import TypeVar
+
+from souverix.node.clock import first_set, timestamp
+from souverix.node.errors import DiskRefuses, StateUnavailable, UpdateFailed
+from souverix.node.logs import EventLog
+from souverix.node.updates.declaration import (
+    COMPONENTS_DIRECTORY,
+    PAYLOADS_DIRECTORY,
+    ComponentSettings,
+)
+from souverix.node.updates.records import Record, Target, Update, read_record, write_record
+from souverix.node.updates.states import State
+from souverix.trust.documents import sha256_digest, struct_of
+from souverix.trust.durable_files import write_durably
+from souverix.v1 import node_pb2
+
+T = TypeVar("T")
+
+LOOK_S = 1.0
+"""Seconds between two looks at the records."""
+
+RESTART_S = 5.0
+"""Pause before the updating process is started again after it ended unexpectedly."""
+
+MAX_ABSENCE_S = 60.0
+"""How long a command waits for an updating process. The agent starts one again after seconds, a service manager too."""
+
+INSPECTION_WAIT_S = 10.0
+"""How long an attestation waits until a component can be inspected. A challenge is valid for 30 s."""
+
+END_GRACE_S = 5.0
+"""How long the agent waits for the end of the updating process. An update can take longer, and goes on."""
+
+STEADY_S = 300.0
+"""A measured value that was the same for so long is reported at once when it changes. Others wait for the next report:
+a counter or a temperature would cause one after each inspection."""
+
+MAX_REPORTED_UPDATES = 3
+"""Newest updates of a component in a report."""
+
+_OK, _UNKNOWN = node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNKNOWN
+
+_HEALTH = {
+    "ok": _OK,
+    "degraded": node_pb2.RUNTIME_HEALTH_DEGRADED,
+    "failed": node_pb2.RUNTIME_HEALTH_FAILED,
+}
+
+_WORST_FIRST = (
+    node_pb2.RUNTIME_HEALTH_FAILED,
+    node_pb2.RUNTIME_HEALTH_DEGRADED,
+    _UNKNOWN,
+    _OK,
+)
+
+
+class Components:
+    """The components that the settings declare. Without any, nothing here has an effect."""
+
+    def __init__(
+        self, state_dir: Path, declared: Mapping[str, ComponentSettings], component_type: str
+    ) -> None:
+        self._directory = state_dir / COMPONENTS_DIRECTORY
+        #: For each component, when the last update began whose end was told.
+        self._told_file = state_dir / "told_updates.json"
+        self.names = sorted(declared)
+        only = self.names[0] if len(self.names) == 1 else ""
+        main = component_type or only
+        #: The component to which the node's version and configuration belong. Empty: none.
+        self.main = main if main in declared else ""
+        #: For each component, the update for which the content is not here yet.
+        self.fetching: dict[str, Update] = {}
+        self._log = EventLog()
+
+    def target(self, name: str) -> Target:
+        """What a component should be. Raises StateUnavailable."""
+        return self._read(name, Target) or Target()
+
+    def standing_target(self, name: str) -> Target | None:
+        """What a component should be until something else is desired; after a command, if one is in progress.
+
+        None: nothing.
+        """
+        target = self._known_target(name)
+        standing = target.standing if target.command else target
+        return None if standing is None or standing.is_empty else standing
+
+    def lacks_content(self, name: str, target: Target) -> bool:
+        """Whether a component may need the content of a target, and does not have it."""
+        if not target.payload or self.has_version(name, target.version):
+            return False
+        return not (self.payloads(name) / target.payload.removeprefix("sha256:")).exists()
+
+    def has_version(self, name: str, version: str) -> bool:
+        """Whether a component has this version already."""
+        measured = self._record(name).measured
+        return measured is not None and measured.version == version
+
+    def fits(self, name: str, target: Target) -> bool:
+        """Whether a component is like a target."""
+        measured = self._record(name).measured
+        return measured is not None and measured.fits(target)
+
+    async def configuration(self) -> str:
+        """The main component's configuration in canonical JSON, as it was last inspected; empty if it has none.
+
+        Waits if nothing is known of the component now. Raises StateUnavailable if that lasts.
+        """
+        record = self._record(self.main)
+        end_s = time.monotonic() + INSPECTION_WAIT_S
+        while record.measured is None:
+            if time.monotonic() > end_s:
+                raise StateUnavailable(
+                    f"component {self.main}: {record.problem or 'not inspected'}"
+                )
+            await asyncio.sleep(LOOK_S)
+            record = self._record(self.main)
+        return record.measured.config
+
+    def payloads(self, name: str) -> Path:
+        """The directory for the content of a component's versions."""
+        return self._directory / name / PAYLOADS_DIRECTORY
+
+    def remove_old_payloads(self, name: str, next_target: Target) -> None:
+        """Deletes the content of versions to which a component will not be brought again.
+
+        Of the next target, a part may be here already.
+        """
+        record = self._record(name)
+        good = (update for update in record.history if update.state is State.SUCCEEDED)
+        wanted = [next_target, self.target(name), *(update.target for update in islice(good, 2))]
+        if record.update is not None:
+            wanted += [record.update.target, record.update.previous]
+        kept = {target.payload.removeprefix("sha256:") for target in wanted}
+        with contextlib.suppress(OSError):  # The next time, then.
+            for file in self.payloads(name).iterdir():
+                if file.stem not in kept:
+                    file.unlink()
+
+    def want(self, name: str, target: Target) -> None:
+        """Sets what a component should be; durable on return. Raises DiskRefuses."""
+        directory = self._directory / name
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_record(directory, target)
+        except OSError as error:
+            raise DiskRefuses(f"{directory} cannot be written: {error.strerror}") from error
+
+    async def bring(self, name: str, target: Target) -> Update | None:
+        """Sets what a component should be, and waits until that was tried. None: it was so already.
+
+        Raises DiskRefuses, and UpdateFailed if it cannot be tried now. Then it is not tried later either.
+        """
+        self.want(name, target)
+        updated_s = time.monotonic()
+        while True:
+            record = self._complete_record(name)
+            if record.compared_with == target.key and record.update is None:
+                tried = [update for update in record.history if update.target.key == target.key]
+                if tried or record.measured is not None:
+                    return next(iter(tried), None)
+                problem = f"the component cannot be inspected: {record.problem}"
+                break
+            if self._is_updated():
+                updated_s = time.monotonic()
+            elif time.monotonic() - updated_s > MAX_ABSENCE_S:
+                problem = "no process updates the components"
+                break
+            await asyncio.sleep(LOOK_S)
+        self.want(name, target.standing or Target())
+        raise UpdateFailed(problem)
+
+    def describe(self, state: node_pb2.ActualState) -> None:
+        """Adds the components to a report. What the main one runs is what the node runs."""
+        if not self.names:
+            return
+        is_updated = self._is_updated()
+        for name in self.names:
+            record = self._record(name)
+            shown = state.components.add(name=name)
+            _fill(shown, record)
+            if not is_updated:
+                shown.health = _UNKNOWN
+                shown.health_reason = "no process updates the components"
+            if name == self.main:
+                self._describe_main(state, record)
+        _judge(state)
+
+    def _describe_main(self, state: node_pb2.ActualState, record: Record) -> None:
+        for field in ("reported_version", "configuration", "config_name", "config_hash"):
+            state.ClearField(field)
+        measured, target = record.measured, self._known_target(self.main)
+        if measured is None:
+            return
+        state.reported_version = measured.version
+        if measured.config:
+            state.configuration.CopyFrom(struct_of(json.loads(measured.config)))
+            state.config_hash = sha256_digest(measured.config.encode())
+        if not target.is_empty and measured.fits(target):
+            state.config_name = target.config_name if target.config else ""
+            state.policy, state.policy_version = target.policy, target.policy_version
+        if record.history:
+            state.last_applied_time.CopyFrom(timestamp(record.history[0].change_us))
+
+    async def run(
+        self, stop: asyncio.Event, changed: Callable[[], None], ended: Callable[[str, Update], None]
+    ) -> None:
+        """Watches the components until `stop` is set.
+
+        Calls `changed` whenever something is worth a report at once, and `ended` with the name of a component whose
+        update has ended, also if the agent did not run then.
+        """
+        records = self._records()
+        known, values = self._essence(records), SteadyValues(_values_in(records))
+        self._tell_ended(records, ended)
+        while self.names and not stop.is_set():
+            await first_set(stop, timeout_s=LOOK_S)
+            records = self._records()
+            essence = self._essence(records)
+            has_new_value = values.have_changed(_values_in(records), time.monotonic())
+            if essence == known and not has_new_value:
+                continue
+            known = essence
+            self._tell_ended(records, ended)
+            changed()
+
+    def _tell_ended(
+        self, records: Mapping[str, Record], ended: Callable[[str, Update], None]
+    ) -> None:
+        """Calls `ended` for each update that has ended since the last call, also while the agent did not run."""
+        told: dict[str, int] = {}
+        with contextlib.suppress(OSError, ValueError):  # None was told yet.
+            told = json.loads(self._told_file.read_bytes())
+        newest = dict(told)
+        for name, record in records.items():
+            for update in reversed(_since(record.history, told.get(name))):
+                ended(name, update)
+                newest[name] = update.start_us
+        if newest != told:
+            with contextlib.suppress(OSError):  # They are told again at the next change.
+                write_durably(self._told_file, json.dumps(newest).encode())
+
+    def _records(self) -> dict[str, Record]:
+        return {name: self._record(name) for name in self.names}
+
+    def _essence(self, records: Mapping[str, Record]) -> object:
+        """What is always reported at once when it changes."""
+        return self._is_updated(), [
+            (record.measured and replace(record.measured, values={}), record.update, record.history)
+            for record in records.values()
+        ]
+
+    def _read(self, name: str, kind: type[T]) -> T | None:
+        try:
+            return read_record(self._directory / name, kind)
+        except (OSError, ValueError) as error:
+            raise StateUnavailable(f"component {name}: {error}") from error
+
+    def _known_target(self, name: str) -> Target:
+        """The target of a component; an empty one if it cannot be read. The updating process then removes it."""
+        try:
+            return self.target(name)
+        except StateUnavailable:
+            return Target()
+
+    def _record(self, name: str) -> Record:
+        """What is known of a component. Its restarts are no updates."""
+        record = self._complete_record(name)
+        update = record.update or self.fetching.get(name)
+        return replace(
+            record,
+            update=None if update is None or update.target.is_restart else update,
+            history=tuple(each for each in record.history if not each.target.is_restart),
+        )
+
+    def _complete_record(self, name: str) -> Record:
+        try:
+            return self._read(name, Record) or Record()
+        except StateUnavailable as error:
+            self._log.error("record_unreadable", component=name, cause=error)
+            return Record()
+
+    def _is_updated(self) -> bool:
+        """Whether an updating process runs: it holds the lock."""
+        try:
+            with (self._directory / "lock").open() as lock:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        except OSError:
+            return False
+        return False
+
+
+class SteadyValues:
+    """Tells the changes of values that rarely change from those of values that always do."""
+
+    def __init__(self, values: Mapping[tuple[str, str], str]) -> None:
+        #: Each value, and when it last changed.
+        self._known = {name: (value, -math.inf) for name, value in values.items()}
+
+    def have_changed(self, values: Mapping[tuple[str, str], str], now_s: float) -> bool:
+        """Whether one of the present values has changed since the last call, after it was the same for STEADY_S."""
+        before, self._known = self._known, {}
+        found = False
+        for name, value in values.items():
+            known, changed_s = before.get(name, (value, -math.inf))
+            if value != known:
+                found = found or now_s - changed_s >= STEADY_S
+                changed_s = now_s
+            self._known[name] = value, changed_s
+        return found
+
+
+async def keep_updating(settings_file: Path, state_dir: Path, stop: asyncio.Event) -> None:
+    """Runs the updating process until `stop` is set. It then ends after the step that it is doing."""
+    program = (sys.executable, "-P", "-m", "souverix.node.updates")
+    arguments = (str(settings_file), str(state_dir), "--with-agent")
+    while not stop.is_set():
+        process = await asyncio.create_subprocess_exec(
+            *program, *arguments, stdin=asyncio.subprocess.PIPE, start_new_session=True
+        )
+        ended = asyncio.create_task(process.wait())
+        stopped = asyncio.create_task(stop.wait())
+        await asyncio.wait((ended, stopped), return_when=asyncio.FIRST_COMPLETED)
+        stopped.cancel()
+        if ended.done():
+            EventLog().error("updates_ended", exit_code=process.returncode)
+            await first_set(stop, timeout_s=RESTART_S)
+        elif process.stdin is not None:
+            process.stdin.close()  # This program may go on for long, to wipe the node.
+            await asyncio.wait((ended,), timeout=END_GRACE_S)
+        ended.cancel()
+
+
+def _since(history: Sequence[Update], told_us: int | None) -> list[Update]:
+    """The updates after the one that began at `told_us`, the newest first."""
+    return list(takewhile(lambda update: update.start_us != told_us, history))
+
+
+def _values_in(records: Mapping[str, Record]) -> dict[tuple[str, str], str]:
+    """The measured values, by component and name."""
+    return {
+        (name, key): text
+        for name, record in records.items()
+        if record.measured is not None
+        for key, text in record.measured.values.items()
+    }
+
+
+def _fill(shown: node_pb2.ComponentState, record: Record) -> None:
+    measured = record.measured
+    if measured is None:
+        why = f": {record.problem}" if record.problem else " yet"
+        shown.health, shown.health_reason = _UNKNOWN, f"it cannot be inspected{why}"
+    else:
+        shown.version = measured.version
+        shown.health = _HEALTH.get(measured.health, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
+        shown.health_reason = measured.reason
+        shown.values.update(measured.values)
+        if measured.config:
+            shown.config_hash = sha256_digest(measured.config.encode())
+    for update in (*filter(None, [record.update]), *record.history)[:MAX_REPORTED_UPDATES]:
+        shown.updates.add(
+            version=update.target.version,
+            config_hash=update.target.config_hash,
+            state=node_pb2.UpdateState.Value(f"UPDATE_STATE_{update.state}"),
+            reason=update.reason,
+            start_time=timestamp(update.start_us),
+            update_time=timestamp(update.change_us),
+            previous_version=update.previous.version,
+        )
+
+
+def _judge(state: node_pb2.ActualState) -> None:
+    """Sets the node's health to the worst of its host's and its components'."""
+    found = [(state.runtime.health, state.runtime.health_reason)]
+    found += [(each.health, f"{each.name}: {each.health_reason}") for each in state.components]
+    known = [each for each in found if each[0] in _WORST_FIRST]
+    worst = min(known, key=lambda each: _WORST_FIRST.index(each[0]), default=found[0])
+    state.runtime.health, state.runtime.health_reason = worst

@@ -1,0 +1,40 @@
+"""Calls programs that the node's owner named. A call ends with the agent, also if the agent is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from pathlib import Path
+
+from souverix.node.errors import StateUnavailable
+from souverix.node.updates.updater import RUN_VARIABLE, Called, call, end_leftovers
+from souverix.trust.durable_files import write_durably
+
+
+class ProgramCaller:
+    """Calls programs in `directory`, each like an updater: with a verb. What a killed agent left is ended."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        for running in directory.glob("*.running"):
+            end_leftovers(running.read_text())
+            running.unlink()
+
+    async def call(self, program: Path, verb: str, timeout_s: float) -> Called:
+        """Waits for the end of a program. Two calls at a time need different verbs. Raises StateUnavailable."""
+        running, run = self.directory / f"{verb}.running", secrets.token_hex(8)
+        try:
+            self.directory.mkdir(mode=0o700, exist_ok=True)
+            write_durably(running, run.encode())
+        except OSError as error:
+            raise StateUnavailable(f"{running} cannot be written: {error.strerror}") from error
+        environment = {RUN_VARIABLE: run, "SOUVERIX_DIR": str(self.directory)}
+        try:
+            return await asyncio.to_thread(
+                call, program, verb, environment, self.directory, timeout_s
+            )
+        except asyncio.CancelledError:
+            end_leftovers(run)
+            raise
+        finally:
+            running.unlink()

@@ -1,0 +1,86 @@
+"""Decides whether a node's state is worth a report.
+
+Controllers at every level keep each report in their logs. So the state is reported when something has changed that
+matters, and otherwise only after a long time. Some quantities always vary a little. Small changes of these do not
+matter, and do not add up unnoticed: they are compared with what was reported last, not with what was seen last.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from souverix.node.clock import US_PER_S, span_s
+from souverix.v1 import node_pb2
+
+
+class _Quantity(NamedTuple):
+    """A value that varies. A change matters if it is at least `least`, and this share of the larger value."""
+
+    read: Callable[[node_pb2.ActualState], float | None]
+    least: float = 0.0
+    share: float = 0.0
+
+
+def _host_start_s(state: node_pb2.ActualState) -> float | None:
+    """When the host was started, by its own clock. It moves when the host is started again, or its clock is set."""
+    if not state.runtime.HasField("uptime"):
+        return None
+    return state.report_time.ToMicroseconds() / US_PER_S - span_s(state.runtime.uptime)
+
+
+_QUANTITIES: Mapping[str, _Quantity] = {
+    # Half of what a node's clock may be ahead before its controller says so.
+    "host_start_s": _Quantity(_host_start_s, least=60),
+    "battery_pct": _Quantity(
+        lambda s: s.runtime.battery_pct if s.runtime.HasField("battery_pct") else None, least=5
+    ),
+    # Both are measured from what the link happens to carry.
+    "loss_pct": _Quantity(lambda s: s.link_quality.loss_pct, least=2, share=0.5),
+    "bandwidth_kbps": _Quantity(lambda s: s.link_quality.bandwidth_kbps, share=0.5),
+    "relay.nodes": _Quantity(lambda s: s.relay.nodes, share=0.1),
+    "relay.kept_reports": _Quantity(lambda s: s.relay.kept_reports, share=0.5),
+}
+
+
+def essence_of(state: node_pb2.ActualState) -> str:
+    """Returns what must be remembered of a reported state, for `is_news`: a short text."""
+    steady = node_pb2.ActualState()
+    steady.CopyFrom(state)
+    for field in ("report_time", "link_quality"):
+        steady.ClearField(field)
+    for field in ("uptime", "battery_pct"):
+        steady.runtime.ClearField(field)
+    if steady.HasField("relay"):
+        for field in ("nodes", "kept_reports", "kept_bytes", "oldest_kept_time"):
+            steady.relay.ClearField(field)
+    return json.dumps({
+        "digest": hashlib.sha256(steady.SerializeToString(deterministic=True)).hexdigest(),
+        "report_s": state.report_time.ToMicroseconds() / US_PER_S,
+        **{name: quantity.read(state) for name, quantity in _QUANTITIES.items()},
+    })  # fmt: skip
+
+
+def is_news(essence: str, reported: str, max_age_s: float) -> bool:
+    """Tells whether a state is worth a report. `reported` is the essence of the last reported one; empty: none was."""
+    if not reported:
+        return True
+    now, before = json.loads(essence), json.loads(reported)
+    return (
+        now["digest"] != before["digest"]
+        # Without its sign, because the clock may have been set back.
+        or abs(now["report_s"] - before["report_s"]) >= max_age_s
+        or any(
+            _differs(quantity, now[name], before.get(name))
+            for name, quantity in _QUANTITIES.items()
+        )
+    )
+
+
+def _differs(quantity: _Quantity, now: float | None, before: float | None) -> bool:
+    if now is None or before is None:
+        return now is not before
+    change = abs(now - before)
+    return change > 0 and change >= max(quantity.least, quantity.share * max(now, before))

@@ -1,0 +1,173 @@
+"""Makes reports of the node's state and of its host's inventory, and puts them in the backlog.
+
+It works the same with and without a link.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.clock import Clock, duration, first_set, timestamp
+from souverix.node.errors import StateUnavailable
+from souverix.node.host.inventory import Host, Observed, change_digest, judge_health, observe
+from souverix.node.host.packages import Blob
+from souverix.node.logs import EventLog
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.configuration import Configuration, ConfigurationStore
+from souverix.node.storage.identity import Identity
+from souverix.node.work.components import Components
+from souverix.node.work.local_events import LocalEvents
+from souverix.node.work.reported_state import essence_of, is_news
+from souverix.trust.documents import struct_of
+from souverix.v1 import node_pb2
+
+INTERVAL_JITTER = 0.1
+"""Random variation of an interval, as a fraction, so that a fleet started together does not report together."""
+
+MAX_STATE_BYTES = 240 * 1024
+"""Largest reported state. Controllers refuse reports above 252 KiB, and no later report would ever arrive."""
+
+
+@dataclass(eq=False)
+class Reporter:
+    """Makes one node's reports.
+
+    An unchanged state is reported again after `max_report_age_s`. `made` is called after each report. `describe` adds
+    what else runs on the node to the reported state. `collected_logs` returns the blob of collected logs, or None. It
+    may block on the disk.
+    """
+
+    host: Host
+    identity: Identity
+    backlog: Backlog
+    configuration: ConfigurationStore
+    software_version: str
+    clock: Clock
+    chance: Callable[[], float]
+    made: Callable[[], None]
+    components: Components
+    max_report_age_s: float
+    describe: Callable[[node_pb2.ActualState], None] = lambda state: None
+    collected_logs: Callable[[], Blob | None] = lambda: None
+
+    def __post_init__(self) -> None:
+        self.events = LocalEvents(self.identity.node, self.backlog, self.clock, self.made)
+        self._log = EventLog(self.identity.node)
+        self._health = (node_pb2.RUNTIME_HEALTH_UNSPECIFIED, "")
+        self._asked = asyncio.Event()
+        self._is_back = False
+
+    async def run(self, stop: asyncio.Event, interval_s: float) -> None:
+        """Look at the node at the start, after each interval, and on request, until `stop` is set."""
+        while not stop.is_set():
+            is_back, self._is_back = self._is_back, False
+            self._asked.clear()
+            self.events.tell_refused()
+            try:
+                await self.report_inventory()
+            except StateUnavailable as error:
+                self._log.error("report_not_kept", cause=error)
+            try:
+                self.report_actual_state(always=is_back)
+            except StateUnavailable as error:
+                self._log.error("report_not_kept", cause=error)
+            pause_s = interval_s * (1 + INTERVAL_JITTER * (2 * self.chance() - 1))
+            await first_set(stop, self._asked, timeout_s=pause_s)
+
+    def look_now(self) -> None:
+        """Look at the node soon, and not only after the interval."""
+        self._asked.set()
+
+    def controller_is_back(self) -> None:
+        """Tell operators about a long absence, and report the state after it, even if nothing has changed.
+
+        The controllers above learn only from events that the node was there.
+        """
+        if self.events.absence_ended():
+            self._is_back = True
+            self.look_now()
+
+    async def report_inventory(self, *, always: bool = False) -> Observed:
+        """Inspect the host, and report it if it has changed or `always` is set. Raises StateUnavailable."""
+        observed = await asyncio.to_thread(self._observe)
+        self._health = judge_health(observed.inventory)
+        digest = change_digest(observed.inventory)
+        if always or digest != self.identity.reported_inventory():
+            self._append(nodelink_pb2.Report(inventory=observed.inventory), observed.chunks)
+            self._tell_firmware(observed.inventory.firmware_version)
+            self.identity.keep_reported_inventory(digest, observed.inventory.firmware_version)
+        return observed
+
+    def _observe(self) -> Observed:
+        observed, logs = observe(self.host, self.clock.wall_us()), self.collected_logs()
+        if logs is not None:
+            observed.inventory.blobs.append(logs.reference)
+            observed.chunks.update(logs.chunks)
+        return observed
+
+    def _tell_firmware(self, version: str) -> None:
+        before = self.identity.reported_firmware()
+        if before and version not in ("", before):
+            versions = {"version": version, "previous_version": before}
+            self.events.decided("firmware_updated", values=versions)
+
+    def report_actual_state(self, *, always: bool = False) -> None:
+        """Report what the node runs, and its health, if they have changed or `always` is set.
+
+        Raises StateUnavailable.
+        """
+        state = self._actual_state()
+        essence = essence_of(state)
+        if always or is_news(essence, self.identity.reported_state(), self.max_report_age_s):
+            self._shorten(state)
+            self._append(nodelink_pb2.Report(actual_state=state), {})
+            self.identity.keep_reported_state(essence)
+
+    def _actual_state(self) -> node_pb2.ActualState:
+        health, reason = self._health
+        in_force: Configuration | None = None
+        try:
+            in_force = self.configuration.in_force()
+        except StateUnavailable as error:
+            health, reason = node_pb2.RUNTIME_HEALTH_DEGRADED, str(error)
+            self._log.error("configuration_unreadable", cause=error)
+        state = node_pb2.ActualState(
+            reported_version=self.software_version,
+            runtime=node_pb2.RuntimeState(health=health, health_reason=reason),
+            report_time=timestamp(self.clock.wall_us()),
+        )
+        uptime_s = self.host.uptime_s()
+        if uptime_s is not None:
+            state.runtime.uptime.CopyFrom(duration(uptime_s))
+        if in_force is not None:
+            state.configuration.CopyFrom(struct_of(in_force.document))
+            state.config_name, state.config_hash = in_force.name, in_force.digest
+        policy, applied_us = self.configuration.last_applied()
+        if policy is not None:
+            state.policy, state.policy_version = policy.bundle, policy.version
+        if applied_us is not None:
+            state.last_applied_time.CopyFrom(timestamp(applied_us))
+        self.components.describe(state)
+        self.describe(state)
+        return state
+
+    def _shorten(self, state: node_pb2.ActualState) -> None:
+        """Leaves out what makes a report too large: first the configuration, whose hash stays, then measured values."""
+        size_bytes = state.ByteSize()
+        if size_bytes <= MAX_STATE_BYTES:
+            return
+        state.ClearField("configuration")
+        if state.ByteSize() > MAX_STATE_BYTES:
+            for component in state.components:
+                component.ClearField("values")
+        self._log.warning("report_shortened", size_bytes=size_bytes, left_bytes=state.ByteSize())
+
+    def _append(self, report: nodelink_pb2.Report, chunks: Mapping[str, bytes]) -> None:
+        report.time.CopyFrom(timestamp(self.clock.wall_us()))
+        dropped = self.backlog.append(report, chunks)
+        if dropped:
+            self._log.warning("backlog_full", superseded=dropped, waiting=self.backlog.waiting)
+        self.made()

@@ -1,0 +1,212 @@
+"""Wipes a node that was decommissioned in an emergency (docs/lifecycle.md).
+
+Its certificate is revoked, so the node asks at the enrollment listener whether it must wipe itself. The server must
+prove to be the controller of the node's domain. The order is only its answer on this connection, so nobody can record
+it and use it again, at this node or another.
+
+The order is written down before anything is deleted, with the signed confirmation, because the keys are deleted first.
+From then on, the program only wipes, also after a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from souverix.agent.v1 import join_pb2
+from souverix.node.clock import first_set
+from souverix.node.errors import AgentError, JoiningRefused, JoiningUnavailable, StateDirUnusable
+from souverix.node.host.erasing import erase
+from souverix.node.link.certificates import AgentCertificate
+from souverix.node.link.joining import confirm_wipe, wipe_order
+from souverix.node.logs import EventLog
+from souverix.node.settings import Settings
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
+from souverix.node.updates.records import RUNNING_FILE
+from souverix.node.updates.updater import end_leftovers
+from souverix.node.work.decommissioning import OwnersPrograms
+from souverix.settings.declaration import from_table
+from souverix.trust.agent_proofs import wiped_message
+from souverix.trust.certificates import parse_pem, to_der, to_pem
+from souverix.trust.durable_files import write_durably
+from souverix.trust.errors import TrustError
+from souverix.trust.keys import sign_as_bearer
+from souverix.v1 import lifecycle_pb2
+
+#: File in the state directory that holds the order.
+ORDER_FILE: Final = "wipe.json"
+
+#: What stays in the state directory.
+_KEPT: Final = frozenset({ORDER_FILE, "lock"})
+
+#: Pause between two questions for an order.
+ASK_PAUSE_S = 30.0
+
+#: Pause before a part of the wipe that failed is tried again.
+RETRY_S = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    """An order that this node has received, with all that is needed to carry it out without the keys."""
+
+    #: The node's domain, whose controller gave it.
+    domain: str
+    #: Enrollment listeners of this controller.
+    enrollment: tuple[str, ...]
+    #: The trusted roots, in PEM.
+    roots: str
+    #: The files of the node's certificate and its key, which can be one file.
+    certificate: str
+    key: str
+    #: The signed `ConfirmWipeRequest`, in hexadecimal.
+    confirmation: str
+    #: Whether the controller has the confirmation.
+    is_confirmed: bool = False
+
+
+def is_ordered(state_dir: Path) -> bool:
+    """Whether the node must wipe itself, or has done so."""
+    return (state_dir / ORDER_FILE).exists()
+
+
+async def watch_for_order(
+    settings: Settings, certificate: AgentCertificate, refused: asyncio.Event, stop: asyncio.Event
+) -> None:
+    """Asks for an order whenever a controller has refused the node's identity. Sets `stop` once there is one."""
+    while not stop.is_set():
+        await first_set(stop, refused, timeout_s=None)
+        refused.clear()
+        for address in settings.enrollment:
+            try:
+                order = await wipe_order(address, certificate.current())
+            except (JoiningRefused, JoiningUnavailable):
+                continue
+            try:
+                _write(Path(settings.state_dir), _written(order, settings, certificate))
+            except OSError as error:
+                EventLog(settings.node).error("disk_refuses", cause=error)
+                break
+            stop.set()
+            return
+        await first_set(stop, timeout_s=ASK_PAUSE_S)
+
+
+def _written(order: str, settings: Settings, certificate: AgentCertificate) -> Order:
+    held, files = certificate.current(), certificate.files
+    data_wiped = bool(settings.decommissioning.wipe_data)
+    confirmation = join_pb2.ConfirmWipeRequest(
+        certificate=to_der(held.leaf),
+        order=order,
+        data_wiped=data_wiped,
+        signature=sign_as_bearer(held.key, wiped_message(order, data_wiped=data_wiped)),
+    )
+    return Order(
+        domain=held.identity.domain,
+        enrollment=settings.enrollment,
+        roots=to_pem(held.roots).decode(),
+        certificate=str(files.certificate.absolute()),
+        key=str(files.key.absolute()),
+        confirmation=confirmation.SerializeToString().hex(),
+    )
+
+
+async def wipe(settings: Settings, stop: asyncio.Event) -> None:
+    """Carries out the order until `stop` is set. Raises StateDirUnusable if that was done before, or if the machine has
+    another certificate since: the order does not apply to it.
+    """
+    state_dir = Path(settings.state_dir)
+    order = _read(state_dir)
+    if order.is_confirmed or _is_enrolled_again(order):
+        raise StateDirUnusable(
+            f"{state_dir} is of a node that was to wipe itself. To use the machine again, delete the directory, and "
+            "enroll the machine with a new token"
+        )
+    work = asyncio.create_task(_wipe(settings, state_dir, order))
+    stopped = asyncio.create_task(stop.wait())
+    await asyncio.wait((work, stopped), return_when=asyncio.FIRST_COMPLETED)
+    stopped.cancel()
+    if work.done():
+        work.result()
+    else:
+        work.cancel()
+        await asyncio.gather(work, return_exceptions=True)
+
+
+def _is_enrolled_again(order: Order) -> bool:
+    confirmation = join_pb2.ConfirmWipeRequest.FromString(bytes.fromhex(order.confirmation))
+    try:
+        present = parse_pem(Path(order.certificate).read_bytes())[0]
+    except (OSError, TrustError):  # It is deleted, or partly overwritten.
+        return False
+    return to_der(present) != confirmation.certificate
+
+
+async def _wipe(settings: Settings, state_dir: Path, order: Order) -> None:
+    log = EventLog(settings.node)
+    log.warning("wipe_begins")
+    programs = OwnersPrograms(settings.decommissioning, state_dir, settings.node)
+    confirmation = join_pb2.ConfirmWipeRequest.FromString(bytes.fromhex(order.confirmation))
+
+    async def delete_files() -> None:
+        await asyncio.to_thread(_delete_files, order, state_dir)
+
+    async def delete_data() -> None:
+        if confirmation.data_wiped:
+            await programs.complete(lifecycle_pb2.DECOMMISSION_STEP_WIPED)
+
+    async def confirm() -> None:
+        roots = parse_pem(order.roots.encode())
+        await confirm_wipe(order.enrollment, order.domain, roots, confirmation)
+
+    # The program of the owner leaves files in the state directory, too.
+    for part in (delete_files, delete_data, delete_files, confirm):
+        await _until_done(part, log)
+    _write(state_dir, replace(order, is_confirmed=True))
+    log.warning("wiped")
+
+
+async def _until_done(part: Callable[[], Awaitable[None]], log: EventLog) -> None:
+    while True:
+        try:
+            return await part()
+        except (OSError, AgentError, TrustError) as error:
+            log.error("wipe_not_finished", cause=error)
+        await asyncio.sleep(RETRY_S)
+
+
+def _delete_files(order: Order, state_dir: Path) -> None:
+    """Deletes the node's keys, then everything in the state directory but the order.
+
+    What cannot be deleted does not keep the others. Raises the first OSError.
+    """
+    for running in state_dir.glob(f"{COMPONENTS_DIRECTORY}/*/{RUNNING_FILE}"):
+        end_leftovers(running.read_text())  # It would install again what is deleted.
+    stored = [path for path in state_dir.iterdir() if path.name not in _KEPT]
+    # The files of the certificate may be links to those that have the content.
+    keys = [Path(name).resolve() for name in (order.key, order.certificate)]
+    failures = []
+    for path in (*keys, *sorted(stored, key=Path.is_dir)):
+        try:
+            erase(path)
+        except OSError as error:
+            failures.append(error)
+    if failures:
+        raise failures[0]
+
+
+def _read(state_dir: Path) -> Order:
+    """Raises StateDirUnusable."""
+    file = state_dir / ORDER_FILE
+    try:
+        return from_table(Order, json.loads(file.read_bytes()))
+    except (OSError, ValueError) as error:
+        raise StateDirUnusable(f"{file} cannot be read: {error}") from error
+
+
+def _write(state_dir: Path, order: Order) -> None:
+    write_durably(state_dir / ORDER_FILE, json.dumps(asdict(order)).encode(), private=True)

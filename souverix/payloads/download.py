@@ -1,0 +1,89 @@
+"""Downloads a payload from a controller or a relay, over gRPC."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Sequence
+from typing import NamedTuple
+
+import grpc
+import grpc.aio
+
+from souverix.payloads.errors import (
+    NoRoom,
+    PayloadAbsent,
+    PayloadDamaged,
+    PayloadError,
+    PayloadUnavailable,
+)
+from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
+from souverix.trust.channels import ClientTls, open_channel
+from souverix.v1 import payload_pb2, payload_pb2_grpc
+
+
+class Piece(NamedTuple):
+    """Some bytes of a payload. Not a message, which copies its data whenever they are read."""
+
+    offset: int
+    data: bytes
+    size_bytes: int
+    """Size of the whole payload."""
+
+
+Pieces = AsyncGenerator[Piece]
+
+#: Opens the stream of a payload (its digest) from an offset on. The first piece tells the size. Raises `PayloadError`.
+Source = Callable[[str, int], Pieces]
+
+OPTIONS = (
+    ("grpc.max_receive_message_length", 1024 * 1024),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_retries", 0),
+    ("grpc.enable_http_proxy", 0),
+    # Notices a dead server. A server that waits for its own parent may be silent for a long time.
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 5_000),
+)
+
+#: The server must not send far ahead of a reader that rests: the link would carry more than it may.
+_LIMITED_OPTIONS = (*OPTIONS, ("grpc.http2.bdp_probe", 0))
+
+_ERRORS: dict[grpc.StatusCode, type[PayloadError]] = {
+    error.code: error for error in (PayloadAbsent, PayloadDamaged, NoRoom)
+}
+
+
+async def download(
+    addresses: Sequence[str],
+    tls: Callable[[], ClientTls | None],
+    digest: str,
+    offset: int,
+    limits: LinkLimits = NO_LIMITS,
+) -> Pieces:
+    """Yields a payload from an offset on. The replicas at the addresses are tried in turn.
+
+    `limits` are those of the link; `limited_link` keeps to them. After an interruption, the download continues. It
+    fails once nothing arrives from any address. Raises `PayloadError`.
+    """
+    options = OPTIONS if limits == NO_LIMITS else _LIMITED_OPTIONS
+    while True:
+        began, failures = offset, list[PayloadError]()
+        for address in addresses:
+            try:
+                async with open_channel(address, options, tls()) as channel:
+                    request = payload_pb2.DownloadPayloadRequest(
+                        digest=digest, offset=offset, piece_bytes=limits.piece_bytes
+                    )
+                    call = payload_pb2_grpc.PayloadServiceStub(channel).DownloadPayload(request)
+                    async for message in call:
+                        piece = Piece(message.offset, message.data, message.size_bytes)
+                        if piece.offset != offset:
+                            raise PayloadDamaged(f"{address} left out a part of {digest}")
+                        offset += len(piece.data)
+                        yield piece
+                return
+            except grpc.aio.AioRpcError as error:
+                failure = _ERRORS.get(error.code(), PayloadUnavailable)
+                failures.append(failure(f"{address}: {error.details()}"))
+        if offset == began:
+            # Another replica may have the payload again later: "absent" needs all of them.
+            raise next((e for e in failures if not isinstance(e, PayloadAbsent)), failures[0])

@@ -1,0 +1,99 @@
+"""Keeps the transfers of payloads to the limits of a link. What was carried is remembered over restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+from collections.abc import Callable
+from contextlib import aclosing
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from souverix.payloads.download import Pieces, Source
+from souverix.payloads.errors import PayloadUnavailable
+from souverix.payloads.files import on_disk
+from souverix.payloads.link_limits import MIB, NO_LIMITS, LinkBudget, LinkLimits
+from souverix.trust.durable_files import write_durably
+
+#: File in the data directory of a controller, or in the state directory of an agent or relay.
+FILE_NAME = "uplink.json"
+
+#: Bytes after which the volume of the day is written down during a transfer. A crash forgets at most these.
+NOTED_BYTES = MIB
+
+_log = logging.getLogger(__name__)
+
+
+class Usage(NamedTuple):
+    """What a link has carried on one day, and what waits for it now, with the reason."""
+
+    day: str = ""
+    carried_bytes: int = 0
+    waits: str = ""
+
+
+class LimitedLink:
+    """The link of one process to its controller. `directory` is where it notes its usage."""
+
+    def __init__(self, source: Source, limits: LinkLimits, directory: Path) -> None:
+        self._source = source
+        self._file = directory / FILE_NAME
+        self._noted = read_usage(directory)
+        self._budget = LinkBudget(limits, self._noted.day, self._noted.carried_bytes)
+
+    async def fetch(self, digest: str, offset: int) -> Pieces:
+        """Yields a payload from an offset on (`souverix.payloads.download.Source`).
+
+        Raises `OSError` and `PayloadError`, also if a limit forbids the transfer or ends it.
+        """
+        await self._check(digest)
+        try:
+            async with aclosing(self._source(digest, offset)) as pieces:
+                async for piece in pieces:
+                    rest_s = self._budget.carried(len(piece.data), time.monotonic())
+                    yield piece
+                    if piece.offset + len(piece.data) < piece.size_bytes:
+                        await self._check(digest)
+                        await asyncio.sleep(rest_s)
+        finally:
+            await self._note(self._noted.waits, 1)
+
+    async def _check(self, digest: str) -> None:
+        obstacle = self._budget.obstacle(datetime.now(UTC))
+        await self._note(f"{digest}: {obstacle}" if obstacle else "", NOTED_BYTES)
+        if obstacle:
+            raise PayloadUnavailable(obstacle)
+
+    async def _note(self, waits: str, least_bytes: int) -> None:
+        """Writes the usage down if it is another day, something else waits, or so many bytes more were carried."""
+        noted, usage = self._noted, Usage(self._budget.day, self._budget.used_bytes, waits)
+        if usage[::2] != noted[::2] or usage.carried_bytes >= noted.carried_bytes + least_bytes:
+            self._noted = usage
+            await on_disk(write_durably, self._file, json.dumps(usage._asdict()).encode())
+
+
+def limited(source: Callable[..., Pieces], limits: LinkLimits, directory: Path) -> Source:
+    """Returns a source that keeps to the limits of its link. `directory` is as for `LimitedLink`.
+
+    The given source gets the limits, too, as `souverix.payloads.download.download` does.
+    """
+    if limits == NO_LIMITS:
+        return source
+    return LimitedLink(partial(source, limits=limits), limits, directory).fetch
+
+
+def read_usage(directory: Path) -> Usage:
+    """Returns the usage that a process has noted in its directory."""
+    file = directory / FILE_NAME
+    try:
+        day, carried_bytes, waits = json.loads(file.read_bytes()).values()
+        return Usage(str(day), int(carried_bytes), str(waits))
+    except FileNotFoundError:
+        return Usage()
+    except (OSError, ValueError, AttributeError, TypeError) as error:
+        _log.warning("a link's usage is unknown", extra={"path": str(file), "error": str(error)})
+        return Usage()

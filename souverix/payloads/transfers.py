@@ -1,0 +1,336 @@
+"""Fetches payloads and hands them on. Each payload is fetched once, however many ask, and sent on while it arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import os
+import time
+from collections import Counter, OrderedDict
+from collections.abc import AsyncGenerator, Collection
+from contextlib import aclosing, closing
+from itertools import islice
+from typing import Any, BinaryIO, NamedTuple
+
+from souverix.payloads.download import Piece, Pieces, Source
+from souverix.payloads.errors import PayloadAbsent, PayloadDamaged, PayloadError, PayloadUnavailable
+from souverix.payloads.files import (
+    ARRIVING,
+    CACHED,
+    KEPT,
+    PIECE_BYTES,
+    Draft,
+    PayloadStore,
+    on_disk,
+)
+from souverix.v1 import payload_pb2
+
+#: Smallest piece that is sent alone. Each message costs CPU time.
+LEAST_PIECE_BYTES = 4096
+
+#: Payloads that may arrive at once. More would only share the same link.
+MAX_ARRIVALS = 16
+
+#: Payloads that may be sent at once. Each costs a few pieces of memory, and CPU time that other calls need, too.
+MAX_READERS = 64
+
+#: Pieces kept in memory, 8 MiB in all. Those who download at the same time are seldom further apart.
+MAX_RECENT = 16
+
+#: Number of payloads for which it is remembered why they did not arrive.
+MAX_FAILURES = 256
+
+#: Most payloads that a status names as missing.
+MAX_MISSING = 16
+
+#: Time in seconds for which a payload counts as missing after somebody has asked for it. Agents ask again in 30 s.
+ASKED_S = 120.0
+
+_log = logging.getLogger(__name__)
+
+
+async def fill(draft: Draft, source: Source) -> AsyncGenerator[int]:
+    """Adds to a draft what it lacks. Yields the size of the payload after each piece.
+
+    Raises `PayloadError`, `OSError`. A damaged draft is deleted.
+    """
+    size_bytes = 0
+    try:
+        async with aclosing(source(draft.digest, draft.held_bytes)) as pieces:
+            async for piece in pieces:
+                size_bytes = piece.size_bytes
+                if draft.held_bytes + len(piece.data) > size_bytes:
+                    raise PayloadDamaged(f"{draft.digest} has only {size_bytes} bytes")
+                if piece.data:
+                    await on_disk(draft.append, piece.data, size_bytes)
+                yield size_bytes
+    except PayloadDamaged:
+        draft.discard()
+        raise
+    if draft.held_bytes < size_bytes:
+        raise PayloadUnavailable(f"{draft.digest} ended at byte {draft.held_bytes}")
+
+
+class _Arrival:
+    """How much of a payload has arrived, and how the arrival ended."""
+
+    def __init__(self) -> None:
+        #: 0: not known yet.
+        self.size_bytes = 0
+        self.held_bytes = 0
+        self._error: PayloadError | None = None
+        self._ended = False
+        self._changed = asyncio.Event()
+
+    def grew(self, size_bytes: int, held_bytes: int) -> None:
+        """Notes that more has arrived."""
+        self.size_bytes, self.held_bytes = size_bytes, held_bytes
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    def end(self, error: PayloadError | None) -> None:
+        """Notes the end. Without an error, the payload is complete."""
+        self._error, self._ended = error, True
+        self._changed.set()
+
+    async def beyond(self, position: int) -> None:
+        """Waits until more than `position` bytes have arrived, or all. Raises the `PayloadError` that ended it."""
+        while not self._ended and self.held_bytes <= position:
+            await self._changed.wait()
+        if self._error is not None:
+            raise self._error
+
+
+class _Read(NamedTuple):
+    """A piece that was read from the disk, and the hash of the payload up to its end."""
+
+    data: bytes
+    hasher: Any
+
+
+class Payloads:
+    """The payloads of one controller or relay. Without a source, only uploaded ones are there."""
+
+    def __init__(self, store: PayloadStore, source: Source | None) -> None:
+        self._store = store
+        self._source = source
+        #: The payloads that are arriving or being looked up.
+        self._arrivals: dict[str, _Arrival] = {}
+        self._readers: Counter[str] = Counter()
+        #: Pieces are read one by one. Otherwise other calls would wait at each step until all readers were served.
+        self._turn = asyncio.Lock()
+        #: The pieces that were read last, by payload, file and position. So readers who are equally far share them.
+        self._recent: OrderedDict[tuple[str, int, int], _Read] = OrderedDict()
+        #: Why payloads did not arrive, and when that was.
+        self._failures: OrderedDict[str, tuple[str, float]] = OrderedDict()
+        self._fetches: dict[str, asyncio.Task[None]] = {}
+        #: How many bytes are still to arrive, by payload.
+        self._lacking: dict[str, int] = {}
+
+    async def stop(self) -> None:
+        """Ends all fetches. They continue when somebody asks again."""
+        for fetch in self._fetches.values():
+            fetch.cancel()
+        await asyncio.gather(*self._fetches.values(), return_exceptions=True)
+
+    @property
+    def missing(self) -> list[payload_pb2.Payload]:
+        """The payloads that somebody has asked for lately and that did not arrive, with the reason, the last first."""
+        since_s = time.monotonic() - ASKED_S
+        failed = reversed(self._failures.items())
+        lately = ((digest, reason) for digest, (reason, at_s) in failed if at_s > since_s)
+        return [
+            payload_pb2.Payload(
+                digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT, reason=reason
+            )
+            for digest, reason in islice(lately, MAX_MISSING)
+        ]
+
+    async def look(self, digest: str) -> payload_pb2.Payload:
+        """Returns how much of a payload is here. Raises `OSError`."""
+        held = await on_disk(self._store.look, digest)
+        arrival = self._arrivals.get(digest)
+        payload = payload_pb2.Payload(digest=digest, held_bytes=held.size_bytes if held else 0)
+        if held is not None and held.place != ARRIVING:
+            payload.state = payload_pb2.PAYLOAD_STATE_PRESENT
+            payload.size_bytes = held.size_bytes
+            payload.uploaded = held.place == KEPT
+        elif arrival is not None:
+            payload.state = payload_pb2.PAYLOAD_STATE_ARRIVING
+            payload.size_bytes = arrival.size_bytes
+        else:
+            payload.state = payload_pb2.PAYLOAD_STATE_ABSENT
+            payload.reason, _ = self._failures.get(digest, ("", 0.0))
+        return payload
+
+    async def complete(self) -> list[str]:
+        """Returns the digests of all payloads that are complete here. Raises `OSError`."""
+        return await on_disk(self._store.complete)
+
+    async def delete(self, digest: str) -> None:
+        """Deletes what is here of a payload. Raises `PayloadUnavailable` while it arrives, and `OSError`."""
+        self._check_idle(digest)
+        await on_disk(self._store.delete, digest)
+
+    async def take(self, digest: str, source: Source) -> None:
+        """Takes an upload, and keeps it until it is deleted. It continues a fetch. Raises `PayloadError`, `OSError`."""
+        while (fetch := self._fetches.get(digest)) is not None:
+            await asyncio.sleep(0)  # Cancelled before it runs, it could not end its arrival.
+            fetch.cancel()
+            await asyncio.wait({fetch})
+        self._check_idle(digest)
+        arrival = self._arrivals[digest] = _Arrival()
+        await self._arrive(digest, arrival, source, KEPT)
+        await arrival.beyond(0)
+
+    async def make_room(self, coming: Collection[payload_pb2.Payload] = ()) -> None:
+        """Removes copies until the rest of some payloads fits, and of those that are arriving.
+
+        Raises `NoRoom`, `OSError`.
+        """
+        in_use = {*self._arrivals, *self._readers, *(payload.digest for payload in coming)}
+        lacking_bytes = sum(payload.size_bytes - payload.held_bytes for payload in coming)
+        lacking_bytes += sum(self._lacking.values())
+        if lacking_bytes:
+            await on_disk(self._store.make_room, lacking_bytes, in_use)
+
+    async def read(self, digest: str, offset: int, piece_bytes: int = 0) -> Pieces:
+        """Yields a payload from an offset on; the first piece has no data. Raises `PayloadError`, `OSError`.
+
+        The last piece is sent only after the whole content was verified: nobody gets damaged content without an error.
+        `piece_bytes` is as in the request for a download.
+        """
+        if self._readers.total() >= MAX_READERS:
+            raise PayloadUnavailable(f"{MAX_READERS} payloads are being sent, as many as possible")
+        self._readers[digest] += 1
+        try:
+            arrival = self._arrivals.get(digest) or self._fetch(digest)
+            await arrival.beyond(0)
+            with await self._open(digest, arrival) as file:
+                piece_bytes = max(piece_bytes or PIECE_BYTES, LEAST_PIECE_BYTES)
+                async for piece in self._pieces(digest, arrival, file, offset, piece_bytes):
+                    yield piece
+        finally:
+            self._readers -= Counter([digest])
+            if digest not in self._readers:
+                self._forget(digest)
+
+    async def _open(self, digest: str, arrival: _Arrival) -> BinaryIO:
+        try:
+            return await on_disk(self._store.open, digest)
+        except FileNotFoundError as error:
+            # What has arrived was given up just now, or somebody has deleted it.
+            await arrival.beyond(arrival.size_bytes)
+            raise PayloadUnavailable(f"{digest} was deleted") from error
+
+    async def _pieces(
+        self, digest: str, arrival: _Arrival, file: BinaryIO, offset: int, piece_bytes: int
+    ) -> Pieces:
+        size_bytes, position, hasher = arrival.size_bytes, 0, hashlib.sha256()
+        if offset > size_bytes:
+            raise PayloadDamaged(
+                f"{digest} has {size_bytes} bytes, and byte {offset} was asked for"
+            )
+        last = Piece(offset, b"", size_bytes)
+        while position < size_bytes:
+            await arrival.beyond(position)
+            data, hasher = await self._read(digest, file, position, hasher)
+            if not data:
+                break
+            fresh = data[max(0, offset - position) :]
+            position += len(data)
+            for at in range(0, len(fresh), piece_bytes):
+                yield last
+                last = Piece(position - len(fresh) + at, fresh[at : at + piece_bytes], size_bytes)
+        if f"sha256:{hasher.hexdigest()}" != digest:
+            _log.error("a payload is damaged, and is given up", extra={"digest": digest})
+            await on_disk(self._store.delete, digest, file)
+            raise PayloadDamaged(f"{digest} was damaged on its way or on the disk")
+        yield last
+
+    async def _read(self, digest: str, file: BinaryIO, position: int, hasher: Any) -> _Read:
+        """Returns the piece at a position. `hasher` has the hash of all before it."""
+        # While a reader has a file open, no other file gets its number.
+        key = (digest, os.fstat(file.fileno()).st_ino, position)
+        async with self._turn:
+            piece = self._recent.get(key)
+            if piece is not None:
+                await asyncio.sleep(0)
+            else:
+                piece = self._recent[key] = await on_disk(_read, file, position, hasher)
+                if len(self._recent) > MAX_RECENT:
+                    self._recent.popitem(last=False)
+        return piece
+
+    def _forget(self, digest: str) -> None:
+        for key in [key for key in self._recent if key[0] == digest]:
+            del self._recent[key]
+
+    def _check_idle(self, digest: str) -> None:
+        if digest in self._arrivals:
+            raise PayloadUnavailable(f"{digest} is arriving now")
+
+    def _fetch(self, digest: str) -> _Arrival:
+        arrival = self._arrivals[digest] = _Arrival()
+        fetch = asyncio.create_task(self._arrive(digest, arrival, self._source, CACHED))
+        self._fetches[digest] = fetch
+        return arrival
+
+    async def _arrive(
+        self, digest: str, arrival: _Arrival, source: Source | None, place: str
+    ) -> None:
+        """Brings a payload here, unless it is here already. `arrival` gets the error, if there is one."""
+        error: PayloadError | None = PayloadUnavailable(f"{digest}: the transfer was interrupted")
+        try:
+            held = await on_disk(self._store.look, digest)
+            if held is None or held.place == ARRIVING:
+                await self._receive(digest, arrival, source, place)
+            else:
+                arrival.grew(held.size_bytes, held.size_bytes)
+                if place == KEPT and held.place == CACHED:
+                    await on_disk(self._store.keep, digest)
+            error = None
+        except PayloadError as failed:
+            error = failed
+        except OSError as failed:
+            error = PayloadUnavailable(f"the disk does not work: {failed}")
+        finally:
+            del self._arrivals[digest]
+            self._fetches.pop(digest, None)
+            arrival.end(error)
+            self.remember(digest, error)
+
+    async def _receive(
+        self, digest: str, arrival: _Arrival, source: Source | None, place: str
+    ) -> None:
+        if source is None:
+            raise PayloadAbsent(f"{digest} was not uploaded here, and there is no controller above")
+        if len(self._lacking) >= MAX_ARRIVALS:
+            raise PayloadUnavailable(f"{MAX_ARRIVALS} payloads are arriving, as many as possible")
+        self._lacking[digest] = 0
+        try:
+            with closing(await on_disk(self._store.draft, digest)) as draft:
+                async with aclosing(fill(draft, source)) as steps:
+                    async for size_bytes in steps:
+                        self._lacking[digest] = size_bytes - draft.held_bytes
+                        if not arrival.size_bytes:
+                            await self.make_room()
+                        arrival.grew(size_bytes, draft.held_bytes)
+                await on_disk(self._store.finish, draft, place)
+        finally:
+            del self._lacking[digest]
+
+    def remember(self, digest: str, error: PayloadError | None) -> None:
+        """Notes why somebody did not get a payload, for `missing` and `look`. None: it has arrived."""
+        self._failures.pop(digest, None)
+        if error is not None:
+            self._failures[digest] = (str(error), time.monotonic())
+            if len(self._failures) > MAX_FAILURES:
+                self._failures.popitem(last=False)
+
+
+def _read(file: BinaryIO, position: int, hasher: Any) -> _Read:
+    data, hasher = os.pread(file.fileno(), PIECE_BYTES, position), hasher.copy()
+    hasher.update(data)
+    return _Read(data, hasher)

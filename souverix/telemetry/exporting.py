@@ -1,0 +1,194 @@
+"""Exports spans and metrics with OpenTelemetry: by OTLP, or to Prometheus.
+
+The only module that imports OpenTelemetry. It is imported only if telemetry is on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from importlib import metadata
+
+from opentelemetry import metrics, trace
+from opentelemetry.context import Context
+from opentelemetry.metrics import CallbackOptions, Observation
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import (
+    MetricExporter,
+    MetricReader,
+    PeriodicExportingMetricReader,
+)
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
+
+from souverix.telemetry.context import CURRENT
+from souverix.telemetry.port import (
+    Attributes,
+    Instrument,
+    Kind,
+    Metric,
+    Reading,
+    Span,
+    Telemetry,
+    TelemetryUnavailable,
+)
+from souverix.telemetry.settings import TelemetrySettings
+
+SCOPE = "souverix"
+
+#: Most spans that wait to be sent. Further ones are dropped, because telemetry must never delay the program.
+MAX_WAITING_SPANS = 8192
+
+#: Time between two exports of spans, so that an operator finds a trace within seconds.
+SPAN_DELAY_MS = 1_000
+
+#: Time limit of one export, and of the last export when the process ends.
+EXPORT_TIMEOUT_S = 5.0
+
+
+def start(settings: TelemetrySettings, service_name: str, resource: Mapping[str, str]) -> Telemetry:
+    """See `started.start`; here telemetry is on. Raises `TelemetryUnavailable`, and `ImportError` for a package."""
+    process = Resource.create(
+        {
+            **resource,
+            **dict(each.split("=", 1) for each in settings.resource_attributes),
+            "service.name": settings.service_name or service_name,
+            "service.version": metadata.version("souverix-control-plane"),
+        }
+    )
+    readers: list[MetricReader] = []
+    tracer: trace.Tracer | None = None
+    with ExitStack() as ends:
+        if settings.prometheus_address:
+            readers.append(_serve_prometheus(settings.prometheus_address, ends))
+        if settings.endpoint:
+            spans, values = _otlp_exporters(settings)
+            readers.append(PeriodicExportingMetricReader(values, settings.interval_s * 1000))
+            sampler = ParentBased(TraceIdRatioBased(settings.sampling_ratio))
+            traces = TracerProvider(sampler, process, shutdown_on_exit=False)
+            traces.add_span_processor(BatchSpanProcessor(spans, MAX_WAITING_SPANS, SPAN_DELAY_MS))
+            ends.callback(traces.shutdown)
+            tracer = traces.get_tracer(SCOPE)
+        meters = MeterProvider(readers, process, shutdown_on_exit=False)
+        ends.callback(meters.shutdown, EXPORT_TIMEOUT_S * 1000)
+        return _Exported(meters.get_meter(SCOPE), tracer, ends.pop_all().close)
+
+
+def _otlp_exporters(settings: TelemetrySettings) -> tuple[SpanExporter, MetricExporter]:
+    url, timeout_s = settings.endpoint.rstrip("/"), EXPORT_TIMEOUT_S
+    if settings.protocol == "grpc":
+        from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter
+        from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
+
+        return OTLPSpanExporter(url, timeout=timeout_s), OTLPMetricExporter(url, timeout=timeout_s)
+    from opentelemetry.exporter.otlp.proto.http import metric_exporter, trace_exporter
+
+    return (
+        trace_exporter.OTLPSpanExporter(f"{url}/v1/traces", timeout=timeout_s),
+        metric_exporter.OTLPMetricExporter(f"{url}/v1/metrics", timeout=timeout_s),
+    )
+
+
+def _serve_prometheus(address: str, ends: ExitStack) -> MetricReader:
+    """Serves metrics for Prometheus in a separate thread. Raises `TelemetryUnavailable`."""
+    import prometheus_client
+    from opentelemetry.exporter.prometheus import PrometheusMetricReader
+
+    registry = prometheus_client.CollectorRegistry()
+    host, _, port = address.rpartition(":")
+    try:
+        server, thread = prometheus_client.start_http_server(int(port), host.strip("[]"), registry)
+    except OSError as error:
+        raise TelemetryUnavailable(
+            f"prometheus_address {address} cannot be bound ({error.strerror}); is it in use?"
+        ) from error
+    ends.callback(thread.join, EXPORT_TIMEOUT_S)
+    ends.callback(server.server_close)
+    ends.callback(server.shutdown)
+    return PrometheusMetricReader(registry=registry)
+
+
+class _RecordedSpan(Span):
+    def __init__(self, span: trace.Span) -> None:
+        at = span.get_span_context()
+        super().__init__(f"00-{at.trace_id:032x}-{at.span_id:016x}-{at.trace_flags:02x}")
+        self._span = span
+        self._failed = False
+
+    def set(self, name: str, value: str | int | float | bool) -> None:
+        self._span.set_attribute(name, value)
+
+    def failed(self, error_type: str) -> None:
+        self._failed = True
+        self._span.set_status(trace.StatusCode.ERROR)
+        self._span.set_attribute("error.type", error_type)
+
+    def end(self) -> None:
+        self._span.end()
+
+    def __exit__(self, kind: type[BaseException] | None, error: object, traceback: object) -> None:
+        super().__exit__(kind, error, traceback)
+        if kind is not None and not self._failed:
+            self.failed(kind.__name__)
+        self._span.end()
+
+
+class _Exported(Telemetry):
+    is_on = True
+
+    def __init__(
+        self, meter: metrics.Meter, tracer: trace.Tracer | None, stop: Callable[[], None]
+    ) -> None:
+        """Without a tracer, only metrics are recorded."""
+        self._meter = meter
+        self._tracer = tracer
+        self._stop = stop
+
+    def span(
+        self,
+        name: str,
+        *,
+        kind: Kind = "INTERNAL",
+        parent: str = "",
+        links: Sequence[str] = (),
+        attributes: Attributes | None = None,
+    ) -> Span:
+        if self._tracer is None:
+            return super().span(name, parent=parent)
+        above, context = parent or CURRENT.get(), Context()
+        if above:
+            context = trace.set_span_in_context(trace.NonRecordingSpan(_remote(above)), context)
+        others = [trace.Link(_remote(each)) for each in links]
+        return _RecordedSpan(
+            self._tracer.start_span(name, context, trace.SpanKind[kind], attributes, others)
+        )
+
+    def instrument(self, metric: Metric) -> Instrument:
+        described = metric.name, metric.unit, metric.description
+        if metric.kind == "counter":
+            record = self._meter.create_counter(*described).add
+        else:
+            record = self._meter.create_histogram(
+                *described, explicit_bucket_boundaries_advisory=metric.buckets
+            ).record
+        return lambda value, *attributes: record(value, _named(metric, attributes))
+
+    def gauge(self, metric: Metric, read: Callable[[], Iterable[Reading]]) -> None:
+        def observe(_: CallbackOptions) -> Iterable[Observation]:
+            return [Observation(value, _named(metric, attributes)) for value, *attributes in read()]
+
+        self._meter.create_observable_gauge(metric.name, [observe], metric.unit, metric.description)
+
+    def stop(self) -> None:
+        self._stop()
+
+
+def _named(metric: Metric, attributes: Sequence[str]) -> dict[str, str]:
+    return dict(zip(metric.attributes, attributes, strict=True))
+
+
+def _remote(context: str) -> trace.SpanContext:
+    _, trace_id, span_id, flags = (int(each, 16) for each in context.split("-"))
+    return trace.SpanContext(trace_id, span_id, is_remote=True, trace_flags=trace.TraceFlags(flags))

@@ -1,0 +1,25 @@
+"""Starts the telemetry of a process. Imports OpenTelemetry only if telemetry is on."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from souverix.telemetry.port import OFF, Telemetry, TelemetryUnavailable
+from souverix.telemetry.settings import TelemetrySettings
+
+
+def start(settings: TelemetrySettings, service_name: str, resource: Mapping[str, str]) -> Telemetry:
+    """Starts telemetry; returns `OFF` if the settings request none. Raises `TelemetryUnavailable`."""
+    if not settings.is_on:
+        return OFF
+    try:
+        from souverix.telemetry import exporting  # its dependencies are optional
+
+        return exporting.start(settings, service_name, resource)
+    except ImportError as error:
+        wanted = {"otlp": settings.endpoint, "prometheus": settings.prometheus_address}
+        extras = ",".join(extra for extra, address in wanted.items() if address)
+        raise TelemetryUnavailable(
+            f"telemetry is on, and {error.name or error} is not installed: run pip install '.[{extras}]', or leave "
+            "telemetry.endpoint and telemetry.prometheus_address empty"
+        ) from error

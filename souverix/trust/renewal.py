@@ -1,0 +1,41 @@
+"""The proof for the renewal of a certificate: the old key's signature over the request for the new certificate.
+
+    "souverix certificate renewal 1" 0x00, length of the nonce (1 byte), nonce, request
+
+A renewal has an empty nonce. An attacker who repeats the message only gets a certificate for a key that it does not
+have. The recovery of an expired certificate has a nonce, which proves that the old key is available now.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Final
+
+from cryptography import x509
+
+from souverix.trust.keys import TlsKey, is_signed_by_bearer, sign_as_bearer
+
+#: Bytes of a random nonce; enough that it never repeats.
+NONCE_BYTES = 32
+
+#: Longest time after its expiry during which a certificate can be recovered: two years. A machine that was away for
+#: longer must be enrolled again.
+MAX_RECOVERY: Final = timedelta(days=730)
+
+_LABEL = b"souverix certificate renewal 1\0"
+
+
+def sign(key: TlsKey, nonce: bytes, request: bytes) -> bytes:
+    """Makes the proof with the key of the old certificate."""
+    return sign_as_bearer(key, _signed(nonce, request))
+
+
+def is_proven(
+    certificate: x509.Certificate, nonce: bytes, request: bytes, signature: bytes
+) -> bool:
+    """Whether a proof was made with the key of a certificate."""
+    return is_signed_by_bearer(certificate.public_key(), _signed(nonce, request), signature)
+
+
+def _signed(nonce: bytes, request: bytes) -> bytes:
+    return _LABEL + bytes([len(nonce)]) + nonce + request

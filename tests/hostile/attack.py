@@ -1,0 +1,197 @@
+"""Hostile input: sends thousands of damaged and forged bundles, runs, SBOMs, envelopes, certificates, streams of
+nodes, and tokens.
+
+They are made from valid input with random faults (seeded), and by hand. None of them may crash the receiver, be
+accepted, or have an effect: the receiver's state is compared after every case. Input that still means the same, such
+as other unsigned bytes, is counted separately.
+
+The result is cases per second. The baseline is the same for valid input.
+"""
+
+from __future__ import annotations
+
+import random
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from tests.hostile.bundles import bundles
+from tests.hostile.documents import certificates, chains, envelopes, requests, sboms
+from tests.hostile.mutations import mutated
+from tests.hostile.newcomers import newcomers
+from tests.hostile.runs import runs
+from tests.hostile.streams import deposits, returning_nodes
+from tests.hostile.tokens import peoples_tokens
+from tools.benchmarks.report import report, rounded, say
+
+SEED = 20_260_101
+
+#: Result of a target for accepted input.
+ACCEPTED = "ACCEPTED"
+
+#: Result for input that means the same as the original.
+IDENTICAL = "identical"
+
+#: Valid inputs at the start, to measure the baseline, and to notice a target that refuses everything.
+GENUINE = 20
+
+#: Maximum increase of the receiver's memory in MiB, for records of refused input and memory that the allocator keeps.
+MAX_GROWTH_MIB = 64
+
+
+class Target(Protocol):
+    """A receiver of hostile input."""
+
+    @property
+    def originals(self) -> Sequence[bytes]:
+        """Returns valid inputs."""
+
+    def crafted(self) -> Iterator[bytes]:
+        """Returns forgeries that were made by hand."""
+
+    def is_same(self, data: bytes, original: bytes) -> bool:
+        """Returns whether the data means the same as the original, without using the target's own code."""
+
+    def take(self, data: bytes) -> str:
+        """Sends the data. Returns the reason for its refusal, or `ACCEPTED`. Any exception counts as a crash."""
+
+    def is_genuine(self, original: bytes) -> bool:
+        """Returns whether valid input is accepted. It has no effect."""
+
+    def state(self) -> object:
+        """Returns the state that must not change."""
+
+    def resident_mib(self) -> int:
+        """Returns the memory of the receiving process in MiB."""
+
+
+class Kind(NamedTuple):
+    """One kind of hostile input: how its target is created in a directory, and the number of cases."""
+
+    target: Callable[[Path], AbstractContextManager[Target]]
+    cases: int
+
+
+KINDS: Mapping[str, Kind] = {
+    "bundle": Kind(bundles, 2_000),
+    "run": Kind(runs, 2_500),
+    "sbom": Kind(sboms, 1_500),
+    "envelope": Kind(envelopes, 2_000),
+    "certificate": Kind(certificates, 1_500),
+    "chain": Kind(chains, 1_000),
+    "request": Kind(requests, 1_000),
+    "link": Kind(returning_nodes, 2_000),
+    "deposit": Kind(deposits, 800),
+    "token": Kind(peoples_tokens, 1_000),
+    "enrollment": Kind(newcomers, 1_200),
+}
+
+
+class Harmed(AssertionError):
+    """A case did harm. The message says which, and where its bytes are stored."""
+
+
+@dataclass(slots=True)
+class Attacked:
+    """The results of one kind."""
+
+    outcomes: Counter[str] = field(default_factory=Counter)
+    took_s: float = 0.0
+    genuine_s: float = 0.0
+    before_mib: int = 0
+    after_mib: int = 0
+
+    @property
+    def cases(self) -> int:
+        """Number of all cases, including those that mean the same."""
+        return self.outcomes.total()
+
+
+def run(seed: int = SEED, share: float = 1.0) -> dict[str, Any]:
+    """Runs all kinds, or a `share` of their cases. Raises `Harmed`."""
+    say(f"hostile: seed {seed}")
+    found: dict[str, Attacked] = {}
+    for name, kind in KINDS.items():
+        count = max(1, round(kind.cases * share))
+        with (
+            tempfile.TemporaryDirectory(prefix="souverix-hostile-") as path,
+            kind.target(Path(path)) as target,
+        ):
+            found[name] = attack(name, target, seed, count)
+        say(f"hostile: {name}: {dict(found[name].outcomes.most_common())}")
+    took_s = sum(each.took_s for each in found.values())
+    genuine_s = sum(each.genuine_s * each.cases for each in found.values())
+    cases = sum(each.cases for each in found.values())
+    return report(
+        "hostile",
+        "cases/s",
+        [cases / took_s],
+        {"genuine": [cases / genuine_s]},
+        seed=seed,
+        cases=cases,
+        outcomes={name: dict(sorted(each.outcomes.items())) for name, each in found.items()},
+        memory_mib={name: [each.before_mib, each.after_mib] for name, each in found.items()},
+        seconds={name: rounded(each.took_s) for name, each in found.items()},
+    )
+
+
+def attack(name: str, target: Target, seed: int, count: int) -> Attacked:
+    """Sends `count` cases to a target, the hand-made ones first. Raises `Harmed`."""
+    attacked = Attacked(genuine_s=_judged_genuine(name, target))
+    before, attacked.before_mib = target.state(), target.resident_mib()
+    for number, data in enumerate(_cases(f"{seed}/{name}", target, count)):
+        if any(target.is_same(data, original) for original in target.originals):
+            attacked.outcomes[IDENTICAL] += 1
+            continue
+        began_s = time.perf_counter()
+        with _blamed(name, seed, number, data):
+            outcome = target.take(data)
+            attacked.took_s += time.perf_counter() - began_s
+            if outcome == ACCEPTED:
+                raise AssertionError("it was taken for genuine")
+            if target.state() != before:
+                raise AssertionError(f"it was refused as {outcome} and had an effect all the same")
+        attacked.outcomes[outcome] += 1
+    attacked.after_mib = target.resident_mib()
+    if attacked.after_mib - attacked.before_mib > MAX_GROWTH_MIB:
+        raise Harmed(
+            f"{name}, seed {seed}: memory grew from {attacked.before_mib} to {attacked.after_mib} MiB"
+        )
+    return attacked
+
+
+def _judged_genuine(name: str, target: Target) -> float:
+    """Returns the seconds that a valid input takes. Raises `Harmed` if one is refused, because then refusals prove
+    nothing.
+    """
+    began_s = time.perf_counter()
+    for number in range(GENUINE):
+        if not target.is_genuine(target.originals[number % len(target.originals)]):
+            raise Harmed(f"{name}: a genuine one is refused")
+    return (time.perf_counter() - began_s) / GENUINE
+
+
+def _cases(seed: str, target: Target, count: int) -> Iterator[bytes]:
+    crafted = list(target.crafted())
+    yield from crafted
+    chance = random.Random(seed)
+    for _ in range(count - len(crafted)):
+        yield mutated(chance, chance.choice(target.originals), target.originals)
+
+
+@contextmanager
+def _blamed(name: str, seed: int, number: int, data: bytes) -> Iterator[None]:
+    """Stores the bytes of a case that did harm, and raises `Harmed`."""
+    try:
+        yield
+    except Exception as error:  # any exception is what is looked for
+        with tempfile.NamedTemporaryFile(prefix=f"hostile-{name}-", delete=False) as kept:
+            kept.write(data)
+        raise Harmed(
+            f"{name}, seed {seed}, case {number} ({type(error).__name__}: {error}); its bytes are in {kept.name}"
+        ) from error

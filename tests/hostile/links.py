@@ -1,0 +1,353 @@
+"""Hostile frames of agents and relays, with random faults. They are checked by the controller's functions, without a
+stream.
+
+`mutations(count, seed)` yields cases. `judge(case)` returns the result of one. Equal seeds give equal cases.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from google.protobuf.message import DecodeError, Message
+
+from controller.nodelink.handshake import ConnectionRejected, check_hello
+from controller.nodelink.staging import Staging, Violation
+from controller.pki.signing import Ed25519Signer
+from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from souverix.trust.agent_proofs import (
+    MAX_CUSTODY_REPORTS,
+    chain_next,
+    chain_start,
+    custody_message,
+    end_message,
+    proof_message,
+)
+from souverix.trust.keys import Ed25519Verifier
+from souverix.v1 import node_pb2, observation_pb2
+
+NODE, SOURCE, RUN, CONTROLLER = "n1", "s1", "r1", "edge-zone-a1-control"
+TOKEN, NONCE = b"t" * 16, b"n" * 32
+REPORTS = 6
+
+_KEY = Ed25519Signer(Ed25519PrivateKey.from_private_bytes(b"k" * 32))
+_OTHER_KEY = Ed25519Signer(Ed25519PrivateKey.from_private_bytes(b"o" * 32))
+_VERIFIER = Ed25519Verifier()
+
+#: The bound key of the node's agent.
+PUBLIC_KEY = _KEY.public_key
+
+#: Maximum number of inserted bytes. The transport refuses larger frames before the controller sees them.
+MAX_INSERTED = 256
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One damaged frame. `kind` is hello, proof, replay or deposit."""
+
+    number: int
+    kind: str
+    mutation: str
+    #: Serialised `ConnectRequest`; for a deposit, `RelayLinkServiceConnectRequest`.
+    frame: bytes
+    original: bytes
+
+
+def mutations(count: int, seed: int) -> Iterator[Case]:
+    """Yields damaged frames. Equal seeds give equal frames."""
+    chance = random.Random(seed)
+    genuine = originals()
+    kinds = sorted(genuine)
+    names = sorted(_BYTE_MUTATIONS)
+    for number in range(count):
+        kind = kinds[number % len(kinds)]
+        original = genuine[kind]
+        if kind in ("replay", "deposit") and chance.random() < 0.5:
+            name = chance.choice(sorted(_CHUNK_MUTATIONS))
+            frame = _mutated_chunk(kind, original, _CHUNK_MUTATIONS[name], chance)
+        else:
+            name = chance.choice(names)
+            frame = _BYTE_MUTATIONS[name](original, chance)
+        yield Case(number, kind, name, frame, original)
+
+
+def judge(case: Case) -> str:
+    """Returns why the controller's checks refuse a frame, or "ACCEPTED". Never raises."""
+    try:
+        if case.kind == "deposit":
+            return _judge_deposit(relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame))
+        request = nodelink_pb2.ConnectRequest.FromString(case.frame)
+    except DecodeError:
+        return "UNDECODABLE"
+    match request.WhichOneof("kind"):
+        case "hello":
+            return _judge_hello(request.hello)
+        case "proof":
+            return _judge_proof(request.proof)
+        case "replay_chunk":
+            return _judge_chunk(request.replay_chunk, check_end)
+        case _:
+            return "OUT_OF_PLACE"
+
+
+def says_the_same(case: Case) -> bool:
+    """Returns whether a damaged frame still means the same as the original. Protobuf can encode the same message in
+    many ways.
+    """
+    if case.kind == "deposit":
+        frame = relay_pb2.RelayLinkServiceConnectRequest.FromString(case.frame).deposit
+        meant = relay_pb2.RelayLinkServiceConnectRequest.FromString(case.original).deposit
+        words = (frame.node, frame.source) == (meant.node, meant.source)
+        return words and content(frame.batch) == content(meant.batch)
+    request = nodelink_pb2.ConnectRequest.FromString(case.frame)
+    original = nodelink_pb2.ConnectRequest.FromString(case.original)
+    if case.kind == "replay":
+        return content(request.replay_chunk) == content(original.replay_chunk)
+    return request.proof.signature == original.proof.signature
+
+
+# Valid frames.
+
+
+def _reports() -> list[bytes]:
+    found = []
+    for sequence in range(1, REPORTS + 1):
+        if sequence % 2:
+            state = node_pb2.ActualState(reported_version=f"v{sequence}")
+            report = nodelink_pb2.Report(sequence=sequence, actual_state=state)
+        else:
+            seen = observation_pb2.Inventory(hostname=NODE, kernel=f"k{sequence}")
+            report = nodelink_pb2.Report(sequence=sequence, inventory=seen)
+        found.append(report.SerializeToString(deterministic=True))
+    return found
+
+
+def _chunk(sign: Callable[[int, bytes], bytes]) -> nodelink_pb2.ReplayChunk:
+    head, reports = chain_start(NODE, SOURCE, 1), _reports()
+    for raw in reports:
+        head = chain_next(head, raw)
+    return nodelink_pb2.ReplayChunk(
+        number=1,
+        first_sequence=1,
+        reports=reports,
+        chain_hash=head,
+        signature=_KEY.sign(sign(len(reports), head)),
+    )
+
+
+def originals() -> dict[str, bytes]:
+    """Returns a valid, serialised frame of each kind: hello, proof, replay and deposit."""
+    hello = nodelink_pb2.AgentHello(
+        node=NODE,
+        source=SOURCE,
+        run=RUN,
+        agent_version="1.0",
+        public_key=_KEY.public_key,
+        backlog_reports=REPORTS,
+        oldest_report=1,
+    )
+    signed = _KEY.sign(proof_message(CONTROLLER, NODE, SOURCE, RUN, NONCE))
+    batch = _chunk(custody_message)
+    deposit = relay_pb2.Deposit(node=NODE, source=SOURCE, batch=batch)
+    messages: dict[str, Message] = {
+        "hello": nodelink_pb2.ConnectRequest(hello=hello),
+        "proof": nodelink_pb2.ConnectRequest(proof=nodelink_pb2.AgentProof(signature=signed)),
+        "replay": nodelink_pb2.ConnectRequest(
+            replay_chunk=_chunk(lambda last, head: end_message(TOKEN, last, 0, head))
+        ),
+        "deposit": relay_pb2.RelayLinkServiceConnectRequest(deposit=deposit),
+    }
+    return {kind: message.SerializeToString() for kind, message in messages.items()}
+
+
+# Damaged bytes.
+
+
+def _flip(data: bytes, chance: random.Random) -> bytes:
+    changed = bytearray(data)
+    for _ in range(chance.randint(1, 4)):
+        changed[chance.randrange(len(changed))] ^= 1 << chance.randrange(8)
+    return bytes(changed)
+
+
+def _cut(data: bytes, chance: random.Random) -> bytes:
+    return data[: chance.randrange(len(data))]
+
+
+def _drop(data: bytes, chance: random.Random) -> bytes:
+    at = chance.randrange(len(data))
+    return data[:at] + data[at + chance.randint(1, 16) :]
+
+
+def _insert(data: bytes, chance: random.Random) -> bytes:
+    at = chance.randrange(len(data))
+    return data[:at] + chance.randbytes(chance.randint(1, MAX_INSERTED)) + data[at:]
+
+
+def _repeat(data: bytes, chance: random.Random) -> bytes:
+    begin = chance.randrange(len(data))
+    piece = data[begin : begin + chance.randint(1, 64)]
+    return data[:begin] + piece + data[begin:]
+
+
+def _noise(data: bytes, chance: random.Random) -> bytes:
+    return chance.randbytes(chance.randint(0, len(data)))
+
+
+_BYTE_MUTATIONS = {
+    "flip": _flip,
+    "cut": _cut,
+    "drop": _drop,
+    "insert": _insert,
+    "repeat": _repeat,
+    "noise": _noise,
+}
+
+
+# Forged chunks by somebody who knows the protocol but has no key. The hash chain is recomputed.
+
+
+def _reorder(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
+    one, other = chance.sample(range(len(chunk.reports)), 2)
+    chunk.reports[one], chunk.reports[other] = chunk.reports[other], chunk.reports[one]
+
+
+def _leave_out(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
+    del chunk.reports[chance.randrange(len(chunk.reports))]
+
+
+def _say_twice(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
+    chunk.reports.insert(0, chunk.reports[chance.randrange(len(chunk.reports))])
+
+
+def _forge(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
+    at = chance.randrange(len(chunk.reports))
+    state = node_pb2.ActualState(reported_version=f"forged-{chance.random()}")
+    report = nodelink_pb2.Report(sequence=at + 1, actual_state=state)
+    chunk.reports[at] = report.SerializeToString()
+
+
+def _append(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
+    state = node_pb2.ActualState(reported_version="more")
+    for sequence in range(REPORTS + 1, REPORTS + 1 + chance.randint(1, 100)):
+        report = nodelink_pb2.Report(sequence=sequence, actual_state=state)
+        chunk.reports.append(report.SerializeToString())
+
+
+def _from_the_future(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
+    chunk.first_sequence += chance.choice((1, 1000, 2**40, 2**63))
+
+
+def _number_otherwise(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
+    chunk.number = chance.choice((0, 2, 7, 2**32 - 1))
+
+
+def _sign_otherwise(chunk: nodelink_pb2.ReplayChunk, chance: random.Random) -> None:
+    chunk.signature = _OTHER_KEY.sign(chunk.chain_hash + chance.randbytes(8))
+
+
+_CHUNK_MUTATIONS: dict[str, Callable[[nodelink_pb2.ReplayChunk, random.Random], None]] = {
+    "reorder": _reorder,
+    "leave out": _leave_out,
+    "say twice": _say_twice,
+    "forge": _forge,
+    "append": _append,
+    "from the future": _from_the_future,
+    "number otherwise": _number_otherwise,
+    "sign otherwise": _sign_otherwise,
+}
+
+
+def _mutated_chunk(
+    kind: str,
+    original: bytes,
+    mutate: Callable[[nodelink_pb2.ReplayChunk, random.Random], None],
+    chance: random.Random,
+) -> bytes:
+    message: relay_pb2.RelayLinkServiceConnectRequest | nodelink_pb2.ConnectRequest
+    if kind == "deposit":
+        message = relay_pb2.RelayLinkServiceConnectRequest.FromString(original)
+        chunk = message.deposit.batch
+    else:
+        message = nodelink_pb2.ConnectRequest.FromString(original)
+        chunk = message.replay_chunk
+    mutate(chunk, chance)
+    head = chain_start(NODE, SOURCE, chunk.first_sequence)
+    for raw in chunk.reports:
+        head = chain_next(head, raw)
+    chunk.chain_hash = head
+    return message.SerializeToString()
+
+
+# The controller's checks.
+
+
+def _judge_hello(hello: nodelink_pb2.AgentHello) -> str:
+    try:
+        check_hello(hello)
+    except ConnectionRejected as refusal:
+        return nodelink_pb2.LinkEnd.Name(refusal.reason)
+    # A well-formed frame must still be signed with the bound key, not with the one that it contains.
+    return "PROOF_DEMANDED"
+
+
+def is_proof(hello: nodelink_pb2.AgentHello, proof: nodelink_pb2.AgentProof) -> bool:
+    """Returns whether a proof is signed with the node's bound key, for this handshake and the nonce `NONCE`."""
+    message = proof_message(CONTROLLER, hello.node, hello.source, hello.run, NONCE)
+    return _VERIFIER.verify(PUBLIC_KEY, message, proof.signature)
+
+
+def _judge_proof(proof: nodelink_pb2.AgentProof) -> str:
+    hello = nodelink_pb2.AgentHello(node=NODE, source=SOURCE, run=RUN)
+    return "ACCEPTED" if is_proof(hello, proof) else "PROOF_FAILED"
+
+
+def check_end(staging: Staging, chunk: nodelink_pb2.ReplayChunk) -> None:
+    """Checks the signature at the end of a replay, in the session `TOKEN`. Raises `Violation`."""
+    staging.check_end(chunk, TOKEN, _verify)
+
+
+def _is_batch_signed(staging: Staging, chunk: nodelink_pb2.ReplayChunk) -> None:
+    staging.check_custody(chunk.signature, _verify)
+
+
+def _verify(message: bytes, signature: bytes) -> bool:
+    return _VERIFIER.verify(_KEY.public_key, message, signature)
+
+
+def _judge_chunk(
+    chunk: nodelink_pb2.ReplayChunk,
+    check: Callable[[Staging, nodelink_pb2.ReplayChunk], None],
+    source: str = SOURCE,
+    node: str = NODE,
+    first: int = 1,
+) -> str:
+    staging = Staging(node, source, first)
+    try:
+        staging.take(chunk)
+        if not chunk.signature:
+            return "STAGED"
+        check(staging, chunk)
+    except Violation as violation:
+        return violation.reason
+    return "ACCEPTED"
+
+
+def _judge_deposit(request: relay_pb2.RelayLinkServiceConnectRequest) -> str:
+    deposit, batch = request.deposit, request.deposit.batch
+    if not request.HasField("deposit"):
+        return "OUT_OF_PLACE"
+    if not 0 < len(batch.reports) <= MAX_CUSTODY_REPORTS:
+        return "NOT_TAKEN"
+    if not batch.signature:
+        return "SIGNATURE_INVALID"
+    return _judge_chunk(
+        batch, _is_batch_signed, deposit.source, deposit.node, int(batch.first_sequence)
+    )
+
+
+def content(chunk: nodelink_pb2.ReplayChunk) -> tuple[list[bytes], int]:
+    """Returns what a chunk would change: its reports, and how many more wait."""
+    return list(chunk.reports), int(chunk.remaining_reports)

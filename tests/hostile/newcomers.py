@@ -1,0 +1,281 @@
+"""Hostile machines that try to join with a one-time token and a certificate request. `hostile` adds the random
+faults.
+
+The enrollment service of a controller runs in this process, with its log, authority and clock. Its tokens and
+enrollments must not change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import random
+import threading
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, TypeVar
+
+from google.protobuf.message import DecodeError
+
+from controller.app import running
+from controller.auth.active_calls import ClientRefused
+from controller.auth.caller import Caller
+from controller.auth.client_identity import CertificateAuthentication
+from controller.config.file import load_config
+from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
+from controller.features.enrollment.join import JoinService
+from controller.features.enrollment.renewal import Renewals
+from controller.fleet.enrollment import tokens
+from controller.fleet.enrollment.enrollments import Newcomer, Waiting, admit
+from controller.fleet.enrollment.errors import EnrollmentRefused
+from controller.fleet.enrollment.stages import Stage
+from controller.fleet.facts import timestamp
+from controller.pki.issuing import Issuer
+from controller.replica.replica import Replica
+from federation.errors import InvalidWrite
+from federation.writes.proposal import Proposal
+from souverix.agent.v1 import join_pb2
+from souverix.trust.authority import new_request, requested_key
+from souverix.trust.certificates import to_der
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key, public_key_hash
+from souverix.v1 import enrollment_pb2
+from tests.hostile.here import InProcess
+from tests.hostile.mutations import mutated
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+
+T = TypeVar("T")
+
+#: Maximum duration of a call or a step of the controller in seconds.
+TIMEOUT_S = 30.0
+
+#: Length of input that is far too long or too deep.
+DEEP = 100_000
+
+#: Number of requests with only one damaged field. Damaged bytes mostly make the whole message invalid.
+FIELDS_SPOILED = 600
+
+DOMAIN = "global"
+
+Request = join_pb2.EnrollRequest
+
+
+class _Thread:
+    """An event loop in its own thread, in which the controller runs."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        self._thread.start()
+
+    def run(self, step: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(step, self._loop).result(TIMEOUT_S)
+
+    def end(self) -> None:
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join(TIMEOUT_S)
+        self._loop.close()
+
+
+class _Newcomers(InProcess):
+    """Machines with a token: one that repeats its request, and a new one."""
+
+    def __init__(
+        self, thread: _Thread, replica: Replica, bearers: CertificateAuthentication
+    ) -> None:
+        self._thread = thread
+        self._replica = replica
+        config = replica.config
+        assert config.authority is not None
+        self._issuer = Issuer(config.authority, DOMAIN, bearers)
+        renewals = Renewals(replica, self._issuer, bearers)
+        self._service = JoinService(
+            replica, self._issuer, bearers, renewals, lambda: Waiting(replica.state)
+        )
+        #: Each case has its own address, because the controller limits the failures of one address.
+        self._hosts = itertools.count(1)
+        self._secrets = {name: hashlib.sha256(name.encode()).digest() for name in _TOKENS}
+        thread.run(self._give_out())
+        self._request = new_request(new_tls_key())
+        self.originals: Sequence[bytes] = [
+            self._asked("spent", "edge-7"),
+            self._asked("open", "edge-8"),
+        ]
+        if self._answer(self.originals[0]) != "ACCEPTED":
+            raise AssertionError("the first machine was not let in")
+
+    async def _give_out(self) -> None:
+        journal = self._replica.journal()
+        await journal.submit(self._write_tokens)
+
+    def _write_tokens(self, proposal: Proposal) -> None:
+        for name, (node, ends_in_ms) in _TOKENS.items():
+            record = tokens.Record(
+                spec=enrollment_pb2.JoinTokenSpec(
+                    kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
+                    node=node,
+                    expire_time=timestamp(proposal.wall_ms + ends_in_ms),
+                ),
+                secret_hash=tokens.hash_of(self._secrets[name]),
+                create_principal="user:operator",
+                create_time=timestamp(proposal.wall_ms),
+                revoked=name == "revoked",
+            )
+            subject = f"{tokens.COLLECTION}/{name}"
+            proposal.write(DOMAIN, subject, tokens.ASPECT, record, principal="user:operator")
+
+    def _asked(
+        self,
+        name: str,
+        node: str,
+        request: bytes | None = None,
+        domain: str = DOMAIN,
+        secret: bytes | None = None,
+    ) -> bytes:
+        token = tokens.written(domain, name, secret or self._secrets[name])
+        asked = Request(token=token, node=node, request=request or self._request)
+        return asked.SerializeToString()
+
+    def crafted(self) -> Iterator[bytes]:
+        another = new_request(new_tls_key())
+        yield self._asked("spent", "edge-7", another)
+        yield self._asked("spent", "edge-9")
+        yield self._asked("open", "edge-9")
+        yield self._asked("open", "edge-7")
+        yield self._asked("expired", "edge-9")
+        yield self._asked("revoked", "edge-9")
+        # Valid for any new name, but not for the name of an existing machine.
+        yield self._asked("any", "edge-7", another)
+        yield self._asked("open", "edge-8", domain="region-a")
+        yield self._asked("open", "edge-8", secret=bytes(32))
+        yield self._asked("open", "edge-8", secret=self._secrets["spent"])
+        yield self._asked("none", "edge-8", secret=self._secrets["open"])
+        for node in ("", "../edge-8", "Edge-8", "edge-8\n", "e" * 64, "ё"):
+            yield self._asked("open", node)
+        spoiled = self._request[:-4] + bytes(4)
+        for request in (spoiled, self._request * 2, b"\x30\x80" * DEEP, bytes(5_000_000)):
+            yield self._asked("open", "edge-8", request)
+        yield from self._spoiled_fields()
+        genuine = Request.FromString(self.originals[1])
+        for token in (
+            "",
+            ".",
+            "." * DEEP,
+            genuine.token.upper(),
+            genuine.token + "\n",
+            "a" * 10**7,
+        ):
+            yield Request(token=token, node="edge-8", request=self._request).SerializeToString()
+        yield b""
+
+    def _spoiled_fields(self) -> Iterator[bytes]:
+        chance = random.Random(FIELDS_SPOILED)
+        for _ in range(FIELDS_SPOILED):
+            asked = Request.FromString(chance.choice(self.originals))
+            match chance.randrange(3):
+                case 0:
+                    token = mutated(chance, asked.token.encode(), [b"global.open."])
+                    asked.token = token.decode("latin-1")
+                case 1:
+                    node = mutated(chance, asked.node.encode(), [b"edge-7edge-8"])
+                    asked.node = node.decode("latin-1")
+                case _:
+                    asked.request = mutated(chance, asked.request, [self._request])
+            yield asked.SerializeToString()
+
+    def is_same(self, data: bytes, original: bytes) -> bool:
+        try:
+            said, meant = Request.FromString(data), Request.FromString(original)
+        except DecodeError:
+            return False
+        return (said.token, said.node, said.request) == (meant.token, meant.node, meant.request)
+
+    def take(self, data: bytes) -> str:
+        return self._answer(data)
+
+    def _answer(self, data: bytes) -> str:
+        try:
+            asked = Request.FromString(data)
+        except DecodeError:
+            return "UNDECODABLE"
+        number = next(self._hosts)
+        host = f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
+        try:
+            self._thread.run(
+                self._service.enroll(asked, Caller("user:anonymous", f"ipv4:{host}:1"))
+            )
+        except (EnrollmentRefused, InvalidWrite, ClientRefused) as error:
+            return error.reason
+        return "ACCEPTED"
+
+    def is_genuine(self, original: bytes) -> bool:
+        """Decides as the service does, but writes nothing, because an open token would be used up."""
+        asked = Request.FromString(original)
+        key = requested_key(asked.request)
+        newcomer = Newcomer(asked.node, tokens.read(asked.token), public_key_hash(key), "here")
+
+        def certificate(kind: Kind) -> bytes:
+            return to_der(self._issuer.issue(key, kind, asked.node))
+
+        now_ms = int(datetime.now(UTC).timestamp() * 1000)
+        outcome = admit(self._replica.state, newcomer, DOMAIN, now_ms, 0, certificate)
+        return outcome.stage is Stage.ISSUED
+
+    def state(self) -> object:
+        """Returns the values of all tokens and enrollments that change with each write."""
+        facts = self._replica.state
+        return [
+            (subject, kind.etag(facts, DOMAIN, subject))
+            for kind in (JoinTokenMethods.kind, EnrollmentMethods.kind)
+            for subject in sorted(facts.subjects_of(DOMAIN, kind.collection))
+        ]
+
+
+#: The node of a token, and its expiry.
+_TOKENS = {
+    "spent": ("edge-7", tokens.DEFAULT_LIFE_MS),
+    "open": ("edge-8", tokens.DEFAULT_LIFE_MS),
+    "any": ("", tokens.DEFAULT_LIFE_MS),
+    "expired": ("", -1),
+    "revoked": ("", tokens.DEFAULT_LIFE_MS),
+}
+
+
+@contextmanager
+def newcomers(directory: Path) -> Iterator[_Newcomers]:
+    """Runs the controller of a root domain that enrolls machines."""
+    plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
+    layout = LocalFederation(
+        directory / "federation", [plan], secured=True, admins=["user:operator"], enrolling=[DOMAIN]
+    )
+    layout.lay_out()
+    thread = _Thread()
+    alive = running(load_config(layout.config_path(DOMAIN)))
+    try:
+        replica = thread.run(_lives(alive))
+        try:
+            assert replica.credentials is not None
+            yield _Newcomers(
+                thread, replica, CertificateAuthentication(replica.credentials, replica.state)
+            )
+        finally:
+            thread.run(_ends(alive))
+    finally:
+        thread.end()
+
+
+async def _lives(alive: Any) -> Replica:
+    replica: Replica = await alive.__aenter__()
+    with replica.changes.subscribe() as subscription:
+        async with asyncio.timeout(TIMEOUT_S):
+            while not (replica.is_master and DOMAIN in replica.state.authority.records):
+                await subscription.next(timeout_s=1.0)
+    return replica
+
+
+async def _ends(alive: Any) -> None:
+    await alive.__aexit__(None, None, None)

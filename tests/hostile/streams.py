@@ -1,0 +1,214 @@
+"""Hostile streams of agents and relays: the stream of a reconnecting node, and reports that a relay stored. `hostile`
+adds the random faults.
+
+A stream counts as accepted if its session becomes LIVE, because the node would then get commands. The handshake uses
+the controller's own checks and state machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from google.protobuf.message import DecodeError
+
+from controller.nodelink.handshake import ConnectionRejected, check_hello, waiting
+from controller.nodelink.session_states import Session, SessionState, Step
+from controller.nodelink.staging import Staging, Violation
+from souverix.agent.v1 import nodelink_pb2, relay_pb2
+from tests.hostile import links
+from tests.hostile.here import InProcess, made
+
+#: Number of single damaged frames in a valid stream, one quarter of each kind. Some are forged by somebody who knows
+#: the protocol but has no key. Damaged bytes mostly make the whole stream invalid.
+CRAFTED = 1_600
+
+SEED = 35
+
+#: Number of bytes for the length of a frame, as in gRPC.
+LENGTH_BYTES = 4
+
+
+class _ReturningNodes(InProcess):
+    """The handshake, the proof and the backlog of a reconnecting node, until its session is LIVE."""
+
+    def __init__(self) -> None:
+        self._frames = links.originals()
+        self._genuine = [self._frames[kind] for kind in ("hello", "proof", "replay")]
+        self.originals: Sequence[bytes] = [_joined(self._genuine)]
+
+    def crafted(self) -> Iterator[bytes]:
+        hello, proof, replay = self._genuine
+        yield _joined([hello])
+        yield _joined([hello, replay])
+        yield _joined([proof, hello, replay])
+        yield _joined([replay, proof, hello])
+        yield _joined([hello, hello, proof, replay])
+        yield _joined([hello, proof, replay, replay])
+        yield _joined([hello, proof, replay, proof])
+        for changed in _foreign_words(hello):
+            yield _joined([changed, proof, replay])
+        places = {"hello": 0, "proof": 1, "replay": 2}
+        for case in links.mutations(CRAFTED, SEED):
+            if case.kind in places:
+                frames = [hello, proof, replay]
+                frames[places[case.kind]] = case.frame
+                yield _joined(frames)
+
+    def is_same(self, data: bytes, original: bytes) -> bool:
+        return _meaning(data) == _meaning(original)
+
+    def take(self, data: bytes) -> str:
+        frames = _parted(data)
+        if frames is None:
+            return "UNDECODABLE"
+        try:
+            requests = [nodelink_pb2.ConnectRequest.FromString(frame) for frame in frames]
+        except DecodeError:
+            return "UNDECODABLE"
+        session = Session(links.TOKEN)
+        return _course(session, requests) or (
+            "ACCEPTED" if session.state is SessionState.LIVE else f"{session.state.name}_LEFT"
+        )
+
+    def is_genuine(self, original: bytes) -> bool:
+        return self.take(original) == "ACCEPTED"
+
+
+def _course(session: Session, requests: Sequence[nodelink_pb2.ConnectRequest]) -> str:
+    """Moves a session as the frames of a stream would. Returns why it was ended or isolated, or an empty string."""
+    if not requests or not requests[0].HasField("hello"):
+        return "NO_HANDSHAKE"
+    hello = requests[0].hello
+    try:
+        check_hello(hello)
+    except ConnectionRejected as refusal:
+        session.move(Step.NOT_WELCOME)
+        return nodelink_pb2.LinkEnd.Name(refusal.reason)
+    session.move(Step.PLACE_FREE)
+    if len(requests) < 2 or not requests[1].HasField("proof"):
+        return "NO_PROOF"
+    # The node is identified by its name and its bound key, not by the key in the handshake.
+    if hello.node != links.NODE or hello.public_key != links.PUBLIC_KEY:
+        return "ANOTHER_NODE"
+    if not links.is_proof(hello, requests[1].proof):
+        session.move(Step.NOT_WELCOME)
+        return "PROOF_FAILED"
+    session.move(Step.PROVED_BEHIND if waiting(hello, 0) else Step.PROVED_LEVEL)
+    session.move(Step.TURN_CAME)
+    return _backlog(session, hello, requests[2:])
+
+
+def _backlog(
+    session: Session,
+    hello: nodelink_pb2.AgentHello,
+    requests: Sequence[nodelink_pb2.ConnectRequest],
+) -> str:
+    staging = Staging(hello.node, hello.source, 1)
+    for request in requests:
+        kind = request.WhichOneof("kind") or ""
+        if kind and not session.takes(kind):
+            return f"OUT_OF_PLACE_WHILE_{session.state.name}"
+        if kind != "replay_chunk":
+            continue
+        chunk = request.replay_chunk
+        try:
+            staging.take(chunk)
+            session.move(Step.CHUNK_STAGED)
+            if chunk.signature:
+                links.check_end(staging, chunk)
+                session.move(Step.END_VERIFIED)
+                session.move(Step.MORE_WAITS if chunk.remaining_reports else Step.IN_EFFECT)
+        except Violation as violation:
+            session.move(Step.VIOLATION)
+            return violation.reason
+    return ""
+
+
+def _foreign_words(hello: bytes) -> Iterator[bytes]:
+    """Returns handshakes of another node, process or state directory, with another key, and without a backlog."""
+    for field, value in (
+        ("node", "n2"),
+        ("source", "s2"),
+        ("run", "r2"),
+        ("public_key", bytes(32)),
+        ("public_key", b""),
+    ):
+        request = nodelink_pb2.ConnectRequest.FromString(hello)
+        setattr(request.hello, field, value)
+        yield request.SerializeToString()
+
+
+def _meaning(data: bytes) -> object:
+    """Returns the meaning of a stream: who connects, with which proof, and which reports wait. Backlog size, agent
+    version and heartbeats are not signed, so they do not count.
+    """
+    frames = _parted(data)
+    if frames is None:
+        return data
+    try:
+        requests = [nodelink_pb2.ConnectRequest.FromString(frame) for frame in frames]
+    except DecodeError:
+        return data
+    said: list[object] = []
+    for request in requests:
+        match request.WhichOneof("kind"):
+            case "hello":
+                hello = request.hello
+                said.append((hello.node, hello.source, hello.run, hello.public_key))
+            case "proof":
+                said.append(request.proof.signature)
+            case "replay_chunk":
+                said.append(links.content(request.replay_chunk))
+            case "heartbeat" | "goodbye" | None:
+                pass
+            case _:
+                return data
+    return said
+
+
+def _joined(frames: Sequence[bytes]) -> bytes:
+    return b"".join(len(frame).to_bytes(LENGTH_BYTES, "big") + frame for frame in frames)
+
+
+def _parted(data: bytes) -> list[bytes] | None:
+    """Returns the frames of a stream, or None if a length is beyond its end, which ends the connection."""
+    frames, at = [], 0
+    while at < len(data):
+        length = int.from_bytes(data[at : at + LENGTH_BYTES], "big")
+        at += LENGTH_BYTES
+        if at + length > len(data):
+            return None
+        frames.append(data[at : at + length])
+        at += length
+    return frames
+
+
+class _Deposits(InProcess):
+    """Reports of a node that a relay stored."""
+
+    def __init__(self) -> None:
+        self.originals: Sequence[bytes] = [links.originals()["deposit"]]
+
+    def crafted(self) -> Iterator[bytes]:
+        for field, value in (("node", "n2"), ("source", "s2"), ("node", ""), ("source", "s" * 200)):
+            request = relay_pb2.RelayLinkServiceConnectRequest.FromString(self.originals[0])
+            setattr(request.deposit, field, value)
+            yield request.SerializeToString()
+        for case in links.mutations(CRAFTED, SEED):
+            if case.kind == "deposit":
+                yield case.frame
+
+    def is_same(self, data: bytes, original: bytes) -> bool:
+        try:
+            return links.says_the_same(links.Case(0, "deposit", "", data, original))
+        except DecodeError:
+            return False
+
+    def take(self, data: bytes) -> str:
+        return links.judge(links.Case(0, "deposit", "", data, self.originals[0]))
+
+    def is_genuine(self, original: bytes) -> bool:
+        return self.take(original) == "ACCEPTED"
+
+
+returning_nodes, deposits = map(made, (_ReturningNodes, _Deposits))

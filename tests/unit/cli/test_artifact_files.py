@@ -1,0 +1,68 @@
+"""Files that belong to an artifact: signatures as tools write them, and what agents will measure."""
+
+from __future__ import annotations
+
+import base64
+import json
+from pathlib import Path
+
+import pytest
+
+from souverix.cli.commands.fleet.artifacts import expected_measurements, signature_in
+from souverix.cli.errors import BadInput
+from souverix.node.host import measurements
+from souverix.node.host.measurements import files_register, program_register
+from souverix.trust.agent_proofs import extended
+
+SIGNATURE = bytes(range(256)) * 2
+
+
+@pytest.mark.parametrize(
+    "written",
+    [
+        SIGNATURE,
+        base64.b64encode(SIGNATURE),
+        base64.encodebytes(SIGNATURE),
+        base64.encodebytes(SIGNATURE).replace(b"\n", b"\r\n"),
+        json.dumps(
+            {
+                "mediaType": "application/vnd.dev.sigstore.bundle.v0.3+json",
+                "messageSignature": {"signature": base64.b64encode(SIGNATURE).decode()},
+            }
+        ).encode(),
+    ],
+    ids=["raw", "one line", "lines, as base64 wraps them", "lines of Windows", "bundle of cosign"],
+)
+def test_signature_is_read_however_it_is_written(written: bytes) -> None:
+    assert signature_in(written) == SIGNATURE
+
+
+def test_what_is_expected_is_what_agents_measure(tmp_path: Path) -> None:
+    (tmp_path / "gateway").write_text("2.0")
+    root = Path(measurements.__file__).parent.parent
+    value = "sha256:" + "ab" * 32
+    installed = str(tmp_path / "gateway")
+    expected = expected_measurements([f"{installed}={installed}"], root, [f"kernel={value}"])
+    (file,) = expected.files
+    digest = bytes.fromhex(file.digest.removeprefix("sha256:"))
+    assert extended([digest]) == files_register([file.name]).value
+    program = f"sha256:{program_register(root).value.hex()}"
+    found = [(each.register, each.value) for each in expected.registers]
+    assert found == [("agent.program", program), ("kernel", value)]
+
+
+@pytest.mark.parametrize(
+    ("files", "has_agent", "registers", "told"),
+    [
+        (["/gateway"], False, [], "'/gateway' is not PATH=FILE"),
+        (["gateway=x"], False, [], "'gateway=x' is not PATH=FILE"),
+        (["/gateway=missing"], False, [], "missing cannot be read"),
+        ([], True, [], "does not contain the packages of an agent"),
+        ([], False, ["kernel"], "'kernel' is not REGISTER=DIGEST"),
+    ],
+)
+def test_what_cannot_be_expected_is_refused(
+    tmp_path: Path, files: list[str], has_agent: bool, registers: list[str], told: str
+) -> None:
+    with pytest.raises(BadInput, match=told):
+        expected_measurements(files, tmp_path if has_agent else None, registers)

@@ -1,0 +1,170 @@
+"""The attention queue: what is asked, how items are shown, and how marks are sent."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import grpc
+import pytest
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from souverix.cli.errors import ExitCode
+from souverix.v1 import attention_pb2
+from souverix.v1.receipt_pb2 import WriteReceipt
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+
+ID = "0123456789abcdef"
+RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1"])
+
+
+def item(**fields: object) -> attention_pb2.AttentionItem:
+    shown = attention_pb2.AttentionItem(
+        name=f"attention/{ID}",
+        id=ID,
+        kind=attention_pb2.ATTENTION_KIND_NODE_DRIFT,
+        domain="a1",
+        resource="nodes/n1",
+        severity=attention_pb2.ATTENTION_SEVERITY_HIGH,
+        score=62.5,
+        cause="differs from what is desired in target_version; drift score 5",
+        since=Timestamp(seconds=int(time.time()) - 7205),
+        next_step="souverixctl drift n1",
+        node_count=1,
+        state=attention_pb2.ATTENTION_STATE_OPEN,
+        etag="e1",
+    )
+    shown.MergeFrom(attention_pb2.AttentionItem(**fields))  # type: ignore[arg-type]
+    return shown
+
+
+async def test_items_are_listed_with_cause_age_and_next_step(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = attention_pb2.ListAttentionItemsResponse(
+        items=[item()], complete=True, left_out_count=7
+    )
+    controller.on(attention_pb2.ListAttentionItemsRequest, reply)
+    address = await serve(controller)
+    ran = await ctl("attention", "--server", address)
+    assert ran.exit_code == ExitCode.OK, ran.err
+    line = ran.out.splitlines()[1]
+    assert line.split()[:9] == [
+        "62.5", "HIGH", "node-drift", "a1", "nodes/n1", "1", "2h", "OPEN", ID,
+    ]  # fmt: skip
+    assert line.endswith("souverixctl drift n1")
+    assert "drift score 5" in line
+    assert "7 items with lower scores" in ran.err
+    (asked,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
+    assert (asked.domain, asked.include_subtree, asked.page_size) == ("", False, 20)
+
+
+async def test_what_is_asked_is_sent_and_programs_get_the_reply(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(
+        attention_pb2.ListAttentionItemsRequest,
+        attention_pb2.ListAttentionItemsResponse(items=[item()]),
+    )
+    address = await serve(controller)
+    ran = await ctl(
+        "attention", "list", "--domain", "region-a", "--subtree", "--kind", "node-drift",
+        "--kind", "conflict-open", "--state", "snoozed", "--min-score", "5", "-o", "json",
+        "--server", address,
+    )  # fmt: skip
+    assert json.loads(ran.out)["items"][0]["nextStep"] == "souverixctl drift n1"
+    (asked,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
+    assert (asked.domain, asked.include_subtree, asked.min_score) == ("region-a", True, 5)
+    assert list(asked.kinds) == [
+        attention_pb2.ATTENTION_KIND_NODE_DRIFT,
+        attention_pb2.ATTENTION_KIND_CONFLICT_OPEN,
+    ]
+    assert list(asked.states) == [attention_pb2.ATTENTION_STATE_SNOOZED]
+
+
+async def test_marks_and_doubts_are_shown(serve: Serve, controller: ScriptedController) -> None:
+    marked = item(
+        mark_principal="user:alice",
+        unreachable_since_time=Timestamp(seconds=1),
+    )
+    marked.state = attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
+    controller.on(
+        attention_pb2.ListAttentionItemsRequest,
+        attention_pb2.ListAttentionItemsResponse(items=[marked]),
+    )
+    ran = await ctl("attention", "--server", await serve(controller))
+    assert "ACKNOWLEDGED by user:alice (as last known)" in ran.out
+    assert "has not checked everything yet" in ran.err
+
+
+async def test_an_item_is_shown_in_full(serve: Serve, controller: ScriptedController) -> None:
+    shown = item(score_parts=attention_pb2.ScoreParts(kind=10, severity=5, age=1.25))
+    controller.on(
+        attention_pb2.GetAttentionItemRequest, attention_pb2.GetAttentionItemResponse(item=shown)
+    )
+    ran = await ctl("attention", "show", ID, "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert "1.25" in ran.out
+    assert controller.requests(attention_pb2.GetAttentionItemRequest)[0].name == f"attention/{ID}"
+
+
+async def test_a_watch_shows_items_as_they_come_and_end(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(
+        attention_pb2.WatchAttentionItemsRequest,
+        [
+            attention_pb2.WatchAttentionItemsResponse(changed=item()),
+            attention_pb2.WatchAttentionItemsResponse(bookmark=True, resume_token="t"),
+            attention_pb2.WatchAttentionItemsResponse(deleted=f"attention/{ID}"),
+            Fail(grpc.StatusCode.PERMISSION_DENIED, "enough"),
+        ],
+    )
+    ran = await ctl("attention", "--watch", "--domain", "a1", "--server", await serve(controller))
+    lines = ran.out.splitlines()
+    assert "souverixctl drift n1" in lines[0]
+    assert lines[1].split() == ["removed", ID]
+    assert controller.requests(attention_pb2.WatchAttentionItemsRequest)[0].domain == "a1"
+
+
+async def test_marks_are_sent(serve: Serve, controller: ScriptedController) -> None:
+    snoozed = item(mark=attention_pb2.AttentionMark(snooze_until=Timestamp(seconds=1_800_000_000)))
+    controller.on(
+        attention_pb2.MarkAttentionItemRequest,
+        attention_pb2.MarkAttentionItemResponse(item=item(), receipt=RECEIPT),
+        attention_pb2.MarkAttentionItemResponse(item=snoozed, receipt=RECEIPT),
+        attention_pb2.MarkAttentionItemResponse(item=item(), receipt=RECEIPT),
+    )
+    address = await serve(controller)
+    ran = await ctl(
+        "attention", "ack", ID, "--reason", "on it", "--etag", "e1", "--server", address
+    )
+    assert ran.out.startswith("node-drift of nodes/n1 acknowledged")
+    ran = await ctl(
+        "attention", "snooze", ID, "--for", "2h", "--reason", "later", "--server", address
+    )
+    assert "snoozed until 2027-01-15T08:00:00Z" in ran.out
+    ran = await ctl("attention", "reopen", f"attention/{ID}", "--server", address)
+    assert "reopened" in ran.out
+    acknowledge, snooze, reopen = controller.requests(attention_pb2.MarkAttentionItemRequest)
+    assert (acknowledge.name, acknowledge.reason) == (f"attention/{ID}", "on it")
+    assert acknowledge.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
+    assert (acknowledge.etag, bool(acknowledge.request_id)) == ("e1", True)
+    assert (snooze.state, snooze.snooze.seconds) == (attention_pb2.ATTENTION_STATE_SNOOZED, 7200)
+    assert (reopen.state, reopen.name) == (attention_pb2.ATTENTION_STATE_OPEN, f"attention/{ID}")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("ack", ID),
+        ("snooze", ID, "--for", "0s", "--reason", "r"),
+        ("snooze", ID, "--for", "soon", "--reason", "r"),
+        ("list", "--kind", "weather"),
+        ("nothing",),
+    ],
+)
+async def test_what_cannot_be_meant_is_not_sent(arguments: tuple[str, ...]) -> None:
+    ran = await ctl("attention", *arguments, "--server", "127.0.0.1:1")
+    assert ran.exit_code == ExitCode.USAGE

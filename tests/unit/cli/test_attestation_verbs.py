@@ -1,0 +1,181 @@
+"""`attestation …`: what is asked for and shown."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from souverix.cli.commands.trust.attestation import REGISTERS
+from souverix.cli.errors import ExitCode
+from souverix.node.host.linux_host import LinuxHost
+from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2, receipt_pb2, supply_chain_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, ctl
+
+RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="z")
+DIGEST = "sha256:" + "ab" * 32
+DEMANDED_S = 1_800_000_000
+
+
+def standing(
+    state: supply_chain_pb2.IntegrityState, demand_s: int = 0
+) -> attestation_pb2.GetAttestationResponse:
+    entry = attestation_pb2.NodeAttestation(state=state, reason="R", measurements_digest=DIGEST)
+    entry.registers.add(register="agent.program", value=DIGEST)
+    if demand_s:
+        entry.demand_time.seconds = demand_s
+    if state == supply_chain_pb2.INTEGRITY_STATE_FAILED:
+        finding = entry.findings.add(
+            register="agent.program", reason=attestation_pb2.FINDING_REASON_NOT_AS_PINNED
+        )
+        finding.parts.add(name="souverix/node/link/link.py", digest=DIGEST)
+    attestation = attestation_pb2.Attestation(name="nodes/n1", domain="z", attestation=entry)
+    return attestation_pb2.GetAttestationResponse(attestation=attestation)
+
+
+async def test_a_failed_node_is_shown_with_what_it_measured(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(
+        attestation_pb2.GetAttestationRequest, standing(supply_chain_pb2.INTEGRITY_STATE_FAILED)
+    )
+    ran = await ctl("attestation", "show", "n1", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK
+    for told in (
+        "FAILED",
+        "agent.program",
+        "NOT_AS_PINNED",
+        "souverix/node/link/link.py",
+        "never verified",
+    ):
+        assert told in ran.out
+
+
+async def test_updates_are_shown_with_what_they_change(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = standing(supply_chain_pb2.INTEGRITY_STATE_VERIFIED)
+    update = reply.attestation.baseline.updates.add(version="2.0", artifact="domains/z/artifacts/a")
+    update.measurements.files.add(name="/opt/gateway", digest=DIGEST)
+    update.measurements.registers.add(register="configuration", value=DIGEST)
+    controller.on(attestation_pb2.GetAttestationRequest, reply)
+    ran = await ctl("attestation", "show", "n1", "--server", await serve(controller))
+    for told in ("2.0", "domains/z/artifacts/a", "/opt/gateway, configuration"):
+        assert told in ran.out
+
+
+@pytest.mark.parametrize(
+    ("state", "demand_s", "code"),
+    [
+        (supply_chain_pb2.INTEGRITY_STATE_VERIFIED, DEMANDED_S, ExitCode.OK),
+        (supply_chain_pb2.INTEGRITY_STATE_FAILED, DEMANDED_S, ExitCode.FAILED),
+        (supply_chain_pb2.INTEGRITY_STATE_VERIFIED, DEMANDED_S - 1, ExitCode.TIMEOUT),
+    ],
+)
+async def test_a_demand_waits_for_the_verdict_that_answers_it(
+    serve: Serve,
+    controller: ScriptedController,
+    state: supply_chain_pb2.IntegrityState,
+    demand_s: int,
+    code: ExitCode,
+) -> None:
+    reply = attestation_pb2.AttestNodeResponse(receipt=RECEIPT)
+    reply.demand_time.seconds = DEMANDED_S
+    controller.on(attestation_pb2.AttestNodeRequest, reply)
+    controller.on(attestation_pb2.GetAttestationRequest, standing(state, demand_s))
+    ran = await ctl(
+        "attestation", "attest", "n1", "--wait", "--wait-timeout", "10ms",
+        "--server", await serve(controller),
+    )  # fmt: skip
+    assert ran.exit_code == code
+
+
+async def test_the_last_measurements_are_accepted_by_their_digest(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(
+        attestation_pb2.GetAttestationRequest, standing(supply_chain_pb2.INTEGRITY_STATE_FAILED)
+    )
+    controller.on(
+        attestation_pb2.AcceptMeasurementsRequest,
+        attestation_pb2.AcceptMeasurementsResponse(receipt=RECEIPT),
+    )
+    server = await serve(controller)
+    ran = await ctl("attestation", "accept", "n1", "--reason", "new release", "--server", server)
+    assert ran.exit_code == ExitCode.OK
+    (request,) = controller.requests(attestation_pb2.AcceptMeasurementsRequest)
+    assert (request.measurements_digest, request.reason) == (DIGEST, "new release")
+
+
+async def test_a_policy_is_put_together_from_options(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(
+        attestation_pb2.UpdateAttestationPolicyRequest,
+        attestation_pb2.UpdateAttestationPolicyResponse(receipt=RECEIPT),
+    )
+    ran = await ctl(
+        "attestation", "set-policy", "z", "--pin", "agent.program", "--allow", f"kernel={DIGEST}",
+        "--allow", "kernel=sha256:cd", "--interval", "15m", "--max-age", "1h",
+        "--on-failure", "quarantine", "--server", await serve(controller),
+    )  # fmt: skip
+    assert ran.exit_code == ExitCode.OK
+    (request,) = controller.requests(attestation_pb2.UpdateAttestationPolicyRequest)
+    spec = request.policy.spec
+    assert list(spec.pinned_registers) == ["agent.program"]
+    assert [(r.register, list(r.allowed)) for r in spec.rules] == [
+        ("kernel", [DIGEST, "sha256:cd"])
+    ]
+    assert (spec.interval.seconds, spec.max_age.seconds) == (900, 3600)
+    assert spec.on_failure == attestation_pb2.FAILURE_ACTION_QUARANTINE
+
+
+@pytest.mark.parametrize("given", [(), ("--pin", "r", "--nothing-expected"), ("--allow", "kernel")])
+async def test_a_policy_that_says_nothing_clear_is_not_sent(
+    serve: Serve, controller: ScriptedController, given: tuple[str, ...]
+) -> None:
+    server = await serve(controller)
+    ran = await ctl("attestation", "set-policy", "z", *given, "--server", server)
+    assert ran.exit_code == ExitCode.USAGE
+    assert not controller.requests(attestation_pb2.UpdateAttestationPolicyRequest)
+
+
+@pytest.mark.parametrize("given", [("--pin", "agent"), ("--allow", f"agent={DIGEST}")])
+async def test_a_register_that_no_agent_measures_is_refused_with_those_that_exist(
+    given: tuple[str, ...],
+) -> None:
+    ran = await ctl("attestation", "set-policy", "z", *given, "--server", "127.0.0.1:1")
+    assert ran.exit_code == ExitCode.USAGE
+    assert "register 'agent'" in ran.err
+    assert "name one of agent.program, agent.runtime, boot.id," in ran.err
+
+
+def test_the_registers_are_those_of_agents(tmp_path: Path) -> None:
+    of_the_host = {each.name for each in LinuxHost(tmp_path).registers()}
+    assert of_the_host | {"configuration", "files", "packages"} == set(REGISTERS)
+
+
+async def test_history_is_a_row_a_state(serve: Serve, controller: ScriptedController) -> None:
+    reply = node_pb2.ListNodeEventsResponse()
+    for state, renewal in (("FAILED", False), ("EXPIRED", True), ("VERIFIED", False)):
+        event = reply.events.add(aspect="attestation")
+        event.document.update({"state": f"INTEGRITY_STATE_{state}", "renewal": renewal})
+    controller.on(node_pb2.ListNodeEventsRequest, reply)
+    ran = await ctl("attestation", "history", "n1", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK
+    assert ran.out.index("VERIFIED") < ran.out.index("FAILED")
+    assert "EXPIRED" not in ran.out
+
+
+async def test_a_release_may_override(serve: Serve, controller: ScriptedController) -> None:
+    reply = node_pb2.TransitionNodeResponse(receipt=RECEIPT)
+    reply.node.lifecycle.phase = lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
+    controller.on(node_pb2.TransitionNodeRequest, reply)
+    ran = await ctl(
+        "lifecycle", "n1", "release-from-quarantine", "--override-attestation",
+        "--reason", "known good", "--server", await serve(controller),
+    )  # fmt: skip
+    assert ran.exit_code == ExitCode.OK
+    (request,) = controller.requests(node_pb2.TransitionNodeRequest)
+    assert request.override_attestation

@@ -1,0 +1,331 @@
+"""`command` and `watch command`: what is sent, and what is shown while answers come."""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+
+import grpc
+import pytest
+
+from souverix.cli.errors import ExitCode
+from souverix.v1 import audit_pb2, command_pb2, node_pb2, policy_pb2
+from souverix.v1.receipt_pb2 import WriteReceipt
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Fail, ScriptedController, Silence, ctl
+
+RECEIPT = WriteReceipt(domain="a1", controller="a1-control")
+NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND, "gone")
+
+
+def issued(total: int = 2, done: bool = False, **counts: int) -> command_pb2.Command:
+    return command_pb2.Command(
+        name="commands/c1",
+        id="c1",
+        deliveries=command_pb2.DeliveryCounts(**counts),
+        target_count=total,
+        done=done,
+    )
+
+
+def delivery(number: int, state: str) -> command_pb2.Delivery:
+    return command_pb2.Delivery(node=f"n{number}", state=f"DELIVERY_STATE_{state}")
+
+
+def step(number: int, state: str) -> command_pb2.WatchDeliveriesResponse:
+    return command_pb2.WatchDeliveriesResponse(changed=delivery(number, state), resume_token="t1")
+
+
+def script_end(controller: ScriptedController, *states: str, done: bool = True) -> None:
+    """Has the controller show a command whose deliveries are in these states."""
+    counts = {each.lower(): states.count(each) for each in states}
+    command = issued(len(states), done=done, **counts)
+    controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=command))
+    deliveries = [delivery(number, state) for number, state in enumerate(states, 1)]
+    controller.on(
+        command_pb2.ListDeliveriesRequest, command_pb2.ListDeliveriesResponse(deliveries=deliveries)
+    )
+
+
+def script_issue(controller: ScriptedController) -> None:
+    reply = command_pb2.IssueCommandResponse(command=issued(), receipt=RECEIPT)
+    controller.on(command_pb2.IssueCommandRequest, reply)
+
+
+async def test_a_command_carries_targets_semantics_and_ttl(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    script_issue(controller)
+    address = await serve(controller)
+    by_name = await ctl("command", "ping", "n1", "nodes/n2", "--payload", "hi", "--server", address)
+    by_domain = await ctl(
+        "command", "apply-config", "--domain", "a", "--subtree", "--at-most-once", "--ttl", "3.75h",
+        "--config", "log.level=debug", "--name", "log", "--server", address,
+    )  # fmt: skip
+    assert by_name.exit_code == by_domain.exit_code == ExitCode.OK
+    assert "command c1 issued to 2 nodes" in by_name.out
+    first, second = controller.requests(command_pb2.IssueCommandRequest)
+    assert list(first.targets.nodes) == ["n1", "n2"]
+    assert first.action.ping.payload == "hi"
+    assert first.semantics == command_pb2.DELIVERY_SEMANTICS_AT_LEAST_ONCE
+    assert first.ttl.seconds == 300
+    assert (second.targets.domain, second.targets.include_subtree) == ("a", True)
+    assert second.semantics == command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
+    assert second.ttl.seconds == 13500
+    assert second.action.apply_config.document["log"]["level"] == "debug"
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("ping",),
+        ("ping", "n1", "--domain", "a"),
+        ("ping", "n1", "--filter", "mode = LIVE"),
+        ("ping", "n1", "--subtree"),
+        ("ping", "n1", "--ttl", "soon"),
+        ("ping", "n1", "--wait", "--wait-timeout", "5"),
+        ("apply-config", "n1"),
+    ],
+)
+async def test_commands_that_make_no_sense_are_not_sent(
+    serve: Serve, controller: ScriptedController, arguments: tuple[str, ...]
+) -> None:
+    script_issue(controller)
+    ran = await ctl("command", *arguments, "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.USAGE
+    assert controller.calls == []
+
+
+async def test_a_dry_run_shows_how_many_nodes_would_get_the_command(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    forecast = command_pb2.TargetForecast(
+        domain="a1", ready_count=228, held_count=2, waiting_count=9, isolated_count=1
+    )
+    reply = command_pb2.IssueCommandResponse(command=issued(240), forecasts=[forecast])
+    controller.on(command_pb2.IssueCommandRequest, reply)
+    ran = await ctl(
+        "command", "ping", "--filter", "version < 2.0", "--dry-run", "--wait",
+        "--server", await serve(controller),
+    )  # fmt: skip
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert ran.out.splitlines()[-1].split() == ["a1", "228", "2", "9", "1", "0"]
+    assert "would go to 240 nodes; nothing was sent" in ran.err
+    (sent,) = controller.requests(command_pb2.IssueCommandRequest)
+    assert (sent.targets.filter, sent.validate_only) == ("version < 2.0", True)
+
+
+async def test_on_a_terminal_it_asks_before_a_command_for_many_nodes(
+    serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script_issue(controller)
+    address = await serve(controller)
+    for count, answer, options, code, dry_runs in (
+        (11, "n\n", (), ExitCode.INTERRUPTED, [True]),
+        (11, "y\n", (), ExitCode.OK, [True, False]),
+        (10, "", (), ExitCode.OK, [True, False]),
+        (11, "", ("--yes",), ExitCode.OK, [False]),
+    ):
+        reply = command_pb2.IssueCommandResponse(command=issued(count), receipt=RECEIPT)
+        controller.on(command_pb2.IssueCommandRequest, reply)
+        terminal = io.StringIO(answer)
+        monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
+        monkeypatch.setattr(sys, "stdin", terminal)
+        before = len(controller.requests(command_pb2.IssueCommandRequest))
+        ran = await ctl("command", "ping", "--domain", "a", *options, "--server", address)
+        assert ran.exit_code == code, ran.err
+        sent = controller.requests(command_pb2.IssueCommandRequest)[before:]
+        assert [each.validate_only for each in sent] == dry_runs
+
+
+async def test_after_a_command_for_many_nodes_only_the_failed_are_shown(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = command_pb2.IssueCommandResponse(command=issued(12), receipt=RECEIPT)
+    controller.on(command_pb2.IssueCommandRequest, reply)
+    states = ["SUCCEEDED"] * 11 + ["FAILED"]
+    steps = [step(number, state) for number, state in enumerate(states)]
+    controller.on(command_pb2.WatchDeliveriesRequest, steps)
+    script_end(controller, *states)
+    failed = command_pb2.Delivery(
+        node="n11", state="DELIVERY_STATE_FAILED", error_message="no disk"
+    )
+    controller.on(
+        command_pb2.ListDeliveriesRequest, command_pb2.ListDeliveriesResponse(deliveries=[failed])
+    )
+    ran = await ctl(
+        "command", "ping", "--domain", "a", "--wait", "--server", await serve(controller)
+    )
+    assert ran.exit_code == ExitCode.FAILED
+    assert "11 SUCCEEDED, 1 FAILED" in ran.out
+    assert "no disk" in ran.out.splitlines()[-1]
+    (asked,) = controller.requests(command_pb2.ListDeliveriesRequest)
+    assert command_pb2.DELIVERY_STATE_SUCCEEDED not in asked.states
+    assert command_pb2.DELIVERY_STATE_FAILED in asked.states
+
+
+async def test_wait_shows_each_answer(serve: Serve, controller: ScriptedController) -> None:
+    script_issue(controller)
+    steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
+    controller.on(command_pb2.WatchDeliveriesRequest, steps)
+    script_end(controller, "SUCCEEDED", "SUCCEEDED")
+    ran = await ctl("command", "ping", "n1", "n2", "--wait", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert [line.split()[:2] for line in ran.out.splitlines()[-2:]] == [
+        ["n1", "SUCCEEDED"],
+        ["n2", "SUCCEEDED"],
+    ]
+
+
+async def test_wait_goes_on_across_a_broken_stream(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    script_issue(controller)
+    controller.on(
+        command_pb2.WatchDeliveriesRequest,
+        [step(1, "SUCCEEDED"), Fail(grpc.StatusCode.UNAVAILABLE, "restart")],
+        [step(2, "SUCCEEDED")],
+    )
+    script_end(controller, "SUCCEEDED", "SUCCEEDED")
+    ran = await ctl(
+        "command", "ping", "n1", "n2", "--wait", "-o", "json", "--server", await serve(controller)
+    )
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert json.loads(ran.out)["command"]["done"] is True
+    assert len(json.loads(ran.out)["deliveries"]) == 2
+    assert len(controller.requests(command_pb2.IssueCommandRequest)) == 1
+    watches = controller.requests(command_pb2.WatchDeliveriesRequest)
+    assert [each.resume_token for each in watches] == ["", "t1"]
+
+
+async def test_a_target_that_did_not_succeed_fails_the_run(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    script_issue(controller)
+    controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "SUCCEEDED"), step(2, "EXPIRED")])
+    script_end(controller, "SUCCEEDED", "EXPIRED")
+    ran = await ctl("command", "ping", "n1", "n2", "--wait", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.FAILED
+    assert "EXPIRED" in ran.out
+
+
+async def test_a_wait_ends_in_time(serve: Serve, controller: ScriptedController) -> None:
+    script_issue(controller)
+    controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "DISPATCHED"), Silence()])
+    script_end(controller, "DISPATCHED", "PENDING", done=False)
+    ran = await ctl(
+        "command", "ping", "n1", "n2", "--wait", "--wait-timeout", "300ms",
+        "--server", await serve(controller),
+    )  # fmt: skip
+    assert ran.exit_code == ExitCode.TIMEOUT
+    assert "DISPATCHED" in ran.out
+    assert "watch command c1" in ran.err
+
+
+async def test_a_command_is_cancelled(serve: Serve, controller: ScriptedController) -> None:
+    reply = command_pb2.CancelCommandResponse(
+        command=issued(cancelled=1, dispatched=1), receipt=RECEIPT
+    )
+    controller.on(command_pb2.CancelCommandRequest, reply)
+    ran = await ctl(
+        "command", "cancel", "c1", "--reason", "oops", "--server", await serve(controller)
+    )
+    assert ran.exit_code == ExitCode.OK
+    assert "1 DISPATCHED, 1 CANCELLED" in ran.out
+    (sent,) = controller.requests(command_pb2.CancelCommandRequest)
+    assert (sent.name, sent.reason) == ("commands/c1", "oops")
+
+
+async def test_a_cancelled_command_says_why_by_whom_and_when(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    script_end(controller, "CANCELLED")
+    stopped = issued(1, done=True, cancelled=1)
+    stopped.cancel_requested = True
+    stopped.cancel_reason = "wrong zone"
+    stopped.cancel_principal = "user:bob"
+    stopped.cancel_time.FromJsonString("2026-02-27T03:45:00Z")
+    controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=stopped))
+    address = await serve(controller)
+    table = await ctl("get", "command", "c1", "--server", address)
+    assert "(2026-02-27T03:45:00Z) by user:bob: wrong zone" in table.out
+    long = await ctl("describe", "command", "c1", "--server", address)
+    assert "cancel reason: wrong zone" in long.out
+    assert "cancel principal: user:bob" in long.out
+    program = await ctl("get", "command", "c1", "-o", "json", "--server", address)
+    told = json.loads(program.out)["command"]
+    assert (told["cancelReason"], told["cancelTime"]) == ("wrong zone", "2026-02-27T03:45:00Z")
+    people = await ctl("get", "command", "c1", "-o", "yaml", "--server", address)
+    assert "cancelPrincipal: user:bob" in people.out
+
+
+async def test_a_command_nobody_cancelled_says_nothing_of_a_cancel(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    script_end(controller, "SUCCEEDED")
+    address = await serve(controller)
+    for shown in (("get", "command", "c1"), ("describe", "command", "c1")):
+        assert "cancel" not in (await ctl(*shown, "--server", address)).out
+
+
+async def test_watch_command_ends_when_it_is_done(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
+    controller.on(command_pb2.WatchDeliveriesRequest, steps)
+    script_end(controller, "SUCCEEDED", "SUCCEEDED")
+    ran = await ctl("watch", "command", "c1", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK
+    assert [line.split()[:2] for line in ran.out.splitlines()] == [
+        ["n1", "PENDING"],
+        ["n2", "SUCCEEDED"],
+        ["n1", "SUCCEEDED"],
+    ]
+
+
+async def test_a_watch_resumes_by_its_token(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(
+        node_pb2.WatchNodesRequest,
+        [
+            node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n1")),
+            node_pb2.WatchNodesResponse(bookmark=True, resume_token="t1"),
+            Fail(grpc.StatusCode.RESOURCE_EXHAUSTED, "too slow"),
+        ],
+        Fail(grpc.StatusCode.OUT_OF_RANGE, "compacted"),
+        [
+            node_pb2.WatchNodesResponse(bookmark=True),
+            node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n2")),
+        ],
+        NOT_FOUND,
+    )
+    ran = await ctl("watch", "nodes", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.NOT_FOUND
+    tokens = [each.resume_token for each in controller.requests(node_pb2.WatchNodesRequest)]
+    assert tokens == ["", "t1", "", ""]
+    assert "starting again" in ran.err
+    assert [line.split()[:2] for line in ran.out.splitlines()] == [
+        ["existing", "n1"],
+        ["changed", "n2"],
+    ]
+
+
+async def test_a_watch_prints_one_json_object_a_line(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    first = policy_pb2.WatchPoliciesResponse(changed=policy_pb2.Policy(id="p1"), resume_token="t1")
+    second = policy_pb2.WatchPoliciesResponse(deleted="domains/a/policies/p1", resume_token="t2")
+    controller.on(policy_pb2.WatchPoliciesRequest, [first, second], NOT_FOUND)
+    ran = await ctl("watch", "policies", "-o", "json", "--server", await serve(controller))
+    steps = [json.loads(line) for line in ran.out.splitlines()]
+    assert [each["resumeToken"] for each in steps] == ["t1", "t2"]
+    assert controller.requests(policy_pb2.WatchPoliciesRequest)[1].resume_token == "t2"
+
+
+async def test_a_watch_that_only_ends_is_given_up(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(audit_pb2.WatchAuditEntriesRequest, [])
+    ran = await ctl("watch", "audit", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.UNAVAILABLE
+    assert 1 < len(controller.calls) < 10

@@ -1,0 +1,46 @@
+"""Who runs a component, as the command line tells it: also what it leaves open."""
+
+from __future__ import annotations
+
+from souverix.v1 import artifact_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, ctl
+
+LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"
+
+
+async def test_who_runs_names_a_few_of_what_was_built_from_a_source(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    node = artifact_pb2.NodeExposure(
+        node="n1", purls=[f"pkg:deb/debian/lib{n}@1" for n in range(5)]
+    )
+    reply = artifact_pb2.FindAffectedNodesResponse(nodes=[node])
+    controller.on(artifact_pb2.FindAffectedNodesRequest, reply)
+    address = await serve(controller)
+    ran = await ctl("who-runs", "pkg:deb/debian/gcc-12?arch=source", "--server", address)
+    assert "pkg:deb/debian/lib2@1 and 2 more" in ran.out
+    assert "lib3" not in ran.out
+
+
+async def test_who_runs_says_of_how_many_it_cannot_be_told_and_why(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    counts = artifact_pb2.ExposureCounts(nodes=4, not_affected=1, unknown_not_covered=3)
+    node = artifact_pb2.NodeExposure(node="n1", exposure=artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED)
+    controller.on(
+        artifact_pb2.FindAffectedNodesRequest,
+        artifact_pb2.FindAffectedNodesResponse(counts=counts),
+        artifact_pb2.FindAffectedNodesResponse(counts=counts, nodes=[node]),
+    )
+    address = await serve(controller)
+    plain = await ctl("who-runs", LOG4J, "[2.0,2.17.1)", "--server", address)
+    assert "0 of 4 nodes affected, 1 not" in plain.out
+    assert "unknown: 3 with an SBOM that does not cover this kind of package" in plain.out
+    assert "--unknown lists" in plain.err
+    named = await ctl("who-runs", LOG4J, "[2.0,2.17.1)", "--unknown", "--server", address)
+    assert "n1" in named.out
+    assert "UNKNOWN_NOT_COVERED" in named.out
+    assert "--unknown lists" not in named.err
+    first, second = controller.requests(artifact_pb2.FindAffectedNodesRequest)
+    assert (first.version_range, second.include_unknown) == ("[2.0,2.17.1)", True)

@@ -1,0 +1,397 @@
+"""The way to a controller: addresses, fail-over, retries with one request id, exit codes."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import grpc
+import pytest
+
+from souverix.cli.errors import ExitCode
+from souverix.trust.channels import ListenerTls
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.identity import Kind
+from souverix.v1 import controller_pb2, node_pb2, policy_pb2
+from souverix.v1.receipt_pb2 import WriteReceipt
+from tests.certificates import CertificateTree
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Fail, ScriptedController, Silence, ctl
+
+UNAVAILABLE = Fail(grpc.StatusCode.UNAVAILABLE, "link is down")
+CREATED = policy_pb2.CreatePolicyResponse(
+    policy=policy_pb2.Policy(id="p1", domain="a1", etag="e1"),
+    receipt=WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "region-a"]),
+)
+CREATE = ("create", "policy", "a1/p1", "--target-version", "2.1.0")
+
+
+def unused_address() -> str:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return f"127.0.0.1:{probe.getsockname()[1]}"
+
+
+@pytest.mark.usefixtures("outside")
+async def test_next_address_is_tried_when_nobody_listens(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(policy_pb2.CreatePolicyRequest, CREATED)
+    address = await serve(controller)
+    ran = await ctl("--server", f"{unused_address()},{address}", *CREATE)
+    assert ran.exit_code == ExitCode.OK
+    assert f"trying {address}" in ran.err
+    assert len(controller.calls) == 1
+
+
+async def test_next_address_is_tried_when_the_replica_is_no_master(serve: Serve) -> None:
+    standby, master = ScriptedController(), ScriptedController()
+    standby.on(
+        policy_pb2.CreatePolicyRequest,
+        Fail(grpc.StatusCode.FAILED_PRECONDITION, "standby", reason="NOT_MASTER"),
+    )
+    master.on(policy_pb2.CreatePolicyRequest, CREATED)
+    servers = f"{await serve(standby)},{await serve(master)}"
+    ran = await ctl("--server", servers, *CREATE)
+    assert ran.exit_code == ExitCode.OK
+    assert "NOT_MASTER" in ran.err
+    first, second = standby.calls[0].request, master.calls[0].request
+    assert first == second
+
+
+async def test_retries_of_an_unknown_outcome_share_one_request_id(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(policy_pb2.CreatePolicyRequest, UNAVAILABLE, UNAVAILABLE, CREATED)
+    ran = await ctl("--server", await serve(controller), *CREATE)
+    assert ran.exit_code == ExitCode.OK
+    ids = [each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest)]
+    assert len(ids) == 3
+    assert len(set(ids)) == 1
+    assert ids[0]
+
+
+async def test_two_invocations_have_two_request_ids(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(policy_pb2.CreatePolicyRequest, CREATED)
+    address = await serve(controller)
+    await ctl("--server", address, *CREATE)
+    await ctl("--server", address, *CREATE)
+    first, second = controller.requests(policy_pb2.CreatePolicyRequest)
+    assert first.request_id != second.request_id
+
+
+async def test_a_write_that_times_out_is_repeated_once_with_its_request_id(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(policy_pb2.CreatePolicyRequest, Silence())
+    ran = await ctl("--server", await serve(controller), "--timeout", "200ms", *CREATE)
+    assert ran.exit_code == ExitCode.TIMEOUT
+    first, second = controller.requests(policy_pb2.CreatePolicyRequest)
+    assert first.request_id == second.request_id
+    assert f"--request-id {first.request_id}" in ran.err
+
+
+async def test_a_read_that_times_out_is_not_repeated(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(policy_pb2.GetPolicyRequest, Silence())
+    address = await serve(controller)
+    ran = await ctl("get", "policy", "a1/p1", "--server", address, "--timeout", "200ms")
+    assert ran.exit_code == ExitCode.TIMEOUT
+    assert len(controller.calls) == 1
+
+
+@pytest.mark.usefixtures("outside")
+async def test_retries_are_bounded(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(policy_pb2.CreatePolicyRequest, UNAVAILABLE)
+    ran = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
+    assert ran.exit_code == ExitCode.UNAVAILABLE
+    assert 1 < len(controller.calls) < 10
+    assert {each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest)} == {
+        "mine"
+    }
+    assert "link is down" in ran.err
+    assert "--request-id mine" in ran.err
+
+
+@pytest.fixture
+def one_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each address is asked once."""
+    monkeypatch.setattr("souverix.cli.session.RETRY_FOR_S", 0.0)
+
+
+@pytest.mark.usefixtures("one_round")
+@pytest.mark.parametrize(
+    ("reason", "known"),
+    [("LINK_DOWN", True), ("LOG_UNAVAILABLE", True), ("OUTCOME_UNKNOWN", False)],
+)
+async def test_an_outcome_is_called_unknown_only_where_it_is(
+    serve: Serve, controller: ScriptedController, reason: str, known: bool
+) -> None:
+    fail = Fail(grpc.StatusCode.UNAVAILABLE, "as scripted", reason=reason)
+    controller.on(policy_pb2.CreatePolicyRequest, fail)
+    ran = await ctl("--server", await serve(controller), *CREATE)
+    assert f"reason: {reason}" in ran.err
+    assert ("it is unknown whether" in ran.err) is not known
+
+
+@pytest.mark.usefixtures("one_round")
+@pytest.mark.parametrize(
+    ("code", "reason", "advice"),
+    [
+        (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT", "remove --current"),
+        (grpc.StatusCode.UNAVAILABLE, "LINK_DOWN", "when the link is up again"),
+        (grpc.StatusCode.UNAVAILABLE, "LOG_UNAVAILABLE", "repeat later"),
+        (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_REACH", "that domain's own controller"),
+    ],
+)
+async def test_who_was_answered_is_not_sent_to_look_for_a_controller(
+    serve: Serve, controller: ScriptedController, code: grpc.StatusCode, reason: str, advice: str
+) -> None:
+    controller.on(controller_pb2.ListPeersRequest, Fail(code, "as scripted", reason=reason))
+    ran = await ctl("get", "peers", "--server", await serve(controller))
+    assert advice in " ".join(ran.err.split())
+    assert "check that a controller listens" not in ran.err
+    assert "whoami" not in ran.err
+
+
+@pytest.mark.usefixtures("one_round")
+async def test_an_outcome_stays_unknown_when_the_next_address_has_no_master(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    lost = Fail(grpc.StatusCode.UNAVAILABLE, "no answer came", reason="OUTCOME_UNKNOWN")
+    controller.on(policy_pb2.CreatePolicyRequest, lost)
+    standby = ScriptedController()
+    standby.on(
+        policy_pb2.CreatePolicyRequest,
+        Fail(grpc.StatusCode.UNAVAILABLE, "a standby", reason="NOT_MASTER"),
+    )
+    ran = await ctl("--server", f"{await serve(controller)},{await serve(standby)}", *CREATE)
+    assert "error: UNAVAILABLE: no answer came" in ran.err
+    assert "it is unknown whether" in ran.err
+
+
+async def test_an_old_replica_is_told_of_once_and_current_answers_can_be_demanded(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
+    controller.initial_metadata = (("souverix-as-of", "2026-03-01T10:00:00.000Z"),)
+    ran = await ctl("get", "peers", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK
+    assert f"{controller.address} knows the state only up to 2026-03-01T10:00:00.000Z" in ran.err
+    await ctl("get", "peers", "--current", "--server", controller.address)
+    demands = [call.metadata.get("souverix-read") for call in controller.calls]
+    assert demands == [None, "current"]
+
+
+async def test_a_link_that_is_closed_on_purpose_is_not_called_down(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
+    as_of = ("souverix-as-of", "2026-03-01T10:00:00.000Z")
+    controller.initial_metadata = (as_of, ("souverix-as-of-cause", "schedule"))
+    ran = await ctl("get", "peers", "--server", await serve(controller))
+    assert "because a link is closed until the next sync" in ran.err
+    assert "is down" not in ran.err
+
+
+async def test_a_refusal_is_not_retried(serve: Serve, controller: ScriptedController) -> None:
+    controller.on(
+        policy_pb2.CreatePolicyRequest, Fail(grpc.StatusCode.ALREADY_EXISTS, "p1 is taken")
+    )
+    other = ScriptedController()
+    other.on(policy_pb2.CreatePolicyRequest, CREATED)
+    ran = await ctl("--server", f"{await serve(controller)},{await serve(other)}", *CREATE)
+    assert ran.exit_code == ExitCode.CONFLICT
+    assert other.calls == []
+
+
+@pytest.mark.parametrize(
+    ("code", "exit_code"),
+    [
+        (grpc.StatusCode.INVALID_ARGUMENT, 2),
+        (grpc.StatusCode.NOT_FOUND, 3),
+        (grpc.StatusCode.ALREADY_EXISTS, 4),
+        (grpc.StatusCode.ABORTED, 4),
+        (grpc.StatusCode.FAILED_PRECONDITION, 4),
+        (grpc.StatusCode.PERMISSION_DENIED, 5),
+        (grpc.StatusCode.UNAUTHENTICATED, 5),
+        (grpc.StatusCode.RESOURCE_EXHAUSTED, 6),
+        (grpc.StatusCode.DEADLINE_EXCEEDED, 7),
+        (grpc.StatusCode.INTERNAL, 1),
+        (grpc.StatusCode.UNIMPLEMENTED, 1),
+    ],
+)
+async def test_each_status_has_its_exit_code_and_a_next_step(
+    serve: Serve, controller: ScriptedController, code: grpc.StatusCode, exit_code: int
+) -> None:
+    controller.on(controller_pb2.ListPeersRequest, Fail(code, "as scripted"))
+    ran = await ctl("get", "peers", "--server", await serve(controller))
+    assert ran.exit_code == exit_code
+    assert ran.out == ""
+    assert f"error: {code.name}: as scripted" in ran.err
+    assert "next step: " in ran.err
+    assert "Traceback" not in ran.err
+
+
+async def test_an_error_shows_reason_facts_violations_and_the_servers_next_step(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(
+        controller_pb2.ListPeersRequest,
+        Fail(
+            grpc.StatusCode.FAILED_PRECONDITION,
+            "region-a decides",
+            reason="NOT_MASTER_OF_RECORD",
+            metadata={"master": "region-a-control", "next_step": "ask region-a-control"},
+            violations={"spec.version": "too long"},
+            retry_after_s=7,
+        ),
+    )
+    ran = await ctl("get", "peers", "--server", await serve(controller))
+    for part in (
+        "reason: NOT_MASTER_OF_RECORD",
+        "master: region-a-control",
+        "spec.version: too long",
+        "retry after: 7s",
+        "next step: ask region-a-control",
+    ):
+        assert part in ran.err
+
+
+async def test_a_refused_field_is_told_once_and_by_its_option(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    message = "durable_at 'mars' is not on the path"
+    controller.on(
+        node_pb2.MoveNodeRequest,
+        Fail(
+            grpc.StatusCode.INVALID_ARGUMENT,
+            message,
+            reason="INVALID_WRITE",
+            metadata={"field": "durable_at"},
+            violations={"durable_at": message},
+        ),
+    )
+    command = ("move", "node", "n1", "--to", "a1", "--reason", "x", "--wait-durable", "mars")
+    ran = await ctl(*command, "--server", await serve(controller))
+    assert ran.err.count("not on the path") == 1
+    assert "next step: correct --wait-durable" in ran.err
+
+
+async def test_the_principal_travels_with_every_call(
+    serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
+    address = await serve(controller)
+    monkeypatch.setenv("SOUVERIX_PRINCIPAL", "user:env")
+    monkeypatch.setenv("SOUVERIX_SERVER", address)
+    await ctl("get", "peers")
+    await ctl("get", "peers", "--principal", "user:flag")
+    await ctl("--principal", "user:first", "get", "peers")
+    monkeypatch.delenv("SOUVERIX_PRINCIPAL")
+    await ctl("get", "peers")
+    said = [call.metadata["souverix-principal"] for call in controller.calls]
+    assert said[:3] == ["user:env", "user:flag", "user:first"]
+    assert said[3].startswith("user:")
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_named_context_counts_more_than_the_environment_and_less_than_an_option(
+    serve: Serve,
+    controller: ScriptedController,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+) -> None:
+    controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
+    file = tmp_path / "contexts.toml"
+    lab = f'server = "{await serve(controller)}"\nprincipal = "user:lab"\n'
+    file.write_text(f'default = "lab"\n[contexts.lab]\n{lab}')
+    monkeypatch.setenv("SOUVERIX_CONTEXTS", str(file))
+    assert (await ctl("get", "peers")).exit_code == ExitCode.OK
+    monkeypatch.setenv("SOUVERIX_SERVER", unused_address())
+    monkeypatch.setenv("SOUVERIX_PRINCIPAL", "user:env")
+    assert (await ctl("get", "peers")).exit_code == ExitCode.UNAVAILABLE
+    assert (await ctl("get", "peers", "--context", "lab")).exit_code == ExitCode.OK
+    await ctl("--context", "lab", "get", "peers", "--principal", "user:flag")
+    said = [call.metadata["souverix-principal"] for call in controller.calls]
+    assert said == ["user:lab", "user:lab", "user:flag"]
+
+
+@pytest.mark.usefixtures("outside")
+@pytest.mark.parametrize("principal", ["user:ä", "user:a b", "alice", "user:", "user:" + "x" * 129])
+async def test_a_principal_no_controller_believes_is_refused(principal: str) -> None:
+    ran = await ctl("get", "peers", "--server", unused_address(), "--principal", principal)
+    assert ran.exit_code == ExitCode.USAGE
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_user_without_a_name_is_told_to_say_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    def unknown() -> str:
+        raise OSError("no entry for uid")
+
+    monkeypatch.setattr("getpass.getuser", unknown)
+    ran = await ctl("get", "peers", "--server", unused_address())
+    assert ran.exit_code == ExitCode.USAGE
+    assert "--principal" in ran.err
+
+
+async def test_without_a_server_the_run_says_how_to_name_one() -> None:
+    ran = await ctl("get", "peers")
+    assert ran.exit_code == ExitCode.USAGE
+    assert "SOUVERIX_SERVER" in ran.err
+
+
+@contextlib.asynccontextmanager
+async def listening(credentials: grpc.ServerCredentials | None) -> AsyncIterator[str]:
+    """A server without services, by TLS or in clear."""
+    server = grpc.aio.server()
+    nowhere = "127.0.0.1:0"
+    port = (
+        server.add_secure_port(nowhere, credentials)
+        if credentials is not None
+        else server.add_insecure_port(nowhere)
+    )
+    await server.start()
+    yield f"127.0.0.1:{port}"
+    await server.stop(0)
+
+
+@pytest.mark.usefixtures("outside")
+async def test_who_forgets_the_certificate_is_told_so(
+    certificate_tree: CertificateTree, tmp_path: Path
+) -> None:
+    held = ReloadedCredentials(certificate_tree.controller("region-a"))
+    async with listening(ListenerTls(held).credentials()) as address:
+        forgotten = await ctl(*CREATE, "--server", address)
+        stranger = CertificateTree(tmp_path).leaf("region-a", Kind.USER, "alice")
+        disbelieved = await ctl(
+            *CREATE, "--server", address, "--tls", str(stranger.certificate.parent)
+        )
+    assert forgotten.exit_code == ExitCode.UNAVAILABLE
+    assert "uses TLS: prove your identity with --tls" in forgotten.err
+    assert "it is unknown whether" not in forgotten.err
+    assert "pki inspect" in disbelieved.err
+    # A connection that was lost on the way looks the same from here.
+    assert "it is unknown whether the write was carried out" in disbelieved.err
+
+
+@pytest.mark.usefixtures("outside")
+async def test_who_speaks_tls_to_a_server_in_clear_is_told_so(
+    certificate_tree: CertificateTree,
+) -> None:
+    files = certificate_tree.leaf("region-a", Kind.USER, "alice")
+    async with listening(None) as address:
+        ran = await ctl(*CREATE, "--server", address, "--tls", str(files.certificate.parent))
+    assert ran.exit_code == ExitCode.UNAVAILABLE
+    assert "does not use TLS: remove --tls" in ran.err
+
+
+@pytest.mark.usefixtures("outside")
+async def test_where_nobody_listens_that_is_said() -> None:
+    ran = await ctl(*CREATE, "--server", unused_address())
+    assert "check that a controller listens at this address" in ran.err

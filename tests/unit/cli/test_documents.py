@@ -1,0 +1,191 @@
+"""Documents the operator writes: files, assignments, and input that is not valid."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import yaml
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.struct_pb2 import Struct
+
+from souverix.cli.documents import (
+    MAX_INPUT_BYTES,
+    parse_into,
+    read_configuration,
+    read_document,
+    read_resource,
+)
+from souverix.cli.errors import BadInput
+from souverix.cli.output.json_yaml import write_yaml
+from souverix.trust.errors import FilesUnusable
+from souverix.v1.node_pb2 import Node
+from souverix.v1.policy_pb2 import Policy, PolicySpec
+
+
+def written(path: Path, text: str) -> str:
+    path.write_text(text, encoding="utf-8")
+    return str(path)
+
+
+def test_assignments_build_a_nested_document() -> None:
+    document = read_configuration(None, ["stir.mode=enforce", "stir.level=3", "on=true", "x=a=b"])
+    assert document is not None
+    assert MessageToDict(document) == {
+        "stir": {"mode": "enforce", "level": 3.0},
+        "on": True,
+        "x": "a=b",
+    }
+
+
+def test_assignments_change_the_present_document_and_keep_the_rest() -> None:
+    present = Struct()
+    present.update({"stir": {"mode": "observe", "level": 3}})
+    document = read_configuration(None, ["stir.mode=enforce"], present)
+    assert document is not None
+    assert MessageToDict(document) == {"stir": {"mode": "enforce", "level": 3.0}}
+    assert MessageToDict(present)["stir"]["mode"] == "observe"
+
+
+def test_a_file_replaces_the_present_document(tmp_path: Path) -> None:
+    present = Struct()
+    present.update({"old": 1})
+    file = written(tmp_path / "c.yaml", "new: 2026-02-27\n")
+    document = read_configuration(file, ["more=1"], present)
+    assert document is not None
+    assert MessageToDict(document) == {"new": "2026-02-27", "more": 1.0}
+
+
+def test_without_options_there_is_no_document() -> None:
+    assert read_configuration(None, []) is None
+
+
+@pytest.mark.parametrize("assignment", ["novalue", "=1", " =1", "a=[1", "a.b=1"])
+def test_assignments_that_make_no_sense_are_refused(assignment: str) -> None:
+    present = Struct()
+    present.update({"a": 5})
+    with pytest.raises(BadInput):
+        read_configuration(None, [assignment], present)
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("a: [1", "not valid YAML"),
+        ("- 1\n", "is not a mapping"),
+        ("", "is not a mapping"),
+        ("a: 1\na: 2\n", "is given twice"),
+        ("1: x\n", "not text"),
+        ("a: !!python/object:os.system {}\n", "not valid YAML"),
+        ("[" * 2000, "not valid YAML"),
+    ],
+)
+def test_files_that_are_no_documents_are_refused(tmp_path: Path, text: str, cause: str) -> None:
+    with pytest.raises(BadInput, match=cause):
+        read_document(written(tmp_path / "bad.yaml", text))
+
+
+def test_a_file_that_is_missing_too_large_or_binary_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(FilesUnusable, match="cannot be read"):
+        read_document(str(tmp_path / "none.yaml"))
+    with pytest.raises(FilesUnusable, match="longer than"):
+        read_document(written(tmp_path / "big.yaml", "#" * (MAX_INPUT_BYTES + 1)))
+    (tmp_path / "binary").write_bytes(b"\xff\xfe")
+    with pytest.raises(BadInput, match="UTF-8"):
+        read_document(str(tmp_path / "binary"))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "version: v1\n",
+        "spec: {version: v1}\n",
+        "policy: {id: p, spec: {version: v1}}\n",
+        '{"policy": {"spec": {"version": "v1"}}}',
+    ],
+)
+def test_a_spec_a_resource_and_a_printed_reply_are_all_read(tmp_path: Path, text: str) -> None:
+    resource = read_resource(written(tmp_path / "p.yaml", text), "policy", Policy)
+    assert resource.spec == PolicySpec(version="v1")
+
+
+def test_an_unknown_field_beside_the_spec_is_refused(tmp_path: Path) -> None:
+    file = written(tmp_path / "n.yaml", "spec: {zone: north}\ndesiredStat: {targetVersion: v1}\n")
+    with pytest.raises(BadInput, match="desiredStat"):
+        read_resource(file, "node", Node)
+
+
+def test_a_field_the_contract_does_not_know_is_named() -> None:
+    with pytest.raises(BadInput, match="verison"):
+        parse_into({"verison": "v1"}, PolicySpec(), "p.yaml")
+
+
+#: Text that YAML 1.1 takes for a truth value, a number in another base, a time of day or a date.
+PLAIN_TEXT = ["off", "no", "Yes", "on", "y", "0755", "0x1F", "02:00", "1_000", "2026-02-27", "+1", ".5", "=", "1.2.3",
+              "a: b", "- a", "a # b", "&a", "*a", "!x", "NaN", "Infinity", " x ", ""]  # fmt: skip
+
+
+@pytest.mark.parametrize("text", PLAIN_TEXT)
+def test_the_value_of_an_assignment_is_text_unless_it_is_json(text: str) -> None:
+    document = read_configuration(None, [f"a={text}"])
+    assert document is not None
+    assert MessageToDict(document) == {"a": text}
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [("false", False), ("null", None), ("-3", -3.0), ("2.5", 2.5), ('"off"', "off"), ("[1, 2]", [1.0, 2.0]),
+     ('{"b": {"c": "d"}}', {"b": {"c": "d"}}), ('"1.10"', "1.10")],
+)  # fmt: skip
+def test_the_value_of_an_assignment_may_be_json(text: str, value: object) -> None:
+    document = read_configuration(None, [f"a={text}"])
+    assert document is not None
+    assert MessageToDict(document) == {"a": value}
+
+
+@pytest.mark.parametrize(
+    "text", ["1.10", "1.0", "1e3", "12345678901234567890", "9" * 400, "1e999", "{a: 1}", "[::1]:7400", '"a',
+             '{"a": 1, "a": 2}', "[" * 5000],
+)  # fmt: skip
+def test_a_value_that_would_not_be_kept_as_written_is_refused_with_its_spelling_as_text(
+    text: str,
+) -> None:
+    with pytest.raises(BadInput) as caught:
+        read_configuration(None, [f"a={text}"])
+    quoted = caught.value.next_step.partition("'")[2].removesuffix("'")
+    document = read_configuration(None, [f"a={quoted}"])
+    assert document is not None
+    assert MessageToDict(document) == {"a": text}
+
+
+def test_plain_words_of_a_file_are_text_unless_json_has_them(tmp_path: Path) -> None:
+    file = written(
+        tmp_path / "c.yaml",
+        "mode: off\nfile: 0755\nat: 02:00\nnone: null\nempty:\non: true\nlevel: 3\nshare: 1e-1\n",
+    )
+    assert read_document(file) == {
+        "mode": "off", "file": "0755", "at": "02:00", "none": None, "empty": None, "on": True, "level": 3,
+        "share": 0.1,
+    }  # fmt: skip
+
+
+def test_a_json_file_is_read_as_json(tmp_path: Path) -> None:
+    file = written(tmp_path / "c.json", '{"a": "\\ud83d\\ude00", "b": 1E2, "c": "off"}')
+    assert read_document(file) == {"a": "😀", "b": 100.0, "c": "off"}
+
+
+@pytest.mark.parametrize(
+    "text", ["a: 9007199254740993\n", '{"a": 9007199254740993}', '{"a": 1, "a": 2}']
+)
+def test_a_file_whose_values_would_be_lost_is_refused(tmp_path: Path, text: str) -> None:
+    with pytest.raises(BadInput):
+        read_document(written(tmp_path / "c", text))
+
+
+@pytest.mark.parametrize(
+    "text", [*PLAIN_TEXT, "true", "null", "3", "1e3", "1.5E7", "1.0", "~", "<<"]
+)
+def test_what_is_printed_as_yaml_is_read_as_the_same_text(tmp_path: Path, text: str) -> None:
+    printed = write_yaml({"a": text})
+    assert read_document(written(tmp_path / "c.yaml", printed)) == {"a": text}
+    assert yaml.safe_load(printed) == {"a": text}

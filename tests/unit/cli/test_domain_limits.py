@@ -1,0 +1,40 @@
+"""Limits of child domains, and data that stays in a domain: how they are declared and removed."""
+
+from __future__ import annotations
+
+from souverix.cli.errors import ExitCode
+from souverix.v1 import domain_pb2
+from souverix.v1.child_limit_pb2 import ChildLimit
+from souverix.v1.data_policy_pb2 import DATA_KIND_BLOBS, DATA_KIND_PAYLOADS
+from souverix.v1.receipt_pb2 import WriteReceipt
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, ctl
+
+RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "global"])
+
+
+async def test_domains_get_and_lose_limits_for_children_and_kept_data(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    changed = domain_pb2.UpdateDomainResponse(domain=domain_pb2.Domain(id="a"), receipt=RECEIPT)
+    controller.on(domain_pb2.UpdateDomainRequest, changed)
+    address = await serve(controller)
+    await ctl(
+        "set", "domain", "a", "--child-limit", "a1 events=1000 bytes=2MiB", "--child-limit", "* blobs=1GB",
+        "--keep-data", "blobs", "--keep-data", "payloads", "--server", address,
+    )  # fmt: skip
+    await ctl(
+        "set", "domain", "a", "--child-limit", "none", "--keep-data", "none", "--server", address
+    )
+    declared, removed = controller.requests(domain_pb2.UpdateDomainRequest)
+    assert list(declared.domain.spec.child_limits) == [
+        ChildLimit(domain="a1", events_per_day=1000, event_bytes_per_day=2 * 1024**2),
+        ChildLimit(blob_bytes_per_day=10**9),
+    ]
+    assert list(declared.domain.spec.kept_data) == [DATA_KIND_BLOBS, DATA_KIND_PAYLOADS]
+    assert removed.domain.spec == domain_pb2.DomainSpec()
+    for request in (declared, removed):
+        assert list(request.update_mask.paths) == ["spec.child_limits", "spec.kept_data"]
+    for wrong in ("a1", "a1 nodes=5", "a1 events=many"):
+        refused = await ctl("set", "domain", "a", "--child-limit", wrong, "--server", address)
+        assert refused.exit_code == ExitCode.USAGE

@@ -1,0 +1,126 @@
+"""`enrollment …`: what is asked for and shown."""
+
+from __future__ import annotations
+
+import stat
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from souverix.cli.errors import ExitCode
+from souverix.v1 import enrollment_pb2, receipt_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, ctl
+
+SECRET = f"zone-1.t1.{'5a' * 32}"
+RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="zone-1")
+
+
+async def test_a_token_is_shown_once_with_the_root_to_believe(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = enrollment_pb2.CreateJoinTokenResponse(
+        token=enrollment_pb2.JoinToken(id="t1", domain="zone-1"),
+        secret=SECRET,
+        root_fingerprint="ab" * 32,
+        receipt=RECEIPT,
+    )
+    controller.on(enrollment_pb2.CreateJoinTokenRequest, reply)
+    ran = await ctl(
+        "enrollment", "token", "create", "zone-1", "--node", "edge-7", "--relay", "--needs-approval",
+        "--valid-for", "2h", "--reason", "rack 12", "--server", await serve(controller),
+    )  # fmt: skip
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert SECRET in ran.out
+    assert "ab" * 32 in ran.out
+    (request,) = controller.requests(enrollment_pb2.CreateJoinTokenRequest)
+    spec = request.spec
+    assert (request.domain, spec.node, spec.reason) == ("zone-1", "edge-7", "rack 12")
+    assert (spec.kind, spec.needs_approval) == (enrollment_pb2.ENROLLMENT_KIND_RELAY, True)
+    left = spec.expire_time.ToDatetime(UTC) - datetime.now(UTC)
+    assert timedelta(hours=1, minutes=55) < left <= timedelta(hours=2)
+    assert request.request_id
+
+
+async def test_a_token_is_written_for_the_machine_instead(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    reply = enrollment_pb2.CreateJoinTokenResponse(
+        token=enrollment_pb2.JoinToken(id="t1", domain="zone-1"),
+        secret=SECRET,
+        root_fingerprint="ab" * 32,
+        receipt=RECEIPT,
+    )
+    controller.on(enrollment_pb2.CreateJoinTokenRequest, reply)
+    file = tmp_path / "enrollment-token"
+    command = ("enrollment", "token", "create", "zone-1", "--out", str(file), "-o", "json")
+    server = await serve(controller)
+    ran = await ctl(*command, "--server", server)
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert SECRET not in ran.out + ran.err
+    assert file.read_text().split() == [SECRET, "ab" * 32]
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+
+    again = await ctl(*command, "--server", server)
+    assert again.exit_code == ExitCode.CONFLICT
+    assert len(controller.requests(enrollment_pb2.CreateJoinTokenRequest)) == 1
+
+
+async def test_who_waits_is_listed_with_its_key(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    waiting = enrollment_pb2.Enrollment(
+        node="edge-7",
+        domain="zone-1",
+        kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
+        stage=enrollment_pb2.ENROLLMENT_STAGE_PENDING,
+        key_fingerprint="0123456789abcdef" * 4,
+    )
+    reply = enrollment_pb2.ListEnrollmentsResponse(enrollments=[waiting])
+    controller.on(enrollment_pb2.ListEnrollmentsRequest, reply)
+    ran = await ctl("enrollment", "list", "--pending", "--server", await serve(controller))
+    for shown in ("zone-1/edge-7", "PENDING", "0123456789abcdef"):
+        assert shown in ran.out
+    (request,) = controller.requests(enrollment_pb2.ListEnrollmentsRequest)
+    assert list(request.stages) == [enrollment_pb2.ENROLLMENT_STAGE_PENDING]
+
+
+async def test_a_decision_names_the_machine_and_says_why(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(
+        enrollment_pb2.ApproveEnrollmentRequest,
+        enrollment_pb2.ApproveEnrollmentResponse(receipt=RECEIPT),
+    )
+    controller.on(
+        enrollment_pb2.RejectEnrollmentRequest,
+        enrollment_pb2.RejectEnrollmentResponse(receipt=RECEIPT),
+    )
+    server = await serve(controller)
+    for verb in ("approve", "reject"):
+        ran = await ctl(
+            "enrollment",
+            verb,
+            "zone-1/edge-7",
+            "--reason",
+            "seen",
+            "--etag",
+            "e1",
+            "--server",
+            server,
+        )
+        assert ran.exit_code == ExitCode.OK, ran.err
+    for kind in (enrollment_pb2.ApproveEnrollmentRequest, enrollment_pb2.RejectEnrollmentRequest):
+        (request,) = controller.requests(kind)
+        assert request.name == "domains/zone-1/enrollments/edge-7"
+        assert (request.reason, request.etag) == ("seen", "e1")
+
+
+@pytest.mark.parametrize("name", ["edge-7", "zone-1/", "a/b/c"])
+async def test_what_names_nothing_is_not_sent(
+    serve: Serve, controller: ScriptedController, name: str
+) -> None:
+    ran = await ctl("enrollment", "token", "revoke", name, "--server", await serve(controller))
+    assert ran.exit_code != ExitCode.OK
+    assert "DOMAIN/ID" in ran.err

@@ -1,0 +1,256 @@
+"""The fleet as files: what is read, what is compared, and which requests follow."""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+from pathlib import Path
+
+import grpc
+import pytest
+import yaml
+
+from souverix.cli.commands.declarations import OWNER_LABEL, read_declarations
+from souverix.cli.errors import BadInput, ExitCode
+from souverix.v1 import domain_pb2, node_pb2, policy_pb2, receipt_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+
+RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="a1")
+UPDATED = policy_pb2.UpdatePolicyResponse(receipt=RECEIPT)
+NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND)
+
+
+def policy(name: str = "base", **spec: object) -> policy_pb2.GetPolicyResponse:
+    """The reply with a policy as it is in the fleet."""
+    held = policy_pb2.Policy(
+        name=f"domains/a1/policies/{name}", id=name, domain="a1", etag=f"etag of {name}", spec=spec
+    )
+    return policy_pb2.GetPolicyResponse(policy=held)
+
+
+def written(directory: Path, *documents: object) -> str:
+    """Writes documents to one file, and returns its directory."""
+    (directory / "fleet.yaml").write_text(yaml.safe_dump_all(documents))
+    return str(directory)
+
+
+def declared(name: str = "base", **spec: object) -> dict[str, object]:
+    return {"policy": {"name": f"a1/{name}", "spec": spec}}
+
+
+async def test_only_fields_that_the_file_mentions_are_changed_and_null_removes_one(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    present = policy(
+        version="v1",
+        priority=5,
+        tags=["lab"],
+        constraints={"min_battery_pct": 20, "requires_online": True},
+        configuration={"log": {"level": "debug"}, "port": 1},
+    )
+    controller.on(policy_pb2.GetPolicyRequest, present)
+    controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
+    fleet = written(
+        tmp_path,
+        declared(
+            version="v2",
+            tags=None,
+            constraints={"min_battery_pct": 30},
+            configuration={"log": {"level": "debug"}},
+        ),
+    )
+    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert sorted(ran.out.splitlines()) == [
+        "    spec.configuration.port: 1 → none",
+        "    spec.constraints.minBatteryPct: 20 → 30",
+        '    spec.tags: ["lab"] → none',
+        '    spec.version: "v1" → "v2"',
+        "~ policy a1/base",
+    ]
+    (request,) = controller.requests(policy_pb2.UpdatePolicyRequest)
+    assert request.policy == policy_pb2.Policy(
+        name="domains/a1/policies/base",
+        etag="etag of base",
+        spec={
+            "version": "v2",
+            "constraints": {"min_battery_pct": 30, "requires_online": True},
+            "configuration": {"log": {"level": "debug"}},
+        },
+    )
+    assert list(request.update_mask.paths) == [
+        "spec.configuration", "spec.constraints", "spec.tags", "spec.version",
+    ]  # fmt: skip
+
+
+async def test_what_get_prints_is_a_file_without_a_change(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    node = node_pb2.Node(
+        name="nodes/n1",
+        id="n1",
+        domain="a1",
+        etag="e1",
+        desired_state={"configuration": {"a": 1}, "config_hash": "sha256:1"},
+        actual_state={"reported_version": "1.0"},
+    )
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
+    address = await serve(controller)
+    for format in ("json", "yaml"):
+        printed = await ctl("get", "node", "n1", "-o", format, "--server", address)
+        (tmp_path / f"n1.{format}").write_text(printed.out)
+        ran = await ctl("diff", "-f", str(tmp_path / f"n1.{format}"), "--server", address)
+        assert (ran.exit_code, ran.out) == (ExitCode.OK, ""), ran.err
+
+
+async def test_a_refused_resource_does_not_stop_the_others(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    controller.on(policy_pb2.GetPolicyRequest, policy("p1"), policy("p2"))
+    changed_meanwhile = Fail(grpc.StatusCode.ABORTED, "changed meanwhile", "ETAG_MISMATCH")
+    controller.on(policy_pb2.UpdatePolicyRequest, changed_meanwhile, UPDATED)
+    fleet = written(tmp_path, declared("p1", version="v1"), declared("p2", version="v1"))
+    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.FAILED
+    sent = controller.requests(policy_pb2.UpdatePolicyRequest)
+    assert [each.policy.etag for each in sent] == ["etag of p1", "etag of p2"]
+    assert "1 change made" in ran.err
+    assert "not made: change policy a1/p1\nerror: ABORTED: changed meanwhile" in ran.err
+    assert "1 of 2 changes could not be made" in ran.err
+
+
+async def test_domains_are_created_below_their_parents_and_before_their_resources(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    for kind, module in (("Domain", domain_pb2), ("Node", node_pb2), ("Policy", policy_pb2)):
+        controller.on(getattr(module, f"Get{kind}Request"), NOT_FOUND)
+        reply = getattr(module, f"Create{kind}Response")(receipt=RECEIPT)
+        controller.on(getattr(module, f"Create{kind}Request"), reply)
+    fleet = written(
+        tmp_path,
+        {"node": {"name": "n1", "domain": "a1", "desiredState": {"policy": "base"}}},
+        declared(),
+        {"domain": {"name": "a1", "spec": {"parent": "region"}}},
+        {"domain": {"name": "region", "spec": {"parent": "global"}}},
+        {"owner": "team"},
+    )
+    ran = await ctl("apply", "-f", fleet, "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK, ran.err
+    requests = [call.request for call in controller.calls if call.method.startswith("Create")]
+    labels = {OWNER_LABEL: "team"}
+    for request in requests:
+        request.request_id = ""
+    assert requests == [
+        domain_pb2.CreateDomainRequest(
+            domain_id="region", spec={"parent": "global", "labels": labels}
+        ),
+        domain_pb2.CreateDomainRequest(domain_id="a1", spec={"parent": "region", "labels": labels}),
+        policy_pb2.CreatePolicyRequest(domain="a1", policy_id="base", spec={"labels": labels}),
+        node_pb2.CreateNodeRequest(
+            domain="a1", node_id="n1", spec={"labels": labels}, desired_state={"policy": "base"}
+        ),
+    ]
+
+
+async def test_resources_of_another_owner_are_changed_only_on_request(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    present = policy(version="v1", labels={OWNER_LABEL: "core", "a": "b"})
+    controller.on(policy_pb2.GetPolicyRequest, present)
+    controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
+    address = await serve(controller)
+    unchanged = written(tmp_path, declared(version="v1", labels={"a": "b"}))
+    assert (await ctl("diff", "-f", unchanged, "--server", address)).exit_code == ExitCode.OK
+    fleet = written(tmp_path, declared(version="v1"), {"owner": "edge"})
+    refused = await ctl("apply", "-f", fleet, "--server", address)
+    assert refused.exit_code == ExitCode.FAILED
+    assert "fleet.yaml, document 1: it belongs to core" in refused.err
+    assert not controller.requests(policy_pb2.UpdatePolicyRequest)
+    taken = await ctl("apply", "-f", fleet, "--take-over", "--server", address)
+    assert taken.exit_code == ExitCode.OK, taken.err
+    (request,) = controller.requests(policy_pb2.UpdatePolicyRequest)
+    assert request.policy.spec.labels == {OWNER_LABEL: "edge", "a": "b"}
+
+
+async def test_files_without_an_owner_prune_nothing(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    address = await serve(controller)
+    ran = await ctl("apply", "--prune", "-f", written(tmp_path, declared()), "--server", address)
+    assert ran.exit_code == ExitCode.USAGE
+    assert "name no owner" in ran.err
+
+
+async def test_a_node_in_another_domain_is_not_moved(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    node = node_pb2.Node(name="nodes/n1", id="n1", domain="a2")
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node))
+    fleet = written(tmp_path, {"node": {"name": "n1", "domain": "a1"}})
+    address = await serve(controller)
+    shown = await ctl("diff", "-f", fleet, "--server", address)
+    assert shown.exit_code == ExitCode.DIFFERENT
+    assert "it is in a2, not in a1" in shown.out
+    printed = await ctl("diff", "-f", fleet, "-o", "json", "--server", address)
+    (change,) = json.loads(printed.out)["changes"]
+    assert (change["action"], change["resource"]) == ("change", "node n1")
+    assert change["fields"] == {"domain": {"before": "a2", "after": "a1"}}
+    assert "it is in a2, not in a1" in change["obstacle"]
+    ran = await ctl("apply", "-f", fleet, "--server", address)
+    assert ran.exit_code == ExitCode.FAILED
+    assert "souverixctl move node n1 --to a1" in ran.err
+
+
+async def test_on_a_terminal_it_asks_before_the_first_change(
+    serve: Serve,
+    controller: ScriptedController,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    controller.on(policy_pb2.GetPolicyRequest, policy())
+    controller.on(policy_pb2.UpdatePolicyRequest, UPDATED)
+    address = await serve(controller)
+    fleet = written(tmp_path, declared(version="v1"))
+    for answer, options, code, count in (
+        ("n\n", (), ExitCode.INTERRUPTED, 0),
+        ("y\n", (), ExitCode.OK, 1),
+        ("", ("--yes",), ExitCode.OK, 2),
+    ):
+        terminal = io.StringIO(answer)
+        monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
+        monkeypatch.setattr(sys, "stdin", terminal)
+        ran = await ctl("apply", "-f", fleet, *options, "--server", address)
+        assert ran.exit_code == code, ran.err
+        assert len(controller.requests(policy_pb2.UpdatePolicyRequest)) == count
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("policy: {name: a1/base, spec: {versoin: 1}}", 'document 1: policy: .*"versoin"'),
+        ("owner: a\n---\nnode: {name: a/b/c}", "document 2: node.name: 'a/b/c' is"),
+        ("policies: []", "document 1: the document has the fields policies"),
+        ("- 1", "document 1: it is not a mapping"),
+        ("owner: [a]", "document 1: owner is no name"),
+        ("owner: a\n---\nowner: b", r"several owners: a \(.*document 1\), b \(.*document 2\)"),
+        ("node: {name: n1}\n---\nnode: {name: nodes/n1}", "document 2: nodes/n1 is also in .*1"),
+        (
+            "node: {name: n1, desiredState: {configuration: {key: !secret x}}}",
+            "document 1: node.desiredState.configuration.key is a secret in clear text",
+        ),
+        (
+            "domain: {name: a, spec: {parent: b}}\n---\ndomain: {name: b, spec: {parent: a}}",
+            "below each other: domains/[ab] .* domains/[ab] ",
+        ),
+        ("owner: a", "contains no resources"),
+    ],
+)
+def test_a_mistake_names_file_document_and_field(tmp_path: Path, text: str, cause: str) -> None:
+    (tmp_path / ".github").mkdir()
+    (tmp_path / ".github" / "ci.yaml").write_text("on: push")
+    (tmp_path / "bad.yaml").write_text(text)
+    with pytest.raises(BadInput, match=cause) as refused:
+        read_declarations(tmp_path)
+    assert str(tmp_path) in refused.value.message

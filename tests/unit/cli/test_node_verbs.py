@@ -1,0 +1,218 @@
+"""One node in full, and lists by filter: what is sent and what is shown."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+
+import grpc
+import pytest
+
+from souverix.cli.errors import ExitCode
+from souverix.v1 import drift_pb2, history_pb2, node_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+
+
+@pytest.fixture
+def known(controller: ScriptedController) -> ScriptedController:
+    """A controller that knows one node, with two events."""
+    twin = node_pb2.Node(id="n1", name="nodes/n1", domain="edge-a1")
+    twin.effective_desired_state.desired_state.target_version = "1.4.7"
+    twin.effective_desired_state.decided_by["target_version"] = "domains/global/policies/base"
+    twin.effective_desired_state.desired_state.components["agent"].target_version = "0.3"
+    twin.actual_state.reported_version = "1.4.6"
+    twin.drift.state = drift_pb2.DRIFT_STATE_DRIFTING
+    twin.drift.version_drifts.add(desired="1.4.7", actual="1.4.6", impact="missing_security_patch")
+    twin.drift.component_drifts.add(field="components.agent.configuration", desired="sha256:1")
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
+    event = history_pb2.NodeEvent(
+        aspect="actual_state",
+        principal="node:n1",
+        controller="edge-a1-control",
+        standing=history_pb2.EVENT_STANDING_SUPERSEDED,
+        unconfirmed=True,
+    )
+    event.document["reported_version"] = "1.4.6"
+    controller.on(
+        node_pb2.ListNodeEventsRequest,
+        node_pb2.ListNodeEventsResponse(events=[event], next_page_token="more"),
+    )
+    return controller
+
+
+async def test_a_node_is_shown_desired_beside_actual_with_its_timeline(
+    serve: Serve, known: ScriptedController
+) -> None:
+    address = await serve(known)
+    ran = await ctl("node", "n1", "--server", address)
+    for shown in (
+        "1.4.7 by domains/global/policies/base", "1.4.6", "differs", "missing_security_patch",
+        "version of agent", "components.agent.configuration",
+        "superseded, unconfirmed", "reported_version=1.4.6", "edge-a1-control",
+    ):  # fmt: skip
+        assert shown in ran.out
+    assert "a larger --events" in ran.err
+    document = json.loads((await ctl("node", "n1", "-o", "json", "--server", address)).out)
+    assert document["node"]["id"] == "n1"
+    assert document["events"][0]["aspect"] == "actual_state"
+
+
+async def test_components_are_shown_with_their_health_and_last_update(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    twin = node_pb2.Node(name="nodes/n1", id="n1")
+    gateway = twin.actual_state.components.add(
+        name="gateway",
+        version="2.0.0",
+        health=node_pb2.RUNTIME_HEALTH_DEGRADED,
+        health_reason="disk almost full",
+    )
+    failed = gateway.updates.add(
+        version="2.0.1", state=node_pb2.UPDATE_STATE_ROLLED_BACK, reason="port 5060 is closed"
+    )
+    failed.update_time.FromSeconds(int(time.time()) - 300)
+    gateway.updates.add(version="2.0.0", state=node_pb2.UPDATE_STATE_SUCCEEDED)
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
+    controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
+    address = await serve(controller)
+    short = await ctl("node", "n1", "--server", address)
+    row = r"gateway +2\.0\.0 +DEGRADED +disk almost full +2\.0\.1 ROLLED_BACK 5m ago: port 5060 is closed"
+    assert re.search(row, short.out)
+    whole = await ctl("describe", "node", "n1", "--server", address)
+    for shown in ("- name: gateway", "health reason: disk almost full", "state: ROLLED_BACK"):
+        assert shown in whole.out
+
+
+async def test_beside_a_cut_current_nodes_are_shown_without_what_rests_on_policies(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    refusal = Fail(
+        grpc.StatusCode.UNAVAILABLE, "policies of global count", reason="POLICIES_NOT_CURRENT"
+    )
+    reply = node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1", domain="edge-a1")])
+    controller.on(node_pb2.ListNodesRequest, refusal, reply)
+    ran = await ctl("get", "nodes", "--current", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK
+    assert "n1" in ran.out
+    assert "without DESIRED and DRIFT: policies of global count" in ran.err
+    masks = [
+        set(request.read_mask.paths) for request in controller.requests(node_pb2.ListNodesRequest)
+    ]
+    assert masks[0] == set()
+    assert {"connectivity", "actual_state"} <= masks[1]
+    assert not {"drift", "effective_desired_state"} & masks[1]
+
+
+async def test_a_past_time_is_written_out_or_as_long_ago(
+    serve: Serve, known: ScriptedController
+) -> None:
+    address = await serve(known)
+    await ctl("node", "n1", "--as-of", "2026-02-27T03:45:00Z", "--server", address)
+    await ctl("node", "n1", "--as-of", "2h", "--server", address)
+    written, ago = known.requests(node_pb2.GetNodeRequest)
+    assert written.as_of_time.ToJsonString() == "2026-02-27T03:45:00Z"
+    assert abs(time.time() - 7200 - ago.as_of_time.seconds) < 60
+    assert known.requests(node_pb2.ListNodeEventsRequest)[0].end_time == written.as_of_time
+    for wrong in (["--as-of", "yesterday"], ["--as-of", "2h", "--watch"]):
+        assert (await ctl("node", "n1", *wrong, "--server", address)).exit_code == ExitCode.USAGE
+
+
+async def test_reports_stay_out_of_the_timeline_unless_asked_for(
+    serve: Serve, known: ScriptedController
+) -> None:
+    address = await serve(known)
+    await ctl("node", "n1", "--server", address)
+    await ctl("node", "n1", "--reports", "--server", address)
+    short, whole = known.requests(node_pb2.ListNodeEventsRequest)
+    assert "actual_state" not in short.aspects
+    assert "link_state" in short.aspects
+    assert not whole.aspects
+
+
+async def test_events_show_their_domain_after_a_move(
+    serve: Serve, known: ScriptedController
+) -> None:
+    address = await serve(known)
+    in_one_domain = await ctl("node", "n1", "--server", address)
+    assert re.search(r"RECEIVED +TIME +ASPECT", in_one_domain.out)
+    moved = [history_pb2.NodeEvent(aspect="placement", domain=each) for each in ("a2", "a1")]
+    known.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse(events=moved))
+    for verb in (("node",), ("get", "observations")):
+        ran = await ctl(*verb, "n1", "--server", address)
+        assert re.search(r"RECEIVED +TIME +DOMAIN +ASPECT", ran.out)
+        assert re.search(r"a2 +placement", ran.out)
+
+
+async def test_the_policy_in_force_is_shown_beside_the_one_to_follow(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    twin = node_pb2.Node(name="nodes/n1", id="n1")
+    twin.actual_state.policy, twin.actual_state.policy_version = "base", "v2.0"
+    twin.effective_desired_state.desired_state.policy = "base"
+    level = node_pb2.GetNodeResponse(node=twin)
+    stale = node_pb2.GetNodeResponse(node=twin)
+    stale.node.drift.policy_drift.policy = "base"
+    stale.node.drift.policy_drift.policy_version = "v2.1"
+    controller.on(node_pb2.GetNodeRequest, level, stale)
+    controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
+    address = await serve(controller)
+    same = await ctl("node", "n1", "--server", address)
+    assert re.search(r"policy +base +base v2.0 +-", same.out)
+    differs = await ctl("node", "n1", "--server", address)
+    assert re.search(r"policy +base v2.1 +base v2.0 +differs", differs.out)
+
+
+async def test_why_shows_the_events_behind_a_value(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = node_pb2.ExplainNodeResponse(field="lifecycle.phase")
+    reply.value.string_value = "LIFECYCLE_PHASE_ACTIVE"
+    decides = history_pb2.EXPLANATION_ROLE_DECIDES
+    step = reply.chain.add(role=decides, note="taken into service")
+    step.event.principal = "user:alice"
+    controller.on(node_pb2.ExplainNodeRequest, reply)
+    ran = await ctl("node", "n1", "--why", "phase", "--server", await serve(controller))
+    for shown in (
+        "lifecycle.phase: LIFECYCLE_PHASE_ACTIVE",
+        "decides",
+        "user:alice",
+        "taken into service",
+    ):
+        assert shown in ran.out
+    (request,) = controller.requests(node_pb2.ExplainNodeRequest)
+    assert (request.name, request.field) == ("nodes/n1", "phase")
+
+
+async def test_lists_take_filters_and_orders(serve: Serve, controller: ScriptedController) -> None:
+    reply = node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1")])
+    reply.read_model.pending_node_count = 3
+    controller.on(node_pb2.ListNodesRequest, reply)
+    address = await serve(controller)
+    ran = await ctl(
+        "nodes", "--subtree", "--filter", "version < 1.4.7", "--order-by", "score desc",
+        "--server", address,
+    )  # fmt: skip
+    assert "n1" in ran.out
+    assert "3 nodes with changes that are not included yet: new nodes are missing" in ran.err
+    (request,) = controller.requests(node_pb2.ListNodesRequest)
+    assert (request.filter, request.order_by) == ("version < 1.4.7", "score desc")
+    assert request.include_subtree
+
+
+async def test_counts_are_shown_with_those_of_other_values_and_of_all(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = node_pb2.CountNodesResponse(
+        groups=[node_pb2.NodeGroup(value="1.4.7", counts=node_pb2.NodeCounts(node_count=5))],
+        other=node_pb2.NodeCounts(node_count=3, drifting_node_count=2),
+        total=node_pb2.NodeCounts(node_count=8, drifting_node_count=2),
+    )
+    controller.on(node_pb2.CountNodesRequest, reply)
+    ran = await ctl("count-nodes", "version", "--limit", "1", "--server", await serve(controller))
+    assert re.findall(r"^\S+ +\d+ +\d+", ran.out, re.MULTILINE) == [
+        "1.4.7     5      0", "(others)  3      2", "(all)     8      2",
+    ]  # fmt: skip
+    (request,) = controller.requests(node_pb2.CountNodesRequest)
+    assert (request.group_by, request.max_groups) == ("version", 1)

@@ -1,0 +1,82 @@
+"""Policies: what is sent and what is shown."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from souverix.cli.errors import ExitCode
+from souverix.v1 import policy_pb2
+from souverix.v1.receipt_pb2 import WriteReceipt
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, ctl
+
+RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "global"])
+
+
+async def test_set_policy_keeps_what_flags_do_not_name(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    held = policy_pb2.Policy(
+        id="p1", domain="a1", etag="e1", spec=policy_pb2.PolicySpec(version="v1", enforced=True)
+    )
+    controller.on(policy_pb2.GetPolicyRequest, policy_pb2.GetPolicyResponse(policy=held))
+    controller.on(
+        policy_pb2.UpdatePolicyRequest,
+        policy_pb2.UpdatePolicyResponse(policy=held, receipt=RECEIPT),
+    )
+    address = await serve(controller)
+    ran = await ctl("set", "policy", "a1/p1", "--target-version", "2", "--server", address)
+    assert ran.exit_code == ExitCode.OK, ran.err
+    (sent,) = controller.requests(policy_pb2.UpdatePolicyRequest)
+    assert sent.policy.name == "domains/a1/policies/p1"
+    assert MessageToDict(sent.policy.spec) == {"targetVersion": "2"}
+    assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec.target_version"], "")
+    assert not controller.requests(policy_pb2.GetPolicyRequest)
+    nothing = await ctl("set", "policy", "a1/p1", "--server", address)
+    assert nothing.exit_code == ExitCode.USAGE
+
+
+async def test_what_get_printed_can_be_edited_and_set(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    held = policy_pb2.Policy(
+        name="domains/a1/policies/p1",
+        id="p1",
+        domain="a1",
+        etag="e1",
+        spec=policy_pb2.PolicySpec(version="v1", tags=["lab"]),
+    )
+    held.spec.configuration.update({"a": {"b": [1, "x", None]}})
+    controller.on(policy_pb2.GetPolicyRequest, policy_pb2.GetPolicyResponse(policy=held))
+    controller.on(
+        policy_pb2.UpdatePolicyRequest,
+        policy_pb2.UpdatePolicyResponse(policy=held, receipt=RECEIPT),
+    )
+    address = await serve(controller)
+    printed = await ctl("get", "policy", "a1/p1", "-o", "yaml", "--server", address)
+    file = tmp_path / "p1.yaml"
+    file.write_text(printed.out)
+    ran = await ctl("set", "policy", "a1/p1", "-f", str(file), "--server", address)
+    assert ran.exit_code == ExitCode.OK, ran.err
+    (sent,) = controller.requests(policy_pb2.UpdatePolicyRequest)
+    assert sent.policy.spec == held.spec
+    assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec"], "e1")
+
+
+async def test_policies_of_domains_above_are_mentioned(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = policy_pb2.ListPoliciesResponse(inherited_from=["global", "region-a"])
+    controller.on(policy_pb2.ListPoliciesRequest, reply)
+    ran = await ctl("get", "policies", "--domain", "a1", "--server", await serve(controller))
+    assert "policies of domains above can apply here too: see --domain global, region-a" in ran.err
+
+
+@pytest.mark.parametrize("name", ["p1", "a/b/c", "/p1", "a1/", "domains/a1/p/p1"])
+async def test_a_name_that_is_no_policys_is_refused(name: str) -> None:
+    ran = await ctl("get", "policy", name, "--server", "127.0.0.1:1")
+    assert ran.exit_code == ExitCode.USAGE
+    assert "DOMAIN/ID" in ran.err

@@ -1,0 +1,78 @@
+"""`replay` and `reset-key`: what is asked for and what is shown."""
+
+from __future__ import annotations
+
+import json
+
+import grpc
+import pytest
+
+from souverix.cli.commands.fleet import reconnects
+from souverix.cli.errors import ExitCode
+from souverix.v1 import node_pb2, reconnect_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+
+NOT_FOUND = Fail(grpc.StatusCode.NOT_FOUND, "gone")
+
+
+def running() -> reconnect_pb2.Reconnect:
+    replay = reconnect_pb2.Reconnect(
+        node="n1",
+        domain="edge-zone-a1",
+        state=reconnect_pb2.SESSION_STATE_REPLAYING,
+        reports_total=200,
+        reports_staged=50,
+        rate_per_s=25.0,
+    )
+    replay.elapsed.FromSeconds(2)
+    replay.estimated_end_time.GetCurrentTime()
+    replay.estimated_end_time.seconds += 6
+    return replay
+
+
+async def test_returns_are_shown_with_their_progress(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    refused = reconnect_pb2.Reconnect(
+        node="n2", state=reconnect_pb2.SESSION_STATE_QUARANTINED, reason="CHAIN_BROKEN"
+    )
+    reply = node_pb2.ListReconnectsResponse(reconnects=[running(), refused], deferred_nodes=7)
+    controller.on(node_pb2.ListReconnectsRequest, reply)
+    ran = await ctl("replay", "--domain", "edge-zone-a1", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK
+    for shown in ("REPLAYING", "50", "200", "25 %", "25/s", "QUARANTINED", "CHAIN_BROKEN"):
+        assert shown in ran.out
+    assert "7 more nodes wait" in ran.err
+    (request,) = controller.requests(node_pb2.ListReconnectsRequest)
+    assert (request.domain, request.node) == ("edge-zone-a1", "")
+
+
+async def test_returns_are_followed(
+    serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done = reconnect_pb2.Reconnect(
+        node="n1", state=reconnect_pb2.SESSION_STATE_LIVE, reports_total=2, drift_objects=3
+    )
+    done.reports_applied = 2
+    monkeypatch.setattr(reconnects, "LOOK_INTERVAL_S", 0)
+    first, last = (node_pb2.ListReconnectsResponse(reconnects=[r]) for r in (running(), done))
+    controller.on(node_pb2.ListReconnectsRequest, first, first, last, NOT_FOUND)
+    ran = await ctl("replay", "nodes/n1", "--watch", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.NOT_FOUND
+    lines = [line.split() for line in ran.out.splitlines()]
+    assert [(line[0], line[2]) for line in lines] == [("n1", "REPLAYING"), ("n1", "LIVE")]
+
+
+async def test_a_key_is_given_up_for_a_reason(serve: Serve, controller: ScriptedController) -> None:
+    reply = node_pb2.ResetAgentKeyResponse(node=node_pb2.Node(id="n1", etag="e2"))
+    controller.on(node_pb2.ResetAgentKeyRequest, reply)
+    address = await serve(controller)
+    ran = await ctl("reset-key", "n1", "--reason", "disk lost", "-o", "json", "--server", address)
+    assert ran.exit_code == ExitCode.OK
+    assert json.loads(ran.out)["node"]["id"] == "n1"
+    (request,) = controller.requests(node_pb2.ResetAgentKeyRequest)
+    assert (request.name, request.reason) == ("nodes/n1", "disk lost")
+    assert request.request_id
+    without = await ctl("reset-key", "n1", "--server", address)
+    assert without.exit_code == ExitCode.USAGE

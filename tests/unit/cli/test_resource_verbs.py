@@ -1,0 +1,57 @@
+"""Verbs that follow from the declaration of a resource: which requests they send."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from souverix.cli.errors import ExitCode
+from souverix.v1 import access_pb2, artifact_pb2, options_pb2, receipt_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, ctl
+
+RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="a1")
+
+
+async def test_a_role_binding_is_changed_in_the_fields_that_are_named(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = access_pb2.UpdateRoleBindingResponse(receipt=RECEIPT)
+    controller.on(access_pb2.UpdateRoleBindingRequest, reply)
+    ran = await ctl(
+        "access", "update", "a1/b1", "--role", "domain-admin", "--member", "user:alice",
+        "--member", "user:bob", "--server", await serve(controller),
+    )  # fmt: skip
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert ran.out.startswith("role binding a1/b1 changed")
+    (request,) = controller.requests(access_pb2.UpdateRoleBindingRequest)
+    assert request.binding == access_pb2.RoleBinding(
+        name="domains/a1/bindings/b1",
+        spec={"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": ["user:alice", "user:bob"]},
+    )
+    assert sorted(request.update_mask.paths) == ["spec.members", "spec.role"]
+
+
+async def test_a_domains_only_resource_is_named_by_the_domain(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    held = artifact_pb2.SupplyPolicy(
+        name="domains/a1/supply-policy", etag="e1", spec={"closed": True}
+    )
+    controller.on(
+        artifact_pb2.GetSupplyPolicyRequest, artifact_pb2.GetSupplyPolicyResponse(policy=held)
+    )
+    controller.on(
+        artifact_pb2.UpdateSupplyPolicyRequest,
+        artifact_pb2.UpdateSupplyPolicyResponse(policy=held, receipt=RECEIPT),
+    )
+    address = await serve(controller)
+    printed = await ctl("supply-policy", "get", "a1", "-o", "yaml", "--server", address)
+    file = tmp_path / "policy.yaml"
+    file.write_text(printed.out)
+    for change in (("-f", str(file)), ("--gate", "enforce")):
+        ran = await ctl("supply-policy", "set", "a1", *change, "--server", address)
+        assert ran.exit_code == ExitCode.OK, ran.err
+    whole, part = controller.requests(artifact_pb2.UpdateSupplyPolicyRequest)
+    assert (whole.policy, list(whole.update_mask.paths)) == (held, ["spec"])
+    assert part.policy.spec.enforcement == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+    assert list(part.update_mask.paths) == ["spec.enforcement"]

@@ -1,0 +1,163 @@
+"""`root succeed`, `publish`, `chain`, `verify`, and what bundles show of it: real keys in real files."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from controller.pki.signing import Ed25519Signer
+from controller.replica.genesis import make_genesis
+from federation.rules.root_succession import roots_of, succeed
+from souverix.cli.errors import ExitCode
+from souverix.formats.bundle.root_chain import read_chain
+from souverix.trust.keys import SigningKey, to_pem
+from souverix.v1 import receipt_pb2, signing_key_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Ran, ScriptedController, ctl
+from tests.unit.formats.bundle_files import Export
+
+
+def content(name: str) -> bytes:
+    return Path(name).read_bytes()
+
+
+def is_there(name: str) -> bool:
+    return Path(name).exists()
+
+
+def put(name: str, data: bytes) -> None:
+    Path(name).write_bytes(data)
+
+
+@pytest.fixture
+def roots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Ed25519Signer]:
+    """Three roots, of which the first signed the bootstrap record."""
+    monkeypatch.chdir(tmp_path)
+    signers = [Ed25519Signer.generate() for _ in range(3)]
+    for number, signer in enumerate(signers):
+        signer.save(tmp_path / f"root-{number}.pem")
+    genesis = make_genesis(signers[0], Ed25519Signer.generate(), "global-control", "global")
+    (tmp_path / "genesis.bin").write_bytes(genesis.SerializeToString())
+    return signers
+
+
+async def succession(old: int, new: int, out: str, *options: str) -> Ran:
+    return await ctl(
+        "root", "succeed", "--genesis", "genesis.bin", "--old-key", f"root-{old}.pem",
+        "--new-key", f"root-{new}.pem", "--out", out, *options,
+    )  # fmt: skip
+
+
+async def test_a_ceremony_writes_a_chain_and_prints_the_new_root(
+    roots: list[Ed25519Signer],
+) -> None:
+    ran = await succession(0, 1, "once.bin")
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert ran.out.strip() == roots[1].public_key.hex()
+    ran = await succession(1, 2, "twice.bin", "--chain", "once.bin", "-o", "json")
+    assert json.loads(ran.out)["rootPublicKey"] == roots[2].public_key.hex()
+    chain = read_chain(content("twice.bin"))
+    assert roots_of(chain.successions) == [root.public_key for root in roots]
+
+
+async def test_a_ceremony_with_the_wrong_keys_or_files_writes_nothing(
+    roots: list[Ed25519Signer],
+) -> None:
+    assert (await succession(1, 2, "out.bin")).exit_code == ExitCode.USAGE
+    assert (await succession(0, 0, "out.bin")).exit_code == ExitCode.USAGE
+    assert (await succession(0, 1, "out.bin", "--chain", "genesis.bin")).exit_code != ExitCode.OK
+    assert not is_there("out.bin")
+    await succession(0, 1, "out.bin")
+    before = content("out.bin")
+    again = await succession(0, 2, "out.bin")
+    assert again.exit_code != ExitCode.OK
+    assert content("out.bin") == before
+
+
+async def test_an_encrypted_key_is_asked_for_its_passphrase(
+    roots: list[Ed25519Signer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key, passphrase = SigningKey.generate(), b"correct horse battery"
+    put("root-3.pem", to_pem(key, passphrase))
+    monkeypatch.setattr("click.prompt", lambda *_, **__: passphrase.decode())
+    ran = await succession(0, 3, "out.bin")
+    assert ran.out.strip() == key.public_key().public_bytes_raw().hex()
+
+
+async def test_a_chain_is_verified_without_a_controller(roots: list[Ed25519Signer]) -> None:
+    await succession(0, 1, "once.bin")
+    for root in roots[:2]:
+        ran = await ctl("root", "verify", "once.bin", "--root-key", root.public_key.hex())
+        assert ran.exit_code == ExitCode.OK
+    assert "signed the bootstrap record" in ran.out
+    ran = await ctl("root", "verify", "once.bin", "--root-key", roots[2].public_key.hex())
+    assert ran.exit_code == ExitCode.NOT_INTACT
+    data = bytearray(content("once.bin"))
+    data[-1] ^= 1
+    put("forged.bin", bytes(data))
+    ran = await ctl("root", "verify", "forged.bin")
+    assert ran.exit_code == ExitCode.NOT_INTACT
+    assert "ROOT_SUCCESSION_SIGNATURE_INVALID" in ran.err
+
+
+async def test_a_chain_is_published_as_a_whole(
+    roots: list[Ed25519Signer], serve: Serve, controller: ScriptedController
+) -> None:
+    await succession(0, 1, "once.bin")
+    receipt = receipt_pb2.WriteReceipt(controller="global-control", domain="global")
+    reply = signing_key_pb2.PublishRootChainResponse(published_count=1, receipt=receipt)
+    controller.on(signing_key_pb2.PublishRootChainRequest, reply)
+    address = await serve(controller)
+    ran = await ctl("root", "publish", "once.bin", "--server", address)
+    assert ran.exit_code == ExitCode.OK
+    assert "1 new root published" in ran.out
+    (request,) = controller.requests(signing_key_pb2.PublishRootChainRequest)
+    assert request.chain == read_chain(content("once.bin"))
+    assert request.request_id
+    ran = await ctl("root", "publish", "genesis.bin", "--server", address)
+    assert ran.exit_code == ExitCode.USAGE
+    assert len(controller.requests(signing_key_pb2.PublishRootChainRequest)) == 1
+
+
+async def test_a_controllers_chain_is_shown_and_written(
+    roots: list[Ed25519Signer], serve: Serve, controller: ScriptedController
+) -> None:
+    chain = signing_key_pb2.RootChain(successions=[succeed([], bytes(32), roots[0], roots[1])])
+    reply = signing_key_pb2.GetRootChainResponse(
+        configured_public_key=roots[0].public_key,
+        current_public_key=roots[1].public_key,
+        chain=chain,
+    )
+    never = signing_key_pb2.GetRootChainResponse(configured_public_key=roots[0].public_key)
+    controller.on(signing_key_pb2.GetRootChainRequest, reply, never)
+    address = await serve(controller)
+    ran = await ctl("root", "chain", "--out", "out.bin", "--server", address)
+    assert ran.exit_code == ExitCode.OK
+    [first, second] = [line for line in ran.out.splitlines() if len(line) > 64][-2:]
+    assert roots[0].public_key.hex() in first
+    assert "trusted" in first
+    assert "current" in second
+    assert read_chain(content("out.bin")) == chain
+    ran = await ctl("root", "chain", "--out", "none.bin", "--server", address)
+    assert "no rotation of the root" in ran.err
+    assert not is_there("none.bin")
+
+
+async def test_a_bundle_shows_its_chain_and_gives_it_out(
+    roots: list[Ed25519Signer], tmp_path: Path
+) -> None:
+    export = Export(tmp_path)
+    head = export.head()
+    head.root_chain.append(succeed([], bytes(32), roots[0], roots[1]))
+    export.head = lambda: head  # type: ignore[method-assign]
+    [path] = export.written()
+    ran = await ctl("bundle", "inspect", str(path), "--root-chain", "out.bin")
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert roots[1].public_key.hex() in ran.out.replace("\n", "")
+    assert read_chain(content("out.bin")).successions[0] == head.root_chain[0]
+    key = export.region.signer.public_key.hex()
+    ran = await ctl("bundle", "verify", str(path), "--exporter-key", key)
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert roots[0].public_key.hex() in ran.out.replace("\n", "")

@@ -1,0 +1,174 @@
+"""Secrets are encrypted before they are sent, for one node, whose key its certificate confirms."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from google.protobuf.struct_pb2 import Struct
+
+from souverix.cli.encryption import for_node
+from souverix.cli.errors import BadInput, ExitCode
+from souverix.node.link.certificates import AgentCertificate
+from souverix.node.logs import EventLog
+from souverix.trust.documents import document_of
+from souverix.trust.identity import Kind
+from souverix.trust.secret_values import decrypted
+from souverix.v1 import command_pb2, domain_pb2, node_pb2, policy_pb2, reconnect_pb2
+from tests.certificates import CertificateTree
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, ctl
+
+KEY = X25519PrivateKey.generate()
+PUBLIC_KEY = KEY.public_key().public_bytes_raw()
+
+
+def node_with(key: reconnect_pb2.EncryptionKey | None) -> node_pb2.GetNodeResponse:
+    node = node_pb2.Node(name="nodes/n1", id="n1", etag="7", domain="edge-zone-a1")
+    node.agent_key.key_id = "signs"
+    if key is not None:
+        node.agent_key.encryption_key.CopyFrom(key)
+    node.desired_state.configuration.update({"db": {"user": "gw"}})
+    return node_pb2.GetNodeResponse(node=node)
+
+
+@pytest.fixture
+def known(controller: ScriptedController) -> ScriptedController:
+    """A controller with the node n1, which has a key."""
+    key = reconnect_pb2.EncryptionKey(public_key=PUBLIC_KEY)
+    controller.on(node_pb2.GetNodeRequest, node_with(key))
+    controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse())
+    controller.on(command_pb2.IssueCommandRequest, command_pb2.IssueCommandResponse())
+    controller.on(policy_pb2.CreatePolicyRequest, policy_pb2.CreatePolicyResponse())
+    return controller
+
+
+def in_clear(document: Struct) -> Any:
+    return decrypted(dict(document_of(document)), KEY)
+
+
+async def test_a_secret_from_a_file_is_added_to_the_present_document(
+    serve: Serve, known: ScriptedController, tmp_path: Path
+) -> None:
+    (tmp_path / "password").write_text("correct horse\n")
+    given = ("--secret", f"db.password={tmp_path / 'password'}", "--server", await serve(known))
+    ran = await ctl("set", "desired-state", "n1", *given)
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert "confirmed by nobody, because there is no TLS" in ran.err
+    [request] = known.requests(node_pb2.UpdateNodeRequest)
+    assert "correct horse" not in str(request)
+    sent = in_clear(request.node.desired_state.configuration)
+    assert sent == {"db": {"user": "gw", "password": "correct horse"}}
+
+
+async def test_a_marked_value_in_a_document_is_encrypted(
+    serve: Serve, known: ScriptedController, tmp_path: Path
+) -> None:
+    (tmp_path / "n1.yaml").write_text("users: [{name: a, key: !secret 0123}]\n")
+    given = ("--config-file", str(tmp_path / "n1.yaml"), "--server", await serve(known))
+    for command in (("set", "desired-state"), ("command", "apply-config")):
+        ran = await ctl(*command, "n1", *given)
+        assert ran.exit_code == ExitCode.OK, ran.err
+    [declared] = known.requests(node_pb2.UpdateNodeRequest)
+    [issued] = known.requests(command_pb2.IssueCommandRequest)
+    for sent in (
+        declared.node.desired_state.configuration, issued.action.apply_config.document
+    ):  # fmt: skip
+        assert "0123" not in str(sent)
+        assert in_clear(sent) == {"users": [{"name": "a", "key": "0123"}]}
+
+
+async def test_a_secret_for_several_nodes_is_refused_with_the_next_step(
+    serve: Serve, known: ScriptedController, tmp_path: Path
+) -> None:
+    (tmp_path / "all.yaml").write_text("password: !secret correct horse\n")
+    given = ("--config-file", str(tmp_path / "all.yaml"), "--server", await serve(known))
+    for command in (
+        ("create", "policy", "d1/base"),
+        ("command", "apply-config", "n1", "n2"),
+        ("command", "apply-config", "--domain", "d1"),
+    ):
+        ran = await ctl(*command, *given)
+        assert ran.exit_code == ExitCode.USAGE
+        assert "can only be encrypted for one node" in ran.err
+        assert "set desired-state NODE" in ran.err
+        assert "correct horse" not in ran.err
+    assert known.calls == []
+
+
+async def test_a_node_without_a_key_gets_no_secret(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    controller.on(node_pb2.GetNodeRequest, node_with(None))
+    (tmp_path / "password").write_text("correct horse")
+    given = ("--secret", f"password={tmp_path / 'password'}", "--server", await serve(controller))
+    ran = await ctl("set", "desired-state", "n1", *given)
+    assert ran.exit_code == ExitCode.USAGE
+    assert "node n1 has no key for secrets yet" in ran.err
+
+
+def answer(request: Any, key: reconnect_pb2.EncryptionKey) -> Any:
+    """Of a controller that knows the node n1 and its domain."""
+    if isinstance(request, node_pb2.GetNodeRequest):
+        return node_with(key)
+    path = ["global", "region-a", request.name.removeprefix("domains/")]
+    return domain_pb2.GetDomainResponse(domain=domain_pb2.Domain(path=path))
+
+
+def encrypt_by_tls(tree: CertificateTree, key: reconnect_pb2.EncryptionKey) -> str:
+    """Encrypts for n1 over a connection that trusts the root of `tree`."""
+    roots = tree.leaf("global", Kind.USER, "alice").roots
+    session: Any = SimpleNamespace(
+        connection=SimpleNamespace(
+            context=SimpleNamespace(tls="", ca=str(roots)),
+            call=lambda request: answer(request, key),
+        ),
+        output=SimpleNamespace(note=lambda _: None),
+    )
+    return for_node(session, "nodes/n1")("correct horse", ("password",))
+
+
+def confirmed(
+    tree: CertificateTree, node: str, kind: Kind = Kind.NODE, domain: str = "edge-zone-a1"
+) -> Any:
+    files = tree.leaf(domain, kind, node)
+    return AgentCertificate(files, EventLog(node)).confirmed(PUBLIC_KEY)
+
+
+def test_by_tls_the_nodes_certificate_must_confirm_its_key(
+    certificate_tree: CertificateTree, tmp_path: Path
+) -> None:
+    for domain in ("region-a", "edge-zone-a1"):
+        good = confirmed(certificate_tree, "n1", domain=domain)
+        document = {"password": encrypt_by_tls(certificate_tree, good)}
+        assert decrypted(dict(document), KEY) == {"password": "correct horse"}
+
+    exchanged = reconnect_pb2.EncryptionKey()
+    exchanged.CopyFrom(good)
+    exchanged.public_key = X25519PrivateKey.generate().public_key().public_bytes_raw()
+    stranger = CertificateTree(tmp_path)
+    for key, cause in (
+        (exchanged, "did not sign it"),
+        (reconnect_pb2.EncryptionKey(public_key=PUBLIC_KEY), "no certificate"),
+        (confirmed(certificate_tree, "n2"), "the certificate is of .*n2"),
+        (confirmed(certificate_tree, "n1", Kind.USER), "the certificate is of .*user/n1"),
+        (
+            confirmed(certificate_tree, "n1", domain="edge-zone-a2"),
+            "the node lives in edge-zone-a1",
+        ),
+        (confirmed(stranger, "n1"), "neither a trusted root nor part of the chain"),
+    ):
+        with pytest.raises(BadInput, match=f"is not confirmed: .*{cause}"):
+            encrypt_by_tls(certificate_tree, key)
+
+
+async def test_an_error_in_a_document_does_not_show_its_secrets(tmp_path: Path) -> None:
+    (tmp_path / "n1.yaml").write_text("password: !secret correct: horse\n")
+    given = ("--config-file", str(tmp_path / "n1.yaml"), "--server", "127.0.0.1:1")
+    ran = await ctl("set", "desired-state", "n1", *given)
+    assert ran.exit_code == ExitCode.USAGE
+    assert "line 1, column" in ran.err
+    assert "horse" not in ran.err

@@ -1,0 +1,94 @@
+"""`federation rotate-key`, `revoke-controller`, `grant-key`, `unapplied`, `accept-batch`, `discard-batch`."""
+
+from __future__ import annotations
+
+import pytest
+
+from souverix.cli.errors import ExitCode
+from souverix.v1 import controller_pb2, receipt_pb2, signing_key_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import ScriptedController, ctl
+
+KEY = "3b" * 32
+
+
+async def test_a_rotation_names_both_keys(serve: Serve, controller: ScriptedController) -> None:
+    reply = signing_key_pb2.RotateSigningKeyResponse(
+        controller="c", old_key_id="old1", key_id="new1"
+    )
+    controller.on(signing_key_pb2.RotateSigningKeyRequest, reply)
+    ran = await ctl("federation", "rotate-key", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK
+    assert "old1" in ran.out
+    assert "new1" in ran.out
+
+
+async def test_a_revocation_says_what_is_void(serve: Serve, controller: ScriptedController) -> None:
+    receipt = receipt_pb2.WriteReceipt(controller="c", domain="z")
+    reply = signing_key_pb2.RevokeControllerResponse(
+        stream_count=1, voided_event_count=17, receipt=receipt
+    )
+    controller.on(signing_key_pb2.RevokeControllerRequest, reply)
+    ran = await ctl(
+        "federation", "revoke-controller", "zone-control", "--reason", "taken over",
+        "--void-since", "2026-03-01T10:00:00Z", "--new-key", KEY, "--server", await serve(controller),
+    )  # fmt: skip
+    assert ran.exit_code == ExitCode.OK
+    assert "17 events void" in ran.out
+    (request,) = controller.requests(signing_key_pb2.RevokeControllerRequest)
+    assert (request.controller, request.reason) == ("zone-control", "taken over")
+    assert request.void_since.ToJsonString() == "2026-03-01T10:00:00Z"
+    assert request.public_key == bytes.fromhex(KEY)
+    assert request.request_id
+
+
+@pytest.mark.parametrize("key", ["nonsense", KEY[:-2], ""])
+async def test_what_is_no_key_is_not_sent(
+    serve: Serve, controller: ScriptedController, key: str
+) -> None:
+    ran = await ctl("federation", "grant-key", "c", key, "--server", await serve(controller))
+    assert ran.exit_code != ExitCode.OK
+    assert "keygen" in ran.err
+    assert not controller.requests(signing_key_pb2.GrantSigningKeyRequest)
+
+
+async def test_unapplied_batches_are_listed_with_their_reason(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    run = controller_pb2.UnappliedBatch(
+        name="unapplied/z/c/1/state/7/ab",
+        first_sequence=5,
+        last_sequence=7,
+        state=controller_pb2.BATCH_STATE_PENDING,
+        reason="KEY_UNKNOWN",
+    )
+    controller.on(
+        controller_pb2.ListUnappliedBatchesRequest,
+        controller_pb2.ListUnappliedBatchesResponse(batches=[run]),
+    )
+    ran = await ctl("federation", "unapplied", "--domain", "z", "--server", await serve(controller))
+    assert ran.exit_code == ExitCode.OK
+    for shown in (run.name, "5-7", "PENDING", "KEY_UNKNOWN"):
+        assert shown in ran.out
+
+
+@pytest.mark.parametrize(
+    ("verb", "decision"),
+    [
+        ("accept-batch", controller_pb2.BATCH_DECISION_ACCEPT),
+        ("discard-batch", controller_pb2.BATCH_DECISION_DISCARD),
+    ],
+)
+async def test_a_decision_carries_its_reason(
+    serve: Serve, controller: ScriptedController, verb: str, decision: int
+) -> None:
+    controller.on(
+        controller_pb2.DecideUnappliedBatchRequest, controller_pb2.DecideUnappliedBatchResponse()
+    )
+    name = "unapplied/z/c/1/state/7/ab"
+    ran = await ctl(
+        "federation", verb, name, "--reason", "looked", "--server", await serve(controller)
+    )
+    assert ran.exit_code == ExitCode.OK
+    (request,) = controller.requests(controller_pb2.DecideUnappliedBatchRequest)
+    assert (request.name, request.decision, request.reason) == (name, decision, "looked")

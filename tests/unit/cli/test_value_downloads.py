@@ -1,0 +1,59 @@
+"""Values are downloaded in pieces, and verified."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from pathlib import Path
+
+import grpc
+
+from souverix.cli.errors import ExitCode
+from souverix.v1 import node_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Fail, ScriptedController, ctl
+
+CONTENT = b"a" * 1000 + b"b" * 500
+
+
+DIGEST = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
+
+
+def piece(offset: int, data: bytes) -> node_pb2.DownloadBlobResponse:
+    return node_pb2.DownloadBlobResponse(offset=offset, data=data, size_bytes=len(CONTENT))
+
+
+async def test_a_broken_download_goes_on_where_it_ended(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    held = node_pb2.Node(id="n1")
+    held.inventory.blobs.add(name="packages", digest=DIGEST, size_bytes=len(CONTENT))
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
+    controller.on(
+        node_pb2.DownloadBlobRequest,
+        [piece(0, CONTENT[:1000]), Fail(grpc.StatusCode.UNAVAILABLE)],
+        [piece(1000, CONTENT[1000:])],
+    )
+    target = tmp_path / "packages"
+    address = await serve(controller)
+    ran = await ctl("values", "download", "n1", "--to", str(target), "--server", address)
+    assert ran.exit_code == ExitCode.OK, ran.err
+    assert target.read_bytes() == CONTENT
+    offsets = [each.offset for each in controller.requests(node_pb2.DownloadBlobRequest)]
+    assert offsets == [0, 1000]
+    again = await ctl("values", "download", DIGEST, "--to", str(target), "--server", address)
+    assert again.exit_code == ExitCode.USAGE
+    assert target.read_bytes() == CONTENT
+
+
+async def test_bytes_that_do_not_match_the_digest_are_not_handed_out(
+    serve: Serve, controller: ScriptedController, tmp_path: Path
+) -> None:
+    controller.on(node_pb2.DownloadBlobRequest, [piece(0, b"x" * len(CONTENT))])
+    target = tmp_path / "value"
+    address = await serve(controller)
+    to_file = await ctl("values", "download", DIGEST, "--to", str(target), "--server", address)
+    to_stdout = await ctl("values", "download", DIGEST, "--server", address)
+    assert to_file.exit_code == to_stdout.exit_code == ExitCode.NOT_INTACT
+    assert os.listdir(tmp_path) == []
+    assert to_stdout.out == ""

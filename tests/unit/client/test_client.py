@@ -1,0 +1,157 @@
+"""The client against scripted controllers: repeats, pages, watches and commands, blocking and with an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+
+import grpc
+import pytest
+
+from souverix.client import AsyncClient, Client, Context, Refused, WaitedTooLong
+from souverix.v1 import command_pb2, node_pb2, policy_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Fail, ScriptedController, Silence
+from tools.lab.tcp_proxy import TcpProxy
+
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "client.md"
+UNAVAILABLE = Fail(grpc.StatusCode.UNAVAILABLE, "link is down", reason="LINK_DOWN")
+DONE = command_pb2.DELIVERY_STATE_SUCCEEDED
+PENDING = command_pb2.DELIVERY_STATE_PENDING
+
+
+async def test_a_write_is_repeated_with_one_request_id_and_two_writes_have_two(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    created = policy_pb2.CreatePolicyResponse(policy=policy_pb2.Policy(id="p1"))
+    controller.on(policy_pb2.CreatePolicyRequest, UNAVAILABLE, created)
+    request = policy_pb2.CreatePolicyRequest(policy_id="p1")
+    async with AsyncClient(Context(server=await serve(controller))) as client:
+        assert (await client.call(request)).policy.id == "p1"
+        await client.call(request)
+    first, repeated, second = (
+        each.request_id for each in controller.requests(policy_pb2.CreatePolicyRequest)
+    )
+    assert first == repeated != second
+    assert request == policy_pb2.CreatePolicyRequest(policy_id="p1")
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_far_controller_is_reached_at_the_first_try(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
+    port = int((await serve(controller)).rpartition(":")[2])
+    async with TcpProxy("127.0.0.1", port) as link:
+        link.delay(round_trip_s=0.6)
+        async with AsyncClient(Context(server=link.endpoint, retry_for_s=0)) as client:
+            assert (await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))).node.id == "n1"
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_silent_address_leaves_time_for_the_next_one(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
+    address = await serve(controller)
+    async with TcpProxy("127.0.0.1", int(address.rpartition(":")[2])) as silent:
+        silent.swallow_replies()
+        context = Context(server=f"{silent.endpoint},{address}", timeout_s=3)
+        async with AsyncClient(context) as client:
+            assert (await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))).node.id == "n1"
+
+
+async def test_a_refusal_says_what_the_controller_said(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    fail = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH", metadata={"etag": "e2"})
+    controller.on(node_pb2.GetNodeRequest, fail)
+    async with AsyncClient(Context(server=await serve(controller))) as client:
+        with pytest.raises(Refused, match="changed") as refused:
+            await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))
+    assert (refused.value.reason, refused.value.metadata) == ("ETAG_MISMATCH", {"etag": "e2"})
+    assert "read the resource again" in refused.value.next_step
+
+
+async def test_pages_are_joined_up_to_the_limit(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    pages = [
+        node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id=f"n{page}")], next_page_token=f"t{page}")
+        for page in range(3)
+    ]
+    controller.on(node_pb2.ListNodesRequest, *pages)
+    async with AsyncClient(Context(server=await serve(controller))) as client:
+        found = await client.fetch_all(node_pb2.ListNodesRequest(), limit=2)
+    assert [node.id for node in found.nodes] == ["n0", "n1"]
+    asked = controller.requests(node_pb2.ListNodesRequest)
+    assert [(each.page_token, each.page_size) for each in asked] == [("", 2), ("t0", 1)]
+
+
+async def test_a_watch_goes_on_at_its_last_token(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    mark = node_pb2.WatchNodesResponse(resume_token="t1")
+    changed = node_pb2.WatchNodesResponse(changed=node_pb2.Node(id="n1"))
+    controller.on(node_pb2.WatchNodesRequest, [mark, UNAVAILABLE], [changed, Silence()])
+    async with AsyncClient(Context(server=await serve(controller))) as client:
+        async for reply in client.watch(node_pb2.WatchNodesRequest()):
+            if reply.changed.id == "n1":
+                break
+    tokens = [each.resume_token for each in controller.requests(node_pb2.WatchNodesRequest)]
+    assert tokens == ["", "t1"]
+
+
+def step(node: str, state: command_pb2.DeliveryState) -> command_pb2.WatchDeliveriesResponse:
+    changed = command_pb2.Delivery(node=node, state=state)
+    return command_pb2.WatchDeliveriesResponse(changed=changed, resume_token=node)
+
+
+async def test_a_command_is_awaited_until_all_targets_have_finished(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    issued = command_pb2.Command(name="commands/c1", target_count=2)
+    controller.on(command_pb2.IssueCommandRequest, command_pb2.IssueCommandResponse(command=issued))
+    first: list[command_pb2.WatchDeliveriesResponse | Silence] = [
+        step("n1", PENDING),
+        step("n2", DONE),
+        Silence(),
+    ]
+    controller.on(command_pb2.WatchDeliveriesRequest, first, [step("n2", DONE), step("n1", DONE)])
+    ended = command_pb2.Command(name="commands/c1", done=True)
+    controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=ended))
+    address = await serve(controller)
+
+    def run() -> command_pb2.Command:
+        with Client(Context(server=address)) as client:
+            command = client.command(command_pb2.IssueCommandRequest())
+            with pytest.raises(WaitedTooLong):
+                command.wait(limit_s=0.5)
+            return command.wait()
+
+    assert await asyncio.to_thread(run) == ended
+
+
+async def test_the_example_in_the_documentation_runs(
+    serve: Serve,
+    controller: ScriptedController,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    example = re.search(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    assert example
+    controller.on(
+        node_pb2.ListNodesRequest,
+        node_pb2.ListNodesResponse(nodes=[node_pb2.Node(name="nodes/n1")]),
+    )
+    issued = command_pb2.Command(name="commands/c1", target_count=1)
+    controller.on(command_pb2.IssueCommandRequest, command_pb2.IssueCommandResponse(command=issued))
+    controller.on(command_pb2.WatchDeliveriesRequest, [step("n1", DONE)])
+    controller.on(command_pb2.GetCommandRequest, command_pb2.GetCommandResponse(command=issued))
+    file = tmp_path / "contexts.toml"
+    file.write_text(f'default = "lab"\n[contexts.lab]\nserver = "{await serve(controller)}"\n')
+    monkeypatch.setenv("SOUVERIX_CONTEXTS", str(file))
+    await asyncio.to_thread(exec, example[1], {})
+    assert "nodes/n1" in capsys.readouterr().out

@@ -1,0 +1,89 @@
+"""Contexts: which addresses and credentials are accepted, and what the file may say."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from souverix.client import BadInput, Context
+
+
+@pytest.mark.parametrize(
+    "text", ["", ",", "127.0.0.1", "127.0.0.1:", ":1", "127.0.0.1:0", "127.0.0.1:70000", "::1:x"]
+)
+def test_addresses_that_are_none_are_refused(text: str) -> None:
+    with pytest.raises(BadInput):
+        Context(server=text).addresses()
+
+
+@pytest.mark.parametrize(
+    "text", ["10.1.2.3:7400", "example.test:7400", "0.0.0.0:1", "[fe80::1]:1", "127.example.test:1"]
+)
+def test_other_hosts_need_tls(text: str) -> None:
+    with pytest.raises(BadInput, match="need TLS"):
+        Context(server=text).addresses()
+    assert Context(server=text, ca="roots.pem").addresses() == [text]
+
+
+def test_addresses_are_tried_once_each_in_order() -> None:
+    text = "127.0.0.1:1, [::1]:2,localhost:3,127.0.0.1:1"
+    assert Context(server=text).addresses() == ["127.0.0.1:1", "[::1]:2", "localhost:3"]
+
+
+@pytest.mark.parametrize(
+    "context",
+    [
+        Context(tls="d", ca="roots.pem"),
+        Context(token_file="token"),
+        Context(token_file="token", tls="d"),
+        Context(token="a.b.c"),
+        Context(server_name="region-a"),
+        Context(cert="c.pem", ca="roots.pem"),
+        Context(cert="c.pem", key="c.pem"),
+        Context(tls="/nowhere"),
+    ],
+    ids=repr,
+)
+def test_credentials_that_do_not_fit_together_are_refused(context: Context) -> None:
+    with pytest.raises(BadInput):
+        context.credentials()
+
+
+def test_a_token_is_read_for_each_call_and_must_be_secret(tmp_path: Path) -> None:
+    file = tmp_path / "token"
+    file.touch(0o600)
+    context = Context(token_file=str(file))
+    for token in ("a.b.c", "d.e.f"):
+        file.write_text(f"{token}\n")
+        assert dict(context.metadata())["authorization"] == f"Bearer {token}"
+    file.chmod(0o644)
+    with pytest.raises(BadInput, match="every user of this host"):
+        context.metadata()
+
+
+@pytest.fixture
+def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file with contexts."""
+    file = tmp_path / "contexts.toml"
+    monkeypatch.setenv("SOUVERIX_CONTEXTS", str(file))
+    return file
+
+
+def test_a_context_is_read_by_its_name_or_by_default(contexts: Path) -> None:
+    contexts.write_text(
+        'default = "lab"\n'
+        '[contexts.lab]\nserver = "127.0.0.1:1"\ntimeout_s = 5\n'
+        '[contexts.field]\nserver = "a1.example:1"\ntls = "/keys"\ncurrent = true\n'
+    )
+    assert Context.named() == Context(server="127.0.0.1:1", timeout_s=5)
+    assert Context.named("field") == Context(server="a1.example:1", tls="/keys", current=True)
+    with pytest.raises(BadInput, match="no entry 'attic'"):
+        Context.named("attic")
+
+
+@pytest.mark.parametrize("line", ["server = 7400", 'servers = "127.0.0.1:1"', "current = 1", "="])
+def test_what_is_no_context_is_refused(contexts: Path, line: str) -> None:
+    contexts.write_text(f'default = "lab"\n[contexts.lab]\n{line}\n')
+    with pytest.raises(BadInput, match=r"contexts\.toml"):
+        Context.named()

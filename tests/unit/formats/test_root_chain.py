@@ -1,0 +1,90 @@
+"""The ceremony and its files: a chain grows by the right keys only, and what is no chain is not read."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from controller.pki.signing import Ed25519Signer
+from controller.replica.genesis import make_genesis
+from federation.rules.root_succession import MAX_SUCCESSIONS, genesis_hash, roots_of, succeed
+from souverix.formats.bundle.root_chain import (
+    MAX_CHAIN_BYTES,
+    MAX_GENESIS_BYTES,
+    RootFileRefused,
+    lengthen,
+    read_chain,
+    read_genesis,
+)
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import signing_key_pb2
+
+FIRST, SECOND, THIRD = (Ed25519PrivateKey.generate() for _ in range(3))
+GENESIS = make_genesis(Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global")
+
+
+def raw(key: Ed25519PrivateKey) -> bytes:
+    return key.public_key().public_bytes_raw()
+
+
+def test_a_chain_grows_root_by_root_and_is_read_back() -> None:
+    once = lengthen([], GENESIS, FIRST, SECOND)
+    twice = lengthen(once.successions, GENESIS, SECOND, THIRD)
+    again = read_chain(twice.SerializeToString())
+    assert again == twice
+    assert roots_of(again.successions) == [raw(FIRST), raw(SECOND), raw(THIRD)]
+    assert again.successions[1].genesis_hash == genesis_hash(GENESIS)
+
+
+def test_the_longest_chain_fits_its_file() -> None:
+    keys = [FIRST, *(Ed25519PrivateKey.generate() for _ in range(MAX_SUCCESSIONS))]
+    before: list[signing_key_pb2.RootSuccession] = []
+    for old, new in itertools.pairwise(map(Ed25519Signer, keys[:-1])):
+        before.append(succeed(before, genesis_hash(GENESIS), old, new))
+    chain = lengthen(before, GENESIS, *keys[-2:])
+    assert len(chain.SerializeToString()) <= MAX_CHAIN_BYTES
+    with pytest.raises(RootFileRefused, match="ROOT_SUCCESSION_TOO_MANY"):
+        lengthen(chain.successions, GENESIS, keys[-1], Ed25519PrivateKey.generate())
+
+
+def test_only_the_root_at_the_end_names_the_next_one() -> None:
+    once = lengthen([], GENESIS, FIRST, SECOND)
+    with pytest.raises(RootFileRefused, match="the chain ends with root " + raw(SECOND).hex()):
+        lengthen(once.successions, GENESIS, FIRST, THIRD)
+    with pytest.raises(RootFileRefused, match="did not sign"):
+        lengthen([], GENESIS, SECOND, THIRD)
+    with pytest.raises(RootFileRefused, match="ROOT_RETURNS"):
+        lengthen(once.successions, GENESIS, SECOND, FIRST)
+
+
+def test_the_genesis_must_be_the_chains() -> None:
+    once = lengthen([], GENESIS, FIRST, SECOND)
+    another = make_genesis(
+        Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global"
+    )
+    with pytest.raises(RootFileRefused, match="the genesis is of another root or federation"):
+        lengthen(once.successions, another, SECOND, THIRD)
+
+
+@pytest.mark.parametrize(
+    "data", [b"", b"\xff", b"no chain", GENESIS.SerializeToString(), bytes(MAX_CHAIN_BYTES + 1)]
+)
+def test_what_is_no_chain_is_not_read(data: bytes) -> None:
+    with pytest.raises(RootFileRefused):
+        read_chain(data)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"\xff",
+        b"",
+        facts_pb2.Genesis(domain="global").SerializeToString(),
+        bytes(MAX_GENESIS_BYTES + 1),
+    ],
+)
+def test_what_is_no_genesis_is_not_read(data: bytes) -> None:
+    with pytest.raises(RootFileRefused):
+        read_genesis(data)

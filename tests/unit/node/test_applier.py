@@ -1,0 +1,152 @@
+"""The desired state of a node while the content of its version arrives."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from souverix.fleetsim.host import SyntheticHost
+from souverix.node.errors import UpdateFailed
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.configuration import ConfigurationStore
+from souverix.node.storage.identity import Identity
+from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, ComponentSettings
+from souverix.node.updates.records import Measured, Record, Target, Update, write_record
+from souverix.node.updates.states import State
+from souverix.node.work.applier import Applier
+from souverix.node.work.components import Components
+from souverix.node.work.reporter import Reporter
+from souverix.v1 import command_pb2, node_pb2
+from tests.unit.node.made_up import NODE, SetClock, database
+from tests.unit.node.scripted_controller import until
+
+SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")
+
+
+class Node:
+    """A node to which one of two contents never arrives."""
+
+    def __init__(self, path: Path) -> None:
+        store = database(path)
+        identity = Identity(store, NODE)
+        self.components = Components(path, {"gateway": ComponentSettings(updater="files")}, "")
+        self.backlog = Backlog(store, identity)
+        reporter = Reporter(
+            SyntheticHost(NODE, 1),
+            identity,
+            self.backlog,
+            ConfigurationStore(path / "config", store, NODE),
+            software_version="",
+            clock=SetClock().clock(),
+            chance=lambda: 0.5,
+            made=lambda: None,
+            components=self.components,
+            max_report_age_s=3600.0,
+        )
+        self.applier = Applier(reporter, self.components, self._fetch)
+        self.asked: list[str] = []
+
+    async def _fetch(self, digest: str, directory: Path) -> None:
+        self.asked.append(digest)
+        if digest == SLOW:
+            await asyncio.Event().wait()
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        stop = asyncio.Event()
+        work = asyncio.create_task(self.applier.run(stop))
+        try:
+            yield
+        finally:
+            stop.set()
+            await work
+
+
+def wanted(version: str, digest: str) -> command_pb2.ApplyConfig:
+    return command_pb2.ApplyConfig(target_version=version, payload_digest=digest)
+
+
+async def test_a_version_that_is_no_longer_desired_is_not_waited_for(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    async with node.running():
+        node.applier.receive(wanted("2", SLOW))
+        await until(lambda: node.asked == [SLOW])
+        node.applier.receive(wanted("3", QUICK))
+        await until(lambda: node.components.target("gateway").version == "3")
+        node.applier.receive(wanted("2", SLOW))
+        await until(lambda: node.asked == [SLOW, QUICK, SLOW])
+    assert node.components.target("gateway").version == "3", (
+        "the agent stops although content arrives"
+    )
+
+
+async def test_what_has_arrived_of_a_content_is_kept_for_the_next_attempt(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    payloads = node.components.payloads("gateway")
+    payloads.mkdir(parents=True)
+    part, old = (payloads / name for name in (f"{'a' * 64}.part", "c" * 64))
+    part.write_text("half")
+    old.write_text("of an earlier version")
+    async with node.running():
+        node.applier.receive(wanted("2", SLOW))
+        await until(lambda: node.asked == [SLOW])
+    assert part.exists()
+    assert not old.exists()
+
+
+@pytest.mark.parametrize(
+    "desired",
+    [
+        command_pb2.ApplyConfig(target_version="1", payload_digest="sha256:../../agent.db"),
+        command_pb2.ApplyConfig(target_version="1\0"),
+    ],
+)
+async def test_what_no_updater_can_get_is_refused(
+    tmp_path: Path, desired: command_pb2.ApplyConfig
+) -> None:
+    """Neither a relay nor a controller may name a file outside of the directory, because damaged files are deleted."""
+    node = Node(tmp_path)
+    async with node.running():
+        node.applier.receive(desired)
+        await until(lambda: bool(node.backlog.events_waiting()))
+    assert node.components.target("gateway").is_empty
+
+
+@pytest.mark.parametrize(
+    ("ended", "error"),
+    [
+        ((State.SUCCEEDED,), ""),
+        ((State.ROLLED_BACK,), "ROLLED_BACK: it did not come up"),
+        ((), "older than the agent"),
+    ],
+)
+async def test_a_restart_keeps_what_is_known_of_the_component(
+    tmp_path: Path, ended: tuple[State, ...], error: str
+) -> None:
+    node = Node(tmp_path)
+    directory = tmp_path / COMPONENTS_DIRECTORY / "gateway"
+    before = Target(version="1", command="earlier", policy="base")
+    node.components.want("gateway", before)
+    write_record(directory, Record(measured=Measured(version="1")))
+    restarting = asyncio.create_task(node.applier.restart("gateway", "c1"))
+    await until(lambda: node.components.target("gateway").is_restart)
+    target = node.components.target("gateway")
+    history = tuple(
+        Update(target=target, previous=before, state=state, reason="it did not come up")
+        for state in ended
+    )
+    record = Record(measured=Measured(version="1"), compared_with=target.key, history=history)
+    write_record(directory, record)
+    if error:
+        with pytest.raises(UpdateFailed, match=error):
+            await restarting
+    else:
+        await restarting
+    shown = node_pb2.ActualState()
+    node.components.describe(shown)
+    assert (shown.reported_version, shown.policy) == ("1", "base")
+    assert not shown.components[0].updates, "a restart is no update"

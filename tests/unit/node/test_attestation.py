@@ -1,0 +1,122 @@
+"""Measurements and who signs them: registers, files, the key in a file, and what the controller's side makes of it."""
+
+from __future__ import annotations
+
+import hashlib
+import stat
+from pathlib import Path
+
+import pytest
+
+from controller.fleet.attestation.statement import read_statement
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.errors import StateUnavailable
+from souverix.node.host.linux_host import PROGRAM_ROOT, LinuxHost
+from souverix.node.host.measurements import (
+    MAX_FILE_BYTES,
+    UNREADABLE,
+    Part,
+    Register,
+    file_part,
+    files_register,
+    program_register,
+    text_part,
+)
+from souverix.node.work.attestation import sign
+from souverix.trust.agent_proofs import Speaker
+from souverix.trust.keys import Ed25519Verifier
+
+SPEAKER = Speaker("zone-a1", "edge-7", "source", "run")
+
+
+def test_a_register_starts_from_zeros_and_each_part_extends_it() -> None:
+    assert Register("r", ()).value == bytes(32)
+    first, second = b"\x01" * 32, b"\x02" * 32
+    once = hashlib.sha256(bytes(32) + first).digest()
+    assert Register("r", (Part("a", first),)).value == once
+    twice = hashlib.sha256(once + second).digest()
+    assert Register("r", (Part("a", first), Part("b", second))).value == twice
+    assert Register("r", (Part("b", second), Part("a", first))).value != twice
+
+
+def test_a_file_is_measured_by_its_content(tmp_path: Path) -> None:
+    file = tmp_path / "sshd_config"
+    file.write_bytes(b"PermitRootLogin no\n")
+    before = files_register([str(file)])
+    assert before.parts[0] == Part(str(file), hashlib.sha256(file.read_bytes()).digest())
+    file.write_bytes(b"PermitRootLogin yes\n")
+    assert files_register([str(file)]).value != before.value
+    file.unlink()
+    assert files_register([str(file)]).parts[0].digest == UNREADABLE
+
+
+def test_a_file_that_is_too_large_counts_as_unreadable(tmp_path: Path) -> None:
+    file = tmp_path / "image"
+    with file.open("wb") as sparse:
+        sparse.truncate(MAX_FILE_BYTES + 1)
+    assert file_part(file, "image").digest == UNREADABLE
+
+
+def test_what_cannot_be_read_is_not_taken_for_something_empty() -> None:
+    assert text_part("cmdline", "").digest == UNREADABLE
+    assert text_part("cmdline", "quiet").digest == hashlib.sha256(b"quiet").digest()
+
+
+def test_the_programs_files_are_measured_by_name() -> None:
+    register = program_register(PROGRAM_ROOT)
+    names = [part.name for part in register.parts]
+    assert "souverix/node/host/measurements.py" in names
+    assert "souverix/agent/v1/nodelink_pb2.py" in names
+    digest = hashlib.sha256((PROGRAM_ROOT / "souverix/node/link/link.py").read_bytes()).digest()
+    assert Part("souverix/node/link/link.py", digest) in register.parts
+
+
+def test_a_host_measures_what_runs_on_it(tmp_path: Path) -> None:
+    for path, text in {
+        "proc/cmdline": "quiet\n",
+        "proc/sys/kernel/osrelease": "6.1.0\n",
+        "proc/sys/kernel/random/boot_id": "b-1\n",
+        "etc/os-release": "ID=debian\n",
+    }.items():
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(text)
+    before = {each.name: each.value for each in LinuxHost(tmp_path).registers()}
+    (tmp_path / "proc/cmdline").write_text("quiet init=/bin/sh\n")
+    after = {each.name: each.value for each in LinuxHost(tmp_path).registers()}
+    assert {name for name in before if before[name] != after[name]} == {"kernel.cmdline"}
+    assert {"agent.program", "agent.runtime", "boot.id", "firmware", "kernel", "os.release"} < set(
+        before
+    )
+
+
+def signed(key_file: Path) -> nodelink_pb2.AttestationStatement:
+    statement = nodelink_pb2.AttestationStatement(nonce=b"\x01" * 32)
+    statement.time.seconds, statement.time.nanos = 1_800_000_000, 5
+    for register in (Register("a", ()), Register("b", (Part("x", b"\x01" * 32),))):
+        added = statement.registers.add(name=register.name, value=register.value)
+        for part in register.parts:
+            added.events.add(name=part.name, digest=part.digest)
+    sign(key_file, SPEAKER, statement)
+    return statement
+
+
+def test_the_controllers_side_reads_what_the_agents_side_signs(tmp_path: Path) -> None:
+    said = read_statement(signed(tmp_path / "key"), SPEAKER, Ed25519Verifier())
+    assert list(said.registers) == ["a", "b"]
+    assert said.parts_of("b") == [("x", "sha256:" + "01" * 32)]
+
+
+def test_the_key_is_made_once_and_is_its_owners_alone(tmp_path: Path) -> None:
+    file = tmp_path / "state" / "attestation.key"
+    first, second = signed(file), signed(file)
+    assert first.public_key == second.public_key
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    file.unlink()
+    assert signed(file).public_key != first.public_key
+
+
+def test_a_key_that_cannot_be_used_is_told(tmp_path: Path) -> None:
+    file = tmp_path / "attestation.key"
+    file.write_bytes(b"short")
+    with pytest.raises(StateUnavailable, match="attestation key"):
+        signed(file)

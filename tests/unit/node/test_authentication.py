@@ -1,0 +1,204 @@
+"""A node takes only the frames that its controller has sealed for this stream, in their order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from controller.nodelink.handshake import ConnectionRejected
+from controller.nodelink.session.sealing import Sealer
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.errors import NotAuthentic
+from souverix.node.link.authentication import Authenticator
+from souverix.trust.files import Credentials
+from souverix.trust.identity import Kind
+from tests.certificates import CertificateTree, authority_below
+from tests.unit.node.made_up import NODE, command
+from tests.unit.node.scripted_controller import fence
+
+Response = nodelink_pb2.ConnectResponse
+
+ZONE = "edge-zone-a1"
+CONTROLLER = f"{ZONE}-control"
+FENCE = fence(controller=CONTROLLER)
+CHALLENGE = Response(fence=FENCE, challenge={"nonce": bytes(32)})
+
+
+class Stream:
+    """Both ends of a stream whose hello was sent."""
+
+    def __init__(self, tree: CertificateTree, signer: Credentials | None = None) -> None:
+        self.signer = signer or tree.controller(ZONE).read()
+        self.node = Authenticator(tree.leaf(ZONE, Kind.NODE, NODE).read())
+        self.hello = nodelink_pb2.AgentHello(node=NODE, spec={"labels": {"a": "1", "b": "2"}})
+        self.node.complete(self.hello)
+        self.controller = Sealer(self.signer, self.hello, CHALLENGE)
+
+    def begun(self) -> Stream:
+        assert self.node.opened(self.controller.challenge).challenge.nonce == bytes(32)
+        return self
+
+    def command(self, command_id: str) -> Response:
+        return self.controller.seal(Response(fence=FENCE, command=command(command_id)))
+
+
+def test_what_the_controller_sends_arrives(certificate_tree: CertificateTree) -> None:
+    stream = Stream(certificate_tree).begun()
+    for frame in (
+        Response(fence=FENCE, welcome={"domain": ZONE}),
+        Response(heartbeat_ack={"ping_ms": 1}),
+        Response(heartbeat_ack={"ping_ms": 2, "nonce": b"n"}),
+        Response(fence=FENCE, command=command("c")),
+    ):
+        assert stream.node.opened(stream.controller.seal(frame)) == frame
+
+
+def test_the_answer_to_a_plain_heartbeat_costs_no_seal(certificate_tree: CertificateTree) -> None:
+    answer = Response(heartbeat_ack={"ping_ms": 1})
+    assert Stream(certificate_tree).controller.seal(answer) is answer
+
+
+def test_a_controller_under_the_successor_of_the_authority_is_believed(
+    certificate_tree: CertificateTree,
+) -> None:
+    tree = certificate_tree
+    successor = authority_below(tree.authorities["region-a"], ZONE, tree.made_at)
+    Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=successor).read()).begun()
+
+
+def test_a_node_whose_clock_is_behind_believes_a_renewed_certificate(
+    certificate_tree: CertificateTree,
+) -> None:
+    """Behind a relay with an older certificate, TLS accepts this clock."""
+    tree, renewed_at = certificate_tree, certificate_tree.made_at + timedelta(days=1)
+    Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, at=renewed_at).read()).begun()
+
+
+def relay(tree: CertificateTree) -> Credentials:
+    return tree.leaf(ZONE, Kind.RELAY, CONTROLLER).read()
+
+
+def relay_with_the_controllers_chain(tree: CertificateTree) -> Credentials:
+    return replace(tree.controller(ZONE).read(), key=relay(tree).key)
+
+
+def sibling(tree: CertificateTree) -> Credentials:
+    return tree.leaf("edge-zone-a2", Kind.CONTROLLER, CONTROLLER).read()
+
+
+def namesake_below_a_sibling(tree: CertificateTree) -> Credentials:
+    namesake = authority_below(tree.authorities["edge-zone-a2"], ZONE, tree.made_at)
+    return tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=namesake).read()
+
+
+def expired(tree: CertificateTree) -> Credentials:
+    made_at, life = tree.made_at - timedelta(minutes=2), timedelta(minutes=1)
+    return tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, at=made_at, life=life).read()
+
+
+def another_controller(tree: CertificateTree) -> Credentials:
+    return tree.leaf(ZONE, Kind.CONTROLLER, "another").read()
+
+
+@pytest.mark.parametrize(
+    ("signer", "problem"),
+    [
+        (relay, "is of relay:"),
+        (relay_with_the_controllers_chain, "not signed by"),
+        (sibling, "not of the controller of global > region-a > edge-zone-a1"),
+        (namesake_below_a_sibling, "edge-zone-a2 > edge-zone-a1, not of"),
+        (expired, "was valid until"),
+        (another_controller, "fence of another controller"),
+    ],
+)
+def test_nobody_else_can_sign_the_challenge(
+    certificate_tree: CertificateTree,
+    signer: Callable[[CertificateTree], Credentials],
+    problem: str,
+) -> None:
+    with pytest.raises(NotAuthentic, match=problem):
+        Stream(certificate_tree, signer(certificate_tree)).begun()
+
+
+def test_a_controller_under_another_root_is_refused(
+    certificate_tree: CertificateTree, tmp_path: Path
+) -> None:
+    with pytest.raises(NotAuthentic, match="neither a trusted root"):
+        Stream(certificate_tree, CertificateTree(tmp_path).controller(ZONE).read()).begun()
+
+
+def test_a_challenge_is_valid_for_one_unchanged_hello(certificate_tree: CertificateTree) -> None:
+    stream, other = Stream(certificate_tree), Stream(certificate_tree)
+    stream.hello.spec.labels["a"] = "changed"
+    for challenge in (other.controller, Sealer(stream.signer, stream.hello, CHALLENGE)):
+        with pytest.raises(NotAuthentic, match="another hello"):
+            stream.node.opened(challenge.challenge)
+
+
+@pytest.mark.parametrize("key", [b"short", bytes(32)])
+def test_a_hello_with_an_unusable_key_is_rejected(
+    certificate_tree: CertificateTree, key: bytes
+) -> None:
+    hello = nodelink_pb2.AgentHello(exchange_key=key)
+    with pytest.raises(ConnectionRejected, match="no X25519 key"):
+        Sealer(certificate_tree.controller(ZONE).read(), hello, CHALLENGE)
+
+
+def changed(stream: Stream, other: Stream) -> Response:
+    frame = stream.command("aaaa")
+    frame.sealed.frame = frame.sealed.frame.replace(b"aaaa", b"bbbb")
+    return frame
+
+
+def repeated(stream: Stream, other: Stream) -> Response:
+    frame = stream.command("c")
+    stream.node.opened(frame)
+    return frame
+
+
+def overtaking(stream: Stream, other: Stream) -> Response:
+    stream.command("first")
+    return stream.command("second")
+
+
+def of_another_stream(stream: Stream, other: Stream) -> Response:
+    return other.command("c")
+
+
+def second_challenge(stream: Stream, other: Stream) -> Response:
+    return Sealer(stream.signer, stream.hello, CHALLENGE).challenge
+
+
+@pytest.mark.parametrize(
+    "forge", [changed, repeated, overtaking, of_another_stream, second_challenge]
+)
+def test_a_sealed_frame_is_valid_only_unchanged_and_at_its_place(
+    certificate_tree: CertificateTree, forge: Callable[[Stream, Stream], Response]
+) -> None:
+    stream = Stream(certificate_tree).begun()
+    frame = forge(stream, Stream(certificate_tree))
+    with pytest.raises(NotAuthentic, match="not the next"):
+        stream.node.opened(frame)
+
+
+@pytest.mark.parametrize("is_begun", [False, True])
+def test_without_a_seal_no_frame_carries_a_fence_a_nonce_or_an_order(
+    certificate_tree: CertificateTree, is_begun: bool
+) -> None:
+    stream = Stream(certificate_tree).begun() if is_begun else Stream(certificate_tree)
+    taken = []
+    for kind in Response.DESCRIPTOR.oneofs_by_name["kind"].fields:
+        content = {"ping_ms": 7, "nonce": b"n"} if kind.name == "heartbeat_ack" else {}
+        try:
+            taken.append(stream.node.opened(Response(fence=FENCE, **{kind.name: content})))
+        except NotAuthentic:
+            continue
+    assert taken == [
+        Response(heartbeat_ack={"ping_ms": 7}),
+        Response(goodbye={}),
+        Response(custody_offer={}),
+    ]

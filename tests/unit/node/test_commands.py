@@ -1,0 +1,364 @@
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import tarfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.fleetsim.host import SyntheticHost
+from souverix.node.errors import CommandRefused
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.configuration import MAX_DOCUMENT_BYTES, ConfigurationStore
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.ledger import MAX_OPEN, Ledger
+from souverix.node.work import commands as commands_module
+from souverix.node.work.actions import MAX_PING_BYTES, Workers
+from souverix.node.work.applier import Applier
+from souverix.node.work.collected_logs import MAX_LOG_BYTES, CollectedLogs
+from souverix.node.work.commands import Commands
+from souverix.node.work.components import Components
+from souverix.node.work.decommissioning import DecommissioningSettings, OwnersPrograms
+from souverix.node.work.payloads import fetch
+from souverix.node.work.reporter import Reporter
+from souverix.node.work.scripts import MAX_OUTPUT_BYTES, Scripts
+from souverix.payloads.download import download
+from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2
+from tests.unit.node.made_up import NODE, NOW_US, SetClock, command, database
+from tests.unit.node.scripted_controller import until
+
+REJECTED = command_pb2.DELIVERY_STATE_REJECTED
+
+
+class Desk:
+    """Commands with all they need, and the ids of those that finished."""
+
+    def __init__(self, path: Path) -> None:
+        store = database(path)
+        identity = Identity(store, NODE)
+        clock = SetClock().clock()
+        configuration = ConfigurationStore(path / "config", store, NODE)
+        components = Components(path, {}, "")
+        self.backlog = Backlog(store, identity)
+        self.log = path / "gateway.log"
+        logs = CollectedLogs([str(self.log)], path)
+        self.script = path / "script"
+        scripts = Scripts({"clean": str(self.script)}, path)
+        reporter = Reporter(
+            SyntheticHost(NODE, 1),
+            identity,
+            self.backlog,
+            configuration,
+            software_version="",
+            clock=clock,
+            chance=lambda: 0.5,
+            made=lambda: None,
+            components=components,
+            max_report_age_s=3600.0,
+            collected_logs=logs.kept,
+        )
+        applier = Applier(
+            reporter, components, partial(fetch, source=partial(download, (), lambda: None))
+        )
+        self.finished: list[str] = []
+        self.ledger = Ledger(store, NODE)
+        programs = OwnersPrograms(DecommissioningSettings(), path, NODE)
+        self.restarts = 0
+        workers = Workers(applier, programs, scripts, logs, self.restart)
+        self.commands = Commands(self.ledger, workers, self.finished.append)
+
+    def restart(self) -> None:
+        self.restarts += 1
+
+    def reported(self) -> node_pb2.ActualState:
+        """The newest report of the actual state."""
+        reports = [self.backlog.next_after(number) for number in range(self.backlog.waiting)]
+        states = [each.actual_state for each in reports if each and each.HasField("actual_state")]
+        return states[-1]
+
+    @asynccontextmanager
+    async def working(self) -> AsyncIterator[None]:
+        stop = asyncio.Event()
+        work = asyncio.create_task(self.commands.run(stop))
+        try:
+            yield
+        finally:
+            stop.set()
+            await work
+
+    async def result_of(self, frame: nodelink_pb2.CommandFrame) -> nodelink_pb2.CommandResult:
+        async with self.working():
+            self.commands.receive(frame)
+            await until(lambda: frame.command_id in self.finished)
+        result = self.ledger.result(frame.command_id)
+        assert result is not None
+        return result
+
+
+@pytest.fixture
+def desk(tmp_path: Path) -> Desk:
+    return Desk(tmp_path)
+
+
+def apply(document: dict[str, Any] | None, name: str = "") -> nodelink_pb2.CommandFrame:
+    action = command_pb2.ApplyConfig(config_name=name)
+    if document is not None:
+        action.document.update(document)
+        action.document.SetInParent()
+    return command("c", apply_config=action)
+
+
+def nested(depth: int) -> dict[str, Any]:
+    document: dict[str, Any] = {}
+    for _ in range(depth - 1):
+        document = {"in": document}
+    return document
+
+
+async def test_a_command_is_carried_out_by_a_node_whose_clock_is_a_year_ahead(desk: Desk) -> None:
+    a_year_ago_us = NOW_US - 365 * 86_400_000_000
+    in_time = command("c", expire_us=a_year_ago_us)
+    assert (await desk.result_of(in_time)).state == command_pb2.DELIVERY_STATE_SUCCEEDED
+    late = command("late", expire_us=a_year_ago_us, left_us=-1)
+    assert (await desk.result_of(late)).state == command_pb2.DELIVERY_STATE_EXPIRED
+
+
+@pytest.mark.parametrize(
+    ("frame", "error"),
+    [
+        (apply(None), "needs a document"),
+        (apply({}, name="../passwd"), "config_name '../passwd' is not usable"),
+        (apply({}, name=".hidden"), "is not usable"),
+        (apply({"a": float("nan")}), "nan is not representable"),
+        (apply({"a": "x" * MAX_DOCUMENT_BYTES}), "split it"),
+        (apply(nested(17)), "nests deeper"),
+        (command("c", ping=command_pb2.Ping(payload="x" * (MAX_PING_BYTES + 1))), "1024 bytes"),
+        (
+            command("c", apply_config=command_pb2.ApplyConfig(policy="x" * 129)),
+            "at most 128 bytes",
+        ),
+        (command("c", expire_us=0, left_us=0), "needs a send_time"),
+    ],
+    ids=[
+        "no-document",
+        "path",
+        "hidden",
+        "nan",
+        "large",
+        "deep",
+        "long-ping",
+        "long-policy",
+        "no-expiry",
+    ],
+)
+async def test_what_a_node_will_not_do_is_rejected_with_the_cause(
+    desk: Desk, tmp_path: Path, frame: nodelink_pb2.CommandFrame, error: str
+) -> None:
+    result = await desk.result_of(frame)
+    assert result.state == REJECTED
+    assert error in result.error_message
+    assert not (tmp_path / "config").exists()
+
+
+async def test_the_deepest_allowed_document_is_kept(desk: Desk) -> None:
+    result = await desk.result_of(apply(nested(16)))
+    assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
+
+
+async def test_the_policy_a_document_comes_from_is_in_force_until_another_document_comes(
+    desk: Desk,
+) -> None:
+    frame = apply({"a": 1})
+    frame.action.apply_config.policy = "base"
+    frame.action.apply_config.policy_version = "v2.1"
+    result = await desk.result_of(frame)
+    assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
+    assert (result.output["policy"], result.output["policy_version"]) == ("base", "v2.1")
+    assert desk.reported().policy == "base"
+    assert desk.reported().policy_version == "v2.1"
+
+    only = command("p", apply_config=command_pb2.ApplyConfig(policy="night"))
+    await desk.result_of(only)
+    assert (desk.reported().policy, desk.reported().policy_version) == ("night", "")
+    assert desk.reported().configuration["a"] == 1
+    assert desk.reported().HasField("last_applied_time")
+
+    await desk.result_of(command("d", apply_config=apply({"a": 2}).action.apply_config))
+    assert desk.reported().policy == ""
+
+
+async def test_a_node_that_nothing_governs_says_so(desk: Desk) -> None:
+    action = command_pb2.ApplyDesiredState()
+    result = await desk.result_of(command("c", apply_desired_state=action))
+    assert result.state == REJECTED
+    assert "nothing is declared for this node" in result.error_message
+
+
+async def test_a_disk_that_refuses_fails_the_command(desk: Desk, tmp_path: Path) -> None:
+    (tmp_path / "config").write_text("in the way")
+    result = await desk.result_of(apply({"a": 1}))
+    assert result.state == command_pb2.DELIVERY_STATE_FAILED
+    assert "cannot be written" in result.error_message
+
+
+def test_a_cancel_stops_what_waits_and_nothing_else(desk: Desk) -> None:
+    for name in ("waits", "runs"):
+        desk.commands.receive(command(name))
+    desk.ledger.begin("runs")
+    for name in ("waits", "runs", "unknown"):
+        desk.commands.cancel(name)
+    assert desk.finished == ["waits"]
+    result = desk.ledger.result("waits")
+    assert result is not None
+    assert result.state == command_pb2.DELIVERY_STATE_CANCELLED
+    assert desk.ledger.result("runs") is None
+
+
+def test_a_repeat_of_what_still_waits_changes_nothing(desk: Desk) -> None:
+    desk.commands.receive(command("c"))
+    desk.commands.receive(command("c"))
+    assert desk.ledger.open_commands() == 1
+    assert desk.finished == []
+
+
+def test_too_many_at_a_time_are_rejected(desk: Desk) -> None:
+    for number in range(MAX_OPEN + 1):
+        desk.commands.receive(command(f"c{number}"))
+    assert desk.finished == [f"c{MAX_OPEN}"]
+    result = desk.ledger.result(f"c{MAX_OPEN}")
+    assert result is not None
+    assert result.state == REJECTED
+
+
+def test_a_command_without_usable_id_is_passed_over(desk: Desk) -> None:
+    desk.commands.receive(command(""))
+    desk.commands.receive(command("x" * (commands_module.MAX_COMMAND_ID_BYTES + 1)))
+    assert desk.ledger.open_commands() == 0
+
+
+async def test_a_version_needs_a_component(desk: Desk) -> None:
+    wanted = command_pb2.ApplyConfig(target_version="2.0")
+    result = await desk.result_of(command("c", apply_config=wanted))
+    assert result.state == command_pb2.DELIVERY_STATE_FAILED
+    assert result.error_message == "this node has no component whose version could change"
+
+
+async def test_a_step_that_takes_long_keeps_no_other_command_waiting(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end = asyncio.Event()
+
+    async def take_long(step: lifecycle_pb2.DecommissionStep) -> dict[str, Any]:
+        await end.wait()
+        return {"program": "drain"}
+
+    monkeypatch.setattr(desk.commands.workers.programs, "complete", take_long)
+    async with desk.working():
+        desk.commands.receive(command("long", complete_step=command_pb2.CompleteStep()))
+        desk.commands.receive(command("ping"))
+        await until(lambda: desk.finished == ["ping"])
+        end.set()
+        await until(lambda: desk.finished == ["ping", "long"])
+
+
+async def test_nobody_can_have_a_node_wiped_by_command(desk: Desk) -> None:
+    step = lifecycle_pb2.DECOMMISSION_STEP_WIPED
+    result = await desk.result_of(command("c", complete_step=command_pb2.CompleteStep(step=step)))
+    assert result.state == REJECTED
+    assert "does not wipe itself by command" in result.error_message
+
+
+async def test_a_step_without_a_program_is_rejected(desk: Desk) -> None:
+    result = await desk.result_of(command("c", complete_step=command_pb2.CompleteStep(step=1)))  # type: ignore[arg-type]
+    assert result.state == REJECTED
+    assert "do it by hand" in result.error_message
+
+
+@pytest.mark.usefixtures("outside")
+async def test_an_allowed_script_runs_once_and_its_output_is_the_answer(desk: Desk) -> None:
+    desk.script.write_text('#!/bin/sh\necho run >>runs\nseq 9999\necho "cleaned by $1"\n')
+    desk.script.chmod(0o700)
+    frame = command("c", run_script=command_pb2.RunScript(script="clean"))
+    result = await desk.result_of(frame)
+    assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
+    output = str(result.output["output"])
+    assert output.endswith("9999\ncleaned by clean")
+    assert len(output) <= MAX_OUTPUT_BYTES
+    assert await desk.result_of(frame) == result
+    assert (desk.script.parent / "scripts" / "runs").read_text() == "run\n"
+
+
+@pytest.mark.usefixtures("outside")
+async def test_a_failed_script_says_why(desk: Desk) -> None:
+    desk.script.write_text("#!/bin/sh\necho the disk is gone\nexit 3\n")
+    desk.script.chmod(0o700)
+    result = await desk.result_of(command("c", run_script=command_pb2.RunScript(script="clean")))
+    assert result.state == command_pb2.DELIVERY_STATE_FAILED
+    assert result.error_message == "clean failed: the disk is gone"
+
+
+async def test_a_script_that_the_owner_has_not_allowed_is_rejected(desk: Desk) -> None:
+    script = command_pb2.RunScript(script="/bin/rm")
+    result = await desk.result_of(command("c", run_script=script))
+    assert result.state == REJECTED
+    assert "has not allowed a script '/bin/rm'; allowed are: clean" in result.error_message
+
+
+async def test_the_end_of_the_logs_becomes_a_blob_of_the_inventory(desk: Desk) -> None:
+    desk.log.write_bytes(b"old" + b"x" * MAX_LOG_BYTES)
+    result = await desk.result_of(command("c", collect_logs=command_pb2.CollectLogs()))
+    assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
+    report = desk.backlog.next_after(0)
+    assert report is not None
+    [blob] = [each for each in report.inventory.blobs if each.name == "logs"]
+    assert (blob.digest, blob.size_bytes) == (result.output["digest"], result.output["size_bytes"])
+    archive = b"".join(desk.backlog.chunk(chunk.digest) or b"" for chunk in blob.chunks or [blob])
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        [entry] = tar.getmembers()
+        assert entry.name == str(desk.log).lstrip("/")
+        assert entry.size == MAX_LOG_BYTES
+
+
+@pytest.mark.usefixtures("outside")
+def test_logs_come_from_the_journal_too_and_say_why_they_are_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    journalctl = tmp_path / "journalctl"
+    journalctl.write_text('#!/bin/sh\necho "journal of $2"\n')
+    journalctl.chmod(0o700)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    logs = CollectedLogs(["gateway.service", "/nowhere/log"], tmp_path)
+    archive = b"".join(logs.collect().chunks.values())
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        found = {entry.name: tar.extractfile(entry) for entry in tar}
+        assert {name: file.read() for name, file in found.items() if file} == {
+            "gateway.service": b"journal of gateway.service\n",
+            "nowhere/log": b"/nowhere/log cannot be read: No such file or directory\n",
+        }
+
+
+async def test_a_node_without_named_logs_rejects_their_collection(tmp_path: Path) -> None:
+    with pytest.raises(CommandRefused, match="named no `logs`"):
+        CollectedLogs([], tmp_path).collect()
+
+
+async def test_a_restart_has_its_result_and_is_not_repeated(desk: Desk) -> None:
+    frame = command("c", restart=command_pb2.Restart())
+    result = await desk.result_of(frame)
+    assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED
+    desk.commands.recover()
+    assert await desk.result_of(frame) == result
+    assert desk.restarts == 1
+
+
+async def test_only_components_of_the_node_restart(desk: Desk) -> None:
+    result = await desk.result_of(command("c", restart=command_pb2.Restart(component="modem")))
+    assert result.state == REJECTED
+    assert result.error_message == "this node has no component 'modem'; it has: none"

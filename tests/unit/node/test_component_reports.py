@@ -1,0 +1,212 @@
+"""What a node reports of its components, from the records of the updating process."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from souverix.node.errors import StateUnavailable, UpdateFailed
+from souverix.node.updates.declaration import ComponentSettings
+from souverix.node.updates.records import Measured, Record, Target, Update, write_record
+from souverix.node.work.components import STEADY_S, Components, SteadyValues
+from souverix.v1 import node_pb2
+
+OK, DEGRADED = node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_DEGRADED
+FAILED, UNKNOWN = node_pb2.RUNTIME_HEALTH_FAILED, node_pb2.RUNTIME_HEALTH_UNKNOWN
+UNSPECIFIED = node_pb2.RUNTIME_HEALTH_UNSPECIFIED
+
+
+def components(path: Path, **measured: Measured) -> Components:
+    """Components with these measurements. The updating process runs: its lock is held by the caller."""
+    for name, each in measured.items():
+        directory = path / "components" / name
+        directory.mkdir(parents=True)
+        write_record(directory, Record(measured=each))
+    declared = {name: ComponentSettings(updater="files") for name in measured}
+    return Components(path, declared, "gateway")
+
+
+@pytest.fixture
+def _updated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Components, "_is_updated", lambda self: True)
+
+
+def described(known: Components, host: node_pb2.RuntimeHealth) -> node_pb2.ActualState:
+    state = node_pb2.ActualState(reported_version="by hand")
+    state.runtime.health = host
+    known.describe(state)
+    return state
+
+
+@pytest.mark.usefixtures("_updated")
+@pytest.mark.parametrize(
+    ("host", "gateway", "expected"),
+    [
+        (UNSPECIFIED, "ok", OK),
+        (OK, "degraded", DEGRADED),
+        (DEGRADED, "failed", FAILED),
+        (DEGRADED, "ok", DEGRADED),
+        (UNSPECIFIED, "", UNSPECIFIED),
+    ],
+)
+def test_a_node_is_as_healthy_as_the_worst_of_host_and_components(
+    tmp_path: Path,
+    host: node_pb2.RuntimeHealth,
+    gateway: str,
+    expected: node_pb2.RuntimeHealth,
+) -> None:
+    known = components(tmp_path, gateway=Measured(version="1", health=gateway))
+    state = described(known, host)
+    assert (state.runtime.health, state.reported_version) == (expected, "1")
+
+
+@pytest.mark.usefixtures("_updated")
+def test_the_version_of_the_node_is_that_of_its_main_component(tmp_path: Path) -> None:
+    known = components(
+        tmp_path, gateway=Measured(version="1", config="{}"), firmware=Measured(version="7")
+    )
+    known.want("gateway", Target(version="1", policy="p1", policy_version="3"))
+    state = described(known, OK)
+    assert (state.reported_version, state.policy, state.policy_version) == ("1", "p1", "3")
+    assert [(each.name, each.version) for each in state.components] == [
+        ("firmware", "7"),
+        ("gateway", "1"),
+    ]
+
+
+def test_without_the_updating_process_the_health_is_not_known(tmp_path: Path) -> None:
+    state = described(components(tmp_path, gateway=Measured(version="1", health="ok")), OK)
+    assert (state.runtime.health, state.runtime.health_reason) == (
+        UNKNOWN,
+        "gateway: no process updates the components",
+    )
+
+
+def test_what_holds_after_a_command_is_known_also_after_a_restart(tmp_path: Path) -> None:
+    known = components(tmp_path, gateway=Measured(version="1"))
+    standing = Target(version="1", policy="p1")
+    known.want("gateway", standing)
+    assert known.standing_target("gateway") == standing
+    known.want("gateway", Target(version="2", command="c1", standing=standing))
+    assert known.standing_target("gateway") == standing
+    known.want("gateway", Target(version="2", command="c2"))
+    assert known.standing_target("gateway") is None
+
+
+def test_content_is_needed_only_for_another_version(tmp_path: Path) -> None:
+    known = components(tmp_path, gateway=Measured(version="1"))
+    digest = "a" * 64
+    assert not known.lacks_content("gateway", Target(version="1", payload=f"sha256:{digest}"))
+    wanted = Target(version="2", payload=f"sha256:{digest}")
+    assert known.lacks_content("gateway", wanted)
+    known.payloads("gateway").mkdir()
+    (known.payloads("gateway") / digest).write_text("two")
+    assert not known.lacks_content("gateway", wanted)
+    (known.payloads("gateway") / digest).unlink()
+    (tmp_path / "components/gateway/record.json").write_text("{")
+    assert known.lacks_content("gateway", wanted), "it is not known what is there"
+
+
+async def test_an_attestation_waits_for_the_first_inspection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the node would say that it has no configuration."""
+    monkeypatch.setattr("souverix.node.work.components.LOOK_S", 0.01)
+    known = components(tmp_path, gateway=Measured(version="1", config="{}"))
+    directory = tmp_path / "components/gateway"
+    write_record(directory, Record())
+    waiting = asyncio.create_task(known.configuration())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    write_record(directory, Record(measured=Measured(config="{}")))
+    assert await waiting == "{}"
+
+    monkeypatch.setattr("souverix.node.work.components.INSPECTION_WAIT_S", 0)
+    write_record(directory, Record(problem="no such tool"))
+    with pytest.raises(StateUnavailable, match="component gateway: no such tool"):
+        await known.configuration()
+
+
+def test_values_that_always_change_are_not_reported_at_each_change() -> None:
+    end, calls = ("gateway", "certificate_end"), ("gateway", "calls")
+    values = SteadyValues({end: "2027-03-01", calls: "0"})
+    assert values.have_changed({end: "2027-03-01", calls: "1"}, 30), "it may be the only change"
+    for count in range(2, 50):
+        assert not values.have_changed({end: "2027-03-01", calls: str(count)}, 30.0 * count)
+    assert values.have_changed({end: "2028-03-01", calls: "50"}, 1500)
+    assert not values.have_changed({end: "2028-03-01", calls: "50"}, 1500 + STEADY_S)
+    assert values.have_changed({end: "2028-03-01", calls: "51"}, 1500 + STEADY_S)
+
+
+@pytest.mark.usefixtures("_updated")
+async def test_a_changed_value_is_reported_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("souverix.node.work.components.LOOK_S", 0.01)
+    known = components(tmp_path, gateway=Measured(values={"certificate_end": "2027-03-01"}))
+    stop = asyncio.Event()
+    async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        tasks.create_task(known.run(stop, stop.set, lambda name, update: None))
+        await asyncio.sleep(0)  # It has read the first values.
+        renewed = Measured(values={"certificate_end": "2028-03-01"})
+        write_record(tmp_path / "components/gateway", Record(measured=renewed))
+    assert stop.is_set()
+
+
+@pytest.mark.usefixtures("_updated")
+async def test_updates_that_ended_without_the_agent_are_told_once(tmp_path: Path) -> None:
+    known = components(tmp_path, gateway=Measured(version="1"))
+    told: list[str] = []
+
+    async def start_after(*versions: str) -> None:
+        history = tuple(
+            Update(target=Target(version=version), previous=Target(), start_us=int(version))
+            for version in versions
+        )
+        write_record(tmp_path / "components/gateway", Record(history=history))
+        stop = asyncio.Event()
+        stop.set()
+        await known.run(stop, lambda: None, lambda name, update: told.append(update.target.version))
+
+    await start_after("2", "1")
+    await start_after("2", "1")
+    await start_after("4", "3", "2", "1")
+    assert told == ["1", "2", "3", "4"]
+
+
+async def test_a_command_fails_if_nothing_updates_the_component(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("souverix.node.work.components.LOOK_S", 0.01)
+    monkeypatch.setattr("souverix.node.work.components.MAX_ABSENCE_S", 0)
+    known = components(tmp_path, gateway=Measured(version="1"))
+    standing = Target(version="1")
+    with pytest.raises(UpdateFailed, match="no process updates the components"):
+        await known.bring("gateway", Target(version="2", command="c1", standing=standing))
+    assert known.target("gateway") == standing, "it is not tried later either"
+
+
+@pytest.mark.usefixtures("_updated")
+def test_an_update_whose_content_is_not_here_yet_is_reported(tmp_path: Path) -> None:
+    known = components(tmp_path, gateway=Measured(version="1"))
+    target = Target(version="2", payload="sha256:2")
+    known.fetching["gateway"] = Update(
+        target=target, previous=Target(), reason="the link is closed"
+    )
+    [update] = described(known, OK).components[0].updates
+    told = (update.version, update.state, update.reason)
+    assert told == ("2", node_pb2.UPDATE_STATE_STAGING, "the link is closed")
+
+
+def test_what_has_arrived_of_the_next_version_is_not_deleted(tmp_path: Path) -> None:
+    known = components(tmp_path, gateway=Measured(version="1"))
+    payloads = known.payloads("gateway")
+    payloads.mkdir()
+    one, two, three = (digit * 64 for digit in "123")
+    for name in (one, f"{two}.part", f"{three}.part"):
+        (payloads / name).touch()
+    known.want("gateway", Target(version="1", payload=f"sha256:{one}"))
+    known.remove_old_payloads("gateway", Target(version="3", payload=f"sha256:{three}"))
+    assert {file.name for file in payloads.iterdir()} == {one, f"{three}.part"}

@@ -1,0 +1,21 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+from souverix.node.host.erasing import erase
+
+
+def test_what_is_erased_is_overwritten_first_and_links_are_not_followed(tmp_path: Path) -> None:
+    directory, elsewhere = tmp_path / "directory", tmp_path / "elsewhere"
+    for path in (directory, elsewhere):
+        path.mkdir()
+        (path / "key").write_text("secret")
+    (tmp_path / "same").hardlink_to(directory / "key")
+    (directory / "link").symlink_to(elsewhere / "key")
+    (tmp_path / "link").symlink_to(elsewhere)
+
+    for path in (directory, tmp_path / "link", tmp_path / "missing"):
+        erase(path)
+    assert {path.name for path in tmp_path.iterdir()} == {"elsewhere", "same"}
+    assert (tmp_path / "same").read_bytes() == bytes(len("secret"))
+    assert (elsewhere / "key").read_text() == "secret"

@@ -1,0 +1,24 @@
+"""What a program prints and returns when it fails."""
+
+from __future__ import annotations
+
+import pytest
+
+from souverix.node.errors import DiskRefuses, SettingsInvalid, with_exit_code
+from souverix.trust.errors import FilesUnusable
+
+
+@pytest.mark.parametrize(
+    ("failure", "code"),
+    [(SettingsInvalid("why"), 2), (FilesUnusable("why"), 2), (DiskRefuses("why"), 1)],
+)
+def test_a_failure_is_one_line_with_its_cause_however_deep_in_tasks(
+    failure: Exception, code: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def fail() -> None:
+        raise ExceptionGroup("tasks", [ExceptionGroup("tasks of one", [failure])])
+
+    with pytest.raises(SystemExit) as ended:
+        with_exit_code(fail)
+    assert ended.value.code == code
+    assert capsys.readouterr().err == "souverix-node: why\n"

@@ -1,0 +1,125 @@
+"""What an installer must name before anything is dialled, and what stays on the disk of a machine that waits."""
+
+from __future__ import annotations
+
+import stat
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+
+from souverix.agent.v1 import join_pb2, join_pb2_grpc
+from souverix.node.errors import JoiningRefused, JoiningUnavailable, SettingsInvalid
+from souverix.node.link.joining import (
+    KEY_FILE,
+    checked,
+    enroll_into,
+    pinned_roots,
+    recover_in,
+    wipe_order,
+)
+from souverix.trust.certificates import fingerprint, to_der
+from souverix.trust.channels import ListenerTls
+from souverix.trust.errors import FilesUnusable
+from souverix.trust.files import ReloadedCredentials, TrustFiles, write_roots
+from souverix.trust.identity import Kind
+from tests.certificates import CertificateTree, authority_below
+
+TOKEN = f"global.t1.{'0' * 64}"
+ZONE = "edge-zone-a1"
+
+
+def test_somebody_must_vouch_for_the_root(
+    certificate_tree: CertificateTree, tmp_path: Path
+) -> None:
+    with pytest.raises(SettingsInvalid, match="--root-fingerprint"):
+        pinned_roots(tmp_path, "", None)
+    with pytest.raises(SettingsInvalid, match="64 hexadecimal"):
+        pinned_roots(tmp_path, "abc", None)
+    root = certificate_tree.root.certificate
+    written = ":".join(fingerprint(root)[i : i + 2] for i in range(0, 64, 2)).upper()
+    assert pinned_roots(tmp_path, written, None).of([root]) == (root,)
+    write_roots(tmp_path, [root])
+    assert pinned_roots(tmp_path, "", None).roots == (root,)
+    with pytest.raises(FilesUnusable, match="cannot be read"):
+        pinned_roots(tmp_path, "", tmp_path / "none.pem")
+
+
+@pytest.mark.usefixtures("outside")
+async def test_the_key_is_kept_while_nobody_answers(
+    certificate_tree: CertificateTree, tmp_path: Path
+) -> None:
+    write_roots(tmp_path, certificate_tree.root.certificates)
+    pinned = pinned_roots(tmp_path, "", None)
+    kept = []
+    for _ in range(2):
+        with pytest.raises(JoiningUnavailable, match="refused"):
+            await enroll_into(tmp_path, ["127.0.0.1:1"], TOKEN, "n1", pinned, 0)
+        kept.append((tmp_path / KEY_FILE).read_bytes())
+    assert kept[0] == kept[1]
+    assert stat.S_IMODE((tmp_path / KEY_FILE).stat().st_mode) == 0o600
+
+
+async def test_what_is_no_token_is_said_before_anything_is_dialled(tmp_path: Path) -> None:
+    pinned = pinned_roots(tmp_path, "0" * 64, None)
+    with pytest.raises(SettingsInvalid, match=r"DOMAIN\.ID\.SECRET"):
+        await enroll_into(tmp_path, ["127.0.0.1:1"], "abc", "n1", pinned, 0)
+    with pytest.raises(FilesUnusable, match="cannot be read"):
+        await recover_in(tmp_path, ["127.0.0.1:1"], 0)
+
+
+def of_a_namesake(tree: CertificateTree, kind: Kind, name: str) -> TrustFiles:
+    """A certificate of a domain that a sibling of ZONE has named ZONE, too."""
+    namesake = authority_below(tree.authorities["edge-zone-a2"], ZONE, tree.made_at)
+    return tree.leaf(ZONE, kind, name, authority=namesake)
+
+
+def test_a_renewed_certificate_of_a_namesake_of_the_domain_is_refused(
+    certificate_tree: CertificateTree,
+) -> None:
+    old = certificate_tree.leaf(ZONE, Kind.NODE, "n1").read()
+    fed = of_a_namesake(certificate_tree, Kind.NODE, "n1").read()
+    issued = join_pb2.IssuedCertificate(certificates=map(to_der, fed.certificates))
+    with pytest.raises(JoiningRefused, match="not the one asked for"):
+        checked(issued, old.roots, fed.key, [Kind.NODE], old.path, "n1")
+
+
+class Wiping(join_pb2_grpc.JoinServiceServicer):
+    """An enrollment listener that orders every machine to wipe itself."""
+
+    def __init__(self, held: ReloadedCredentials) -> None:
+        self._held = held.current
+
+    async def GetTrustAnchors(self, request: Any, context: Any) -> Any:  # noqa: N802
+        chain, roots = map(to_der, self._held.certificates), map(to_der, self._held.roots)
+        return join_pb2.GetTrustAnchorsResponse(certificates=chain, roots=roots)
+
+    async def GetWipeOrder(self, request: Any, context: Any) -> Any:  # noqa: N802
+        return join_pb2.GetWipeOrderResponse(order="wipe")
+
+
+@pytest.mark.usefixtures("outside")
+@pytest.mark.parametrize("server", ["controller", "relay", "namesake"])
+async def test_only_the_own_controller_can_order_a_wipe(
+    certificate_tree: CertificateTree, server: str
+) -> None:
+    files = {
+        "controller": certificate_tree.controller(ZONE),
+        "relay": certificate_tree.leaf(ZONE, Kind.RELAY, "relay-1"),
+        "namesake": of_a_namesake(certificate_tree, Kind.CONTROLLER, f"{ZONE}-control"),
+    }
+    held, listener = ReloadedCredentials(files[server]), grpc.aio.server()
+    join_pb2_grpc.add_JoinServiceServicer_to_server(Wiping(held), listener)
+    tls = ListenerTls(held, demand_certificates=False).credentials()
+    address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
+    await listener.start()
+    try:
+        asking = wipe_order(address, certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
+        if server == "controller":
+            assert await asking == "wipe"
+        else:
+            with pytest.raises(JoiningRefused, match="nothing was sent"):
+                await asking
+    finally:
+        await listener.stop(None)

@@ -1,0 +1,157 @@
+"""Events of the node in the backlog: in order, limited for each program, and never in the way of other reports."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from souverix.agent.v1 import nodelink_pb2
+from souverix.node.errors import EventRefused
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.statedir import StateDir
+from souverix.node.work.local_events import AGENT, INFO, LONG_ABSENCE_S, MAX_PROGRAMS, LocalEvents
+from souverix.trust.event_limits import MAX_TEXT, MAX_VALUES
+from souverix.v1 import observation_pb2
+from tests.unit.node.made_up import NODE, NOW_US, SetClock, database, state_report
+
+
+class Desk:
+    """The events of a node, their backlog, and the clock of both."""
+
+    def __init__(self, path: Path, max_reports: int = 100) -> None:
+        store = database(path)
+        self.clock = SetClock()
+        self.backlog = Backlog(store, Identity(store, NODE), max_reports)
+        self.events = LocalEvents(NODE, self.backlog, self.clock.clock(), lambda: None)
+
+    def tell(self, text: str, program: str = "backup", count: int = 1) -> None:
+        for _ in range(count):
+            self.events.take(event(text=text, program=program))
+
+    def told(self) -> list[observation_pb2.LocalEvent]:
+        """The events that are sent to the controller, in order."""
+        return [
+            report.local_event for report in drained(self.backlog) if report.HasField("local_event")
+        ]
+
+
+def drained(backlog: Backlog) -> list[nodelink_pb2.Report]:
+    found = []
+    while (report := backlog.next_after(backlog.acknowledged)) is not None:
+        found.append(report)
+        backlog.acknowledge(report.sequence)
+    return found
+
+
+def event(**fields: object) -> observation_pb2.LocalEvent:
+    named = {"program": "backup", "type": "backup_failed", "severity": INFO, **fields}
+    return observation_pb2.LocalEvent(**named)  # type: ignore[arg-type]
+
+
+@pytest.fixture
+def desk(tmp_path: Path) -> Desk:
+    return Desk(tmp_path)
+
+
+def test_events_are_sent_in_order_with_the_other_reports(desk: Desk) -> None:
+    desk.tell("first")
+    desk.backlog.append(state_report("1.0"), {})
+    desk.events.decided("update_applied", "1.1 runs", {"version": "1.1"})
+    first, state, second = drained(desk.backlog)
+    assert [first.sequence, state.sequence, second.sequence] == [1, 2, 3]
+    assert first.local_event.text == "first"
+    assert first.local_event.event_time.ToMicroseconds() == NOW_US
+    assert (second.local_event.program, dict(second.local_event.values)) == (
+        AGENT,
+        {"version": "1.1"},
+    )
+
+
+def test_a_program_that_tells_too_much_is_refused_and_that_is_told(desk: Desk) -> None:
+    desk.tell("again", "noisy", count=60)
+    for _ in range(7):
+        with pytest.raises(EventRefused, match="60 are allowed at once, and then one every 60"):
+            desk.tell("too much", "noisy")
+    desk.tell("heard", "quiet")
+    desk.events.tell_refused()
+    desk.events.tell_refused()
+    desk.clock.monotonic_s += 60
+    desk.tell("later", "noisy")
+    told = desk.told()
+    assert [each.text for each in told[60:61] + told[62:]] == ["heard", "later"]
+    assert (told[61].type, dict(told[61].values)) == ("events_refused", {"noisy": "7"})
+
+
+def test_programs_that_change_their_names_are_counted_together(desk: Desk) -> None:
+    for number in range(MAX_PROGRAMS * 3):
+        with contextlib.suppress(EventRefused):
+            desk.tell("", program=f"p{number}")
+    desk.events.tell_refused()
+    told = desk.told()[-1]
+    assert told.text == f"{MAX_PROGRAMS * 2} events were refused, because there were too many"
+    assert told.values["others"] == str(MAX_PROGRAMS)
+
+
+def test_the_room_for_events_is_shared_and_state_reports_have_their_own(tmp_path: Path) -> None:
+    desk = Desk(tmp_path, max_reports=3)
+    desk.backlog.append(state_report("1.0"), {})
+    for _ in range(512):
+        desk.clock.monotonic_s += 60
+        desk.tell("again", "noisy")
+    with pytest.raises(EventRefused, match="512 events of noisy wait for a controller"):
+        desk.tell("too much", "noisy")
+    desk.tell("heard", "quiet")
+    desk.backlog.append(state_report("1.1"), {})
+    assert desk.backlog.superseded == 0
+    assert desk.backlog.waiting == 515
+    assert len(desk.told()) == 513
+
+
+def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
+    state = StateDir.open(tmp_path)
+    backlog = Backlog(state.database, Identity(state.database, NODE))
+    events = LocalEvents(NODE, backlog, SetClock().clock(), lambda: None)
+    events.take(event(text="before"))
+    state.close()
+    after = Desk(tmp_path)
+    after.tell("after")
+    assert [each.text for each in after.told()] == ["before", "after"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "problem"),
+    [
+        ({"program": ""}, "program must be"),
+        ({"program": AGENT}, "is the agent itself"),
+        ({"type": "two words"}, "type must be"),
+        ({"text": "two\nlines"}, "text must be one line"),
+        ({"text": "x" * (MAX_TEXT + 1)}, "at most 500"),
+        ({"values": {"": "x"}}, "name of a value"),
+        ({"values": {"size": "\x1b[2J"}}, "value size must be one line"),
+        ({"values": {str(n): "" for n in range(MAX_VALUES + 1)}}, "at most 16 values"),
+    ],
+)
+def test_invalid_events_are_refused_and_cost_nothing(
+    desk: Desk, fields: dict[str, object], problem: str
+) -> None:
+    with pytest.raises(EventRefused, match=problem):
+        desk.events.take(event(**fields))
+    desk.events.tell_refused()
+    assert desk.backlog.waiting == 0
+
+
+def test_only_a_long_absence_is_told(desk: Desk) -> None:
+    desk.events.absence_began("the controller restarts")
+    desk.events.absence_ended()
+    desk.events.absence_began("nothing was heard for too long")
+    desk.events.absence_began("no welcome")
+    desk.clock.monotonic_s += LONG_ABSENCE_S
+    desk.events.absence_ended()
+    desk.events.absence_ended()
+    [told] = desk.told()
+    assert told.type == "absence_ended"
+    assert told.text.endswith("nothing was heard for too long")
+    assert told.values["since"] == "2027-01-15T08:00:00Z"

@@ -1,0 +1,127 @@
+"""The agent brings payloads into a directory, from whichever replica has them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from souverix.node.link.uplink import Uplink
+from souverix.node.settings import Settings
+from souverix.node.work.payloads import fetch
+from souverix.payloads.download import Source, download
+from souverix.payloads.errors import PayloadAbsent, PayloadUnavailable
+from souverix.payloads.files import PIECE_BYTES, name_of
+from souverix.payloads.link_limits import LinkLimits
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import connectivity_pb2, node_pb2, payload_pb2, payload_pb2_grpc
+
+CONTENT = os.urandom(3 * PIECE_BYTES)
+DIGEST = sha256_digest(CONTENT)
+
+
+class Replica(payload_pb2_grpc.PayloadServiceServicer):
+    """Sends the content up to a position, and ends with a status there."""
+
+    def __init__(self, ends_at: int, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> None:
+        self.ends_at = ends_at
+        self._code = code
+        self.offsets: list[int] = []
+        self.address = ""
+
+    async def DownloadPayload(  # noqa: N802 the method's name in the contract
+        self, request: payload_pb2.DownloadPayloadRequest, context: Any
+    ) -> AsyncIterator[payload_pb2.DownloadPayloadResponse]:
+        self.offsets.append(request.offset)
+        for at in range(request.offset, self.ends_at, PIECE_BYTES):
+            yield payload_pb2.DownloadPayloadResponse(
+                offset=at, data=CONTENT[at : at + PIECE_BYTES], size_bytes=len(CONTENT)
+            )
+        if self.ends_at < len(CONTENT):
+            await context.abort(self._code, "no more")
+
+
+def replicas(addresses: Sequence[str]) -> Source:
+    return partial(download, addresses, lambda: None)
+
+
+def quality_of(uplink: Uplink) -> connectivity_pb2.LinkQuality:
+    state = node_pb2.ActualState()
+    uplink.describe(state)
+    return state.link_quality
+
+
+def files_in(directory: Path) -> list[Path]:
+    return list(directory.iterdir())
+
+
+@pytest.fixture
+async def serving() -> AsyncIterator[Any]:
+    async with AsyncExitStack() as stack:
+
+        async def serve(*replicas: Replica) -> list[str]:
+            for replica in replicas:
+                server = grpc.aio.server()
+                payload_pb2_grpc.add_PayloadServiceServicer_to_server(replica, server)
+                replica.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+                await server.start()
+                stack.push_async_callback(server.stop, None)
+            return [replica.address for replica in replicas]
+
+        yield serve
+
+
+async def test_replicas_are_tried_in_turn_and_each_continues(serving: Any, tmp_path: Path) -> None:
+    absent = Replica(0, grpc.StatusCode.NOT_FOUND)
+    first, second = Replica(PIECE_BYTES), Replica(len(CONTENT))
+    path = await fetch(DIGEST, tmp_path, replicas(await serving(absent, first, second)))
+    assert path.read_bytes() == CONTENT
+    assert (absent.offsets, first.offsets, second.offsets) == ([0], [0], [PIECE_BYTES])
+    await fetch(DIGEST, tmp_path, replicas([absent.address]))
+    assert absent.offsets == [0]
+
+
+async def test_what_arrived_is_kept_for_the_next_call(serving: Any, tmp_path: Path) -> None:
+    replica = Replica(2 * PIECE_BYTES)
+    addresses = await serving(replica)
+    with pytest.raises(PayloadUnavailable, match="no more"):
+        await fetch(DIGEST, tmp_path, replicas(addresses))
+    replica.ends_at = len(CONTENT)
+    assert (await fetch(DIGEST, tmp_path, replicas(addresses))).read_bytes() == CONTENT
+    assert replica.offsets == [0, 2 * PIECE_BYTES, 2 * PIECE_BYTES]
+
+
+async def test_a_damaged_file_is_replaced(serving: Any, tmp_path: Path) -> None:
+    (tmp_path / name_of(DIGEST)).write_bytes(b"damaged")
+    addresses = await serving(Replica(len(CONTENT)))
+    assert (await fetch(DIGEST, tmp_path, replicas(addresses))).read_bytes() == CONTENT
+
+
+async def test_a_payload_is_absent_only_if_no_replica_has_it(serving: Any, tmp_path: Path) -> None:
+    absent, away = Replica(0, grpc.StatusCode.NOT_FOUND), Replica(0)
+    addresses = await serving(absent, away)
+    with pytest.raises(PayloadAbsent):
+        await fetch(DIGEST, tmp_path, replicas(addresses[:1]))
+    with pytest.raises(PayloadUnavailable):
+        await fetch(DIGEST, tmp_path, replicas(addresses))
+    with pytest.raises(PayloadAbsent, match="not of the form"):
+        await fetch("sha256:../../etc/passwd", tmp_path, replicas(addresses))
+    assert not files_in(tmp_path)
+
+
+@pytest.mark.parametrize(("max_kib_per_s", "is_measured"), [(0.0, True), (1e6, False)])
+async def test_a_payload_tells_the_throughput_unless_it_was_held_back(
+    serving: Any, tmp_path: Path, max_kib_per_s: float, *, is_measured: bool
+) -> None:
+    controllers = tuple(await serving(Replica(len(CONTENT))))
+    settings = Settings(controllers=controllers, uplink=LinkLimits(max_kib_per_s))
+    uplink = Uplink(settings, tmp_path, lambda: None)
+    assert not quality_of(uplink).HasField("bandwidth_kbps")
+    await fetch(DIGEST, tmp_path, uplink.fetch)
+    assert quality_of(uplink).HasField("bandwidth_kbps") is is_measured

@@ -1,0 +1,193 @@
+"""What the agent reports, and what it leaves out."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from souverix.fleetsim.host import SyntheticHost
+from souverix.node.clock import US_PER_S
+from souverix.node.storage.backlog import Backlog
+from souverix.node.storage.configuration import ConfigurationStore
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.statedir import Database
+from souverix.node.work.components import Components
+from souverix.node.work.reporter import Reporter
+from souverix.v1 import node_pb2, observation_pb2
+from tests.unit.node.made_up import NODE, SetClock, database
+from tests.unit.node.scripted_controller import until
+
+DAY_S = 86_400
+UPTIME_S = 1000.0
+
+
+class Machine(SyntheticHost):
+    """A host that can be updated, and whose clock can be set."""
+
+    firmware_version = "1.0"
+    started_s = -UPTIME_S
+
+    def __init__(self, clock: SetClock) -> None:
+        super().__init__(NODE, 1)
+        self._clock, self._begun_s = clock, clock.monotonic_s
+
+    def inventory(self) -> observation_pb2.Inventory:
+        """See `Host`."""
+        found = super().inventory()
+        found.firmware_version = self.firmware_version
+        return found
+
+    def uptime_s(self) -> float:
+        """See `Host`."""
+        return self._clock.monotonic_s - self._begun_s - self.started_s
+
+
+@dataclass
+class Reporting:
+    """A node with a reporter, and what varies."""
+
+    path: Path
+    store: Database
+    clock: SetClock = field(default_factory=SetClock)
+    state: node_pb2.ActualState = field(default_factory=node_pb2.ActualState)
+
+    def __post_init__(self) -> None:
+        self.machine = Machine(self.clock)
+        self.restart()
+
+    def restart(self) -> None:
+        """Start the agent again."""
+        self.identity = Identity(self.store, NODE)
+        self.backlog = Backlog(self.store, self.identity)
+        self.reporter = Reporter(
+            self.machine,
+            self.identity,
+            self.backlog,
+            ConfigurationStore(self.path / "config", self.store, NODE),
+            software_version="",
+            clock=self.clock.clock(),
+            chance=lambda: 0.5,
+            made=lambda: None,
+            components=Components(self.path, {}, ""),
+            max_report_age_s=DAY_S,
+            describe=lambda state: state.MergeFrom(self.state),
+        )
+
+    def passes(self, seconds: float) -> None:
+        """Let time pass."""
+        self.clock.monotonic_s += seconds
+        self.clock.wall_us += round(seconds * US_PER_S)
+
+    def states_waiting(self) -> int:
+        """How many states wait in the backlog."""
+        return self.store.number("SELECT COUNT(*) FROM report WHERE kind = 'actual_state'")
+
+    def reports(self) -> bool:
+        """Look at the node. Tells whether its state was reported."""
+        before = self.backlog.waiting
+        self.reporter.report_actual_state()
+        return self.backlog.waiting > before
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Reporting:
+    return Reporting(tmp_path, database(tmp_path))
+
+
+def test_an_unchanged_state_is_reported_again_only_after_a_long_time(node: Reporting) -> None:
+    assert node.reports()
+    for _ in range(9):
+        node.passes(DAY_S / 10)
+        assert not node.reports()
+        node.restart()
+    node.passes(DAY_S / 10)
+    assert node.reports()
+    assert not node.reports()
+
+
+def test_each_change_that_matters_is_reported_once(node: Reporting) -> None:
+    component = node.state.components.add(name="gateway")
+    assert node.reports()
+    component.values["sessions"] = "1"
+    assert node.reports()
+    component.health = node_pb2.RUNTIME_HEALTH_FAILED
+    assert node.reports()
+    node.state.relay.missing_payloads.add(digest="sha256:1")
+    assert node.reports()
+    assert not node.reports()
+
+
+def test_small_changes_of_what_always_varies_are_reported_when_they_add_up(node: Reporting) -> None:
+    node.state.runtime.battery_pct = 100
+    node.state.link_quality.bandwidth_kbps = 1000
+    node.state.link_quality.loss_pct = 0.5
+    assert node.reports()
+    told = []
+    for _ in range(10):
+        node.state.runtime.battery_pct -= 1
+        node.state.link_quality.bandwidth_kbps += 5
+        node.state.link_quality.loss_pct = 2.0 - node.state.link_quality.loss_pct
+        told.append(node.reports())
+    assert told == [False] * 4 + [True] + [False] * 4 + [True]
+    node.state.link_quality.loss_pct = 20.0
+    assert node.reports()
+    node.state.runtime.ClearField("battery_pct")
+    assert node.reports()
+
+
+def test_a_restart_of_the_host_and_a_clock_that_was_set_are_reported(node: Reporting) -> None:
+    assert node.reports()
+    node.passes(3600)
+    node.machine.started_s += 3600
+    assert node.reports()
+    node.clock.wall_us -= 365 * DAY_S * US_PER_S
+    assert node.reports()
+    node.clock.wall_us += 10 * US_PER_S
+    assert not node.reports()
+
+
+async def test_everything_is_reported_again_when_the_controller_has_lost_reports(
+    node: Reporting,
+) -> None:
+    await node.reporter.report_inventory()
+    assert node.reports()
+    assert not node.reports()
+    node.backlog.begin_anew()
+    node.restart()
+    before = node.backlog.waiting
+    await node.reporter.report_inventory()
+    assert node.reports()
+    assert node.backlog.waiting == before + 2
+
+
+async def test_a_long_absence_is_followed_by_a_report(node: Reporting) -> None:
+    stop = asyncio.Event()
+    running = asyncio.create_task(node.reporter.run(stop, 3600.0))
+    await until(lambda: node.states_waiting() == 1)
+    node.reporter.events.absence_began("silence")
+    node.passes(3600)
+    node.reporter.controller_is_back()
+    await until(lambda: node.states_waiting() == 2)
+    stop.set()
+    await running
+
+
+async def test_a_new_firmware_is_told_once_also_after_a_restart(node: Reporting) -> None:
+    async def start() -> None:
+        node.restart()
+        await node.reporter.report_inventory(always=True)
+
+    await start()
+    assert node.backlog.events_waiting().total() == 0
+    node.machine.firmware_version = "1.1"
+    await start()
+    await start()
+    reports = [node.backlog.next_after(number) for number in range(node.backlog.waiting)]
+    [event] = [each.local_event for each in reports if each and each.HasField("local_event")]
+    assert (event.type, dict(event.values)) == (
+        "firmware_updated",
+        {"version": "1.1", "previous_version": "1.0"},
+    )

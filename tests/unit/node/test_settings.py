@@ -1,0 +1,106 @@
+"""The agent's settings, from a file and from the command line."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from souverix.node.errors import SettingsInvalid
+from souverix.node.settings import Settings, checked, load_settings
+from souverix.v1 import node_pb2
+
+
+def loaded(file: Path | None = None, **command_line: Any) -> Settings:
+    return load_settings(file, command_line, "controllers")
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:65535", "[::1]:7443", "localhost:7"])
+def test_loopback_is_dialled(address: str) -> None:
+    assert loaded(controllers=(address,)).controllers == (address,)
+
+
+@pytest.mark.parametrize(
+    "address", ["10.0.0.5:7443", "controller.example:7443", "[2001:db8::1]:1", "0.0.0.0:7"]
+)
+def test_without_tls_nothing_else_is(address: str) -> None:
+    assert loaded(controllers=(address,), tls="tls").controllers == (address,)
+    with pytest.raises(SettingsInvalid, match="give it a certificate"):
+        loaded(controllers=(address,))
+    with pytest.raises(SettingsInvalid, match="give it a certificate"):
+        loaded(controllers=("localhost:1",), listen=address)
+
+
+def test_a_missing_setting_is_told_with_the_option_that_sets_it() -> None:
+    with pytest.raises(SettingsInvalid, match=r"controllers .* add --controller, or controllers"):
+        loaded()
+
+
+@pytest.mark.parametrize("node", ["Edge", "-a", "a-", "a.b", "x" * 64])
+def test_a_node_id_is_checked(node: str) -> None:
+    with pytest.raises(SettingsInvalid, match="1 to 63 lower-case letters"):
+        checked(node=node)
+
+
+def test_the_command_line_goes_before_the_file(tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(
+        'node = "edge-7"\ncontrollers = ["127.0.0.1:1"]\nkind = "gateway"\ntags = ["a"]\n'
+        'heartbeat_s = 2\n[labels]\nrack = "12"\n[telemetry]\nsampling_ratio = 0.5\n'
+    )
+    settings = loaded(
+        file,
+        controllers=("127.0.0.1:2",),
+        tags=(),
+        kind=None,
+        zone="z",
+        otlp_endpoint="http://localhost:4317",
+    )
+    assert (settings.node, settings.controllers) == ("edge-7", ("127.0.0.1:2",))
+    assert settings.heartbeat_s == 2.0
+    assert settings.telemetry.endpoint == "http://localhost:4317"
+    assert settings.telemetry.sampling_ratio == 0.5
+    assert settings.spec == node_pb2.NodeSpec(
+        kind=node_pb2.NODE_KIND_GATEWAY, tags=["a"], labels={"rack": "12"}, zone="z"
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("nodes = 1", "nodes is no setting"),
+        ("tags = 1", "tags is 1, but must be a list"),
+        ("heartbeat_s = true", "heartbeat_s is True"),
+        ("telemetry = 1", "telemetry is 1"),
+        ("= 1", "is not TOML"),
+    ],
+)
+def test_a_faulty_file_is_told_with_the_setting(tmp_path: Path, text: str, cause: str) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(text)
+    with pytest.raises(SettingsInvalid, match=rf"node\.toml: .*{cause}"):
+        loaded(file)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"controllers": ["localhost"]},
+        {"heartbeat_s": 0},
+        {"heartbeat_s": float("nan")},
+        {"report_interval_s": 1e9},
+        {"kind": "cloud"},
+        {"tags": ["x" * 129]},
+        {"tags": ["a\nb"]},
+        {"tags": ["t"] * 65},
+        {"labels": {"a": 1}},
+        {"measured_files": ["bin/agent"]},
+        {"measured_files": ["/" + "x" * 256]},
+    ],
+    ids=str,
+)
+def test_wrong_values_are_refused(wrong: dict[str, Any]) -> None:
+    [setting] = wrong
+    with pytest.raises(SettingsInvalid, match=rf"^{setting}.* must be "):
+        loaded(**{"controllers": ["localhost:1"], **wrong})

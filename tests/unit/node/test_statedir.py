@@ -1,0 +1,129 @@
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from souverix.node.errors import DiskRefuses, StateDirUnusable, StateUnavailable
+from souverix.node.storage import statedir
+from souverix.node.storage.identity import Identity
+from souverix.node.storage.statedir import StateDir, open_to_read, when_possible
+from tests.unit.node.made_up import NODE
+
+
+def test_a_directory_serves_one_agent_at_a_time(tmp_path: Path) -> None:
+    state = StateDir.open(tmp_path)
+    with pytest.raises(StateDirUnusable, match="in use by another agent"):
+        StateDir.open(tmp_path)
+    state.close()
+    StateDir.open(tmp_path).close()
+
+
+def test_it_is_durable_by_its_settings_and_private(tmp_path: Path) -> None:
+    state = StateDir.open(tmp_path / "new")
+    assert state.database.number("PRAGMA synchronous") == 2
+    row = state.database.row("PRAGMA journal_mode")
+    assert row is not None
+    assert row[0] == "wal"
+    assert (tmp_path / "new").stat().st_mode & 0o077 == 0
+    state.close()
+
+
+def test_a_directory_of_an_earlier_version_or_none_at_all_cannot_be_read(tmp_path: Path) -> None:
+    with pytest.raises(StateDirUnusable, match=r"holds no agent\.db"):
+        open_to_read(tmp_path)
+    connection = sqlite3.connect(tmp_path / "agent.db")
+    connection.execute("PRAGMA user_version = 1")
+    connection.close()
+    with pytest.raises(StateDirUnusable, match="of an earlier version"):
+        open_to_read(tmp_path)
+
+
+def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Path) -> None:
+    state = StateDir.open(tmp_path)
+    state.database.write("ALTER TABLE node ADD COLUMN of_tomorrow TEXT")
+    state.database.write("PRAGMA user_version = 99")
+    state.close()
+    state = StateDir.open(tmp_path)
+    Identity(state.database, NODE).keep_domain("a1")
+    state.close()
+    with closing(open_to_read(tmp_path)) as database:
+        assert database.node(NODE)["domain"] == "a1"
+
+
+@pytest.mark.parametrize("version", [1, 2, 3, 4, 5])
+def test_a_directory_of_an_earlier_version_goes_on(tmp_path: Path, version: int) -> None:
+    columns = (
+        *("private_key", "policy", "policy_version"),
+        *("firmware_version", "linked_program", "reported_state"),
+    )
+    added = columns[{1: 0, 2: 1, 3: 3, 4: 4, 5: 5}[version] :]
+    state = StateDir.open(tmp_path)
+    Identity(state.database, NODE).keep_domain("a1")
+    for column in added:
+        state.database.write(f"ALTER TABLE node DROP COLUMN {column}")
+    state.database.write(f"PRAGMA user_version = {version}")
+    state.close()
+    state = StateDir.open(tmp_path)
+    row = state.database.row("SELECT * FROM node")
+    assert row is not None
+    assert row["domain"] == "a1"
+    assert set(added) <= set(row.keys())
+    state.close()
+
+
+def test_a_file_that_is_no_database_is_told_with_the_next_step(tmp_path: Path) -> None:
+    (tmp_path / "agent.db").write_text("something else, and long enough to be looked at" * 100)
+    with pytest.raises(StateDirUnusable, match="move it away to begin anew"):
+        StateDir.open(tmp_path)
+
+
+def test_little_is_written_although_the_disk_has_no_room(tmp_path: Path) -> None:
+    state = StateDir.open(tmp_path)
+    pages = state.database.number("PRAGMA page_count")
+    state.database.rows(f"PRAGMA max_page_count = {pages}")
+    identity = Identity(state.database, NODE)
+    state.database.write("INSERT INTO chunk VALUES ('little', ?)", bytes(200_000))
+    with pytest.raises(DiskRefuses, match="full"):
+        state.database.write("INSERT INTO chunk VALUES ('much', ?)", bytes(1_000_000))
+    identity.keep_domain("zone")
+    state.close()
+
+
+async def test_a_directory_is_opened_once_its_disk_takes_writes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(statedir, "OPEN_RETRY_S", 0.01)
+    tries = iter([DiskRefuses("full"), DiskRefuses("full"), None])
+
+    def opens() -> str:
+        refusal = next(tries)
+        if refusal is not None:
+            raise refusal
+        return "opened"
+
+    stop = asyncio.Event()
+    assert await when_possible(opens, stop) == "opened"
+    stop.set()
+    assert await when_possible(opens, stop) is None
+
+
+def test_a_transaction_that_fails_leaves_nothing(tmp_path: Path) -> None:
+    state = StateDir.open(tmp_path)
+    identity = Identity(state.database, NODE)
+
+    def interrupted() -> None:
+        with state.database.transaction():
+            identity.keep_domain("gone")
+            state.database.write("INSERT INTO no_such_table VALUES (1)")
+
+    with pytest.raises(StateUnavailable):
+        interrupted()
+    assert Identity(state.database, NODE).domain == ""
+    with state.database.transaction():
+        identity.count_refused_frame()
+    assert state.database.number("SELECT frames_refused FROM node") == 1
+    state.close()

@@ -1,0 +1,67 @@
+"""The loss of a link is measured from what the kernel counts for its connections."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from souverix.node.link import uplink
+from souverix.node.link.uplink import Loss, Segments, Uplink, connections_to
+from souverix.payloads.download import Piece, Pieces
+from tests.unit.node.made_up import settings
+
+
+def test_the_loss_is_that_of_the_last_hundred_segments_or_more() -> None:
+    loss = Loss()
+    for connections, percent in [
+        ({"a": Segments(60, 0)}, None),
+        ({"a": Segments(90, 2), "b": Segments(9, 0)}, None),
+        ({"a": Segments(90, 2), "b": Segments(10, 0)}, 2.0),
+        ({"b": Segments(109, 50)}, 2.0),
+        # A connection that ended and one that began under the same name: all of its segments are new.
+        ({"b": Segments(101, 0)}, 25.0),
+        ({"b": Segments(201, 0)}, 0.0),
+        ({}, 0.0),
+    ]:
+        loss.take(connections)
+        assert loss.percent == percent
+
+
+@pytest.mark.usefixtures("outside")
+@pytest.mark.parametrize(
+    ("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")]
+)
+def test_connections_to_a_controller_are_found_and_no_others(
+    family: socket.AddressFamily, host: str
+) -> None:
+    with (
+        socket.create_server((host, 0), family=family) as controller,
+        socket.create_server((host, 0), family=family) as other,
+        socket.create_connection(controller.getsockname()[:2]) as link,
+        socket.create_connection(other.getsockname()[:2]),
+        controller.accept()[0] as accepted,
+    ):
+        for _ in range(5):
+            link.sendall(b"heartbeat")
+            accepted.recv(100)
+        files = os.listdir("/proc/self/fd")
+        [(names, counted)] = connections_to([f"controller:{controller.getsockname()[1]}"]).items()
+        assert os.listdir("/proc/self/fd") == files
+        assert names == (link.getsockname(), link.getpeername())
+        assert counted == Segments(5, 0)
+
+
+async def test_payloads_are_fetched_first_where_the_controller_has_answered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def first_address(addresses: Sequence[str], *_: object) -> Pieces:
+        yield Piece(0, addresses[0].encode(), len(addresses[0]))
+
+    monkeypatch.setattr(uplink, "download", first_address)
+    link = Uplink(settings("127.0.0.1:1", "127.0.0.1:2"), tmp_path, lambda: None)
+    link.prefer("127.0.0.1:2")
+    assert [piece.data async for piece in link.fetch("sha256:0", 0)] == [b"127.0.0.1:2"]

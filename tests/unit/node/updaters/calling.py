@@ -1,0 +1,160 @@
+"""Calls the shipped updaters as the agent does, and cuts them off in the middle."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import souverix.node
+from tests.machine import Machine
+from tests.processes import ProcessStarter
+
+UPDATERS = Path(souverix.node.__file__).parent / "updaters"
+
+DONE, NOT_NOW, REFUSED = 0, 75, 77
+
+POWER_CUT = """\
+#!/bin/sh
+# Stands in for a program. Before the program number $CUT_BEFORE of a verb starts, everything is killed.
+echo >> "$CUT_COUNTER"
+[ "$(/usr/bin/wc -l < "$CUT_COUNTER")" -ne "$CUT_BEFORE" ] || kill -KILL 0
+PATH="${PATH#*:}" exec "${0##*/}" "$@"
+"""
+"""It kills its process group, which is the updater's."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """What an updater is asked for: a version with its content, and a configuration."""
+
+    version: str = ""
+    payload: Path | None = None
+    config: Path | None = None
+
+
+@dataclass
+class Updater:
+    """An updater with its settings."""
+
+    program: Path
+    own_directory: Path
+    environment: dict[str, str] = field(default_factory=dict)
+    machine: Machine | None = None
+    """Where it runs. None: here."""
+
+    def variables(self, target: Target = Target()) -> dict[str, str]:
+        """Returns the environment variables of a call."""
+        return {
+            "PATH": os.environ["PATH"],
+            "SOUVERIX_VERSION": target.version,
+            "SOUVERIX_PAYLOAD": str(target.payload or ""),
+            "SOUVERIX_CONFIG": str(target.config or ""),
+            "SOUVERIX_DIR": str(self.own_directory),
+            "SOUVERIX_UPDATERS": str(UPDATERS),
+            **self.environment,
+        }
+
+    def call(self, verb: str, target: Target = Target(), **more: str) -> tuple[int, str]:
+        """Calls one verb. Returns the exit code and the output."""
+        done = subprocess.run(
+            [*self._enter(), self.program, verb],
+            env={**self.variables(target), **more},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+            check=False,
+        )
+        return done.returncode, done.stdout
+
+    def kill(
+        self,
+        start_process: ProcessStarter,
+        verb: str,
+        target: Target,
+        *,
+        when: Callable[[], bool],
+    ) -> None:
+        """Calls a verb, and kills it with all programs that it started as soon as the condition holds."""
+        process = start_process(
+            verb,
+            ["setsid", *self._enter(), self.program, verb],
+            env=self.variables(target),
+        )
+        process.wait_until(when, f"{verb} is in the middle")
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait_for_exit()
+
+    def _enter(self) -> tuple[str, ...]:
+        return self.machine.enter if self.machine else ()
+
+    def do(self, *verbs: str, target: Target = Target()) -> None:
+        """Calls verbs that must succeed."""
+        for verb in verbs:
+            code, output = self.call(verb, target)
+            assert code == DONE, f"{verb}: {code}\n{output}"
+
+    def inspect(self) -> dict[str, str]:
+        """Returns what `inspect` prints."""
+        code, output = self.call("inspect")
+        assert code == DONE, output
+        return dict(line.split("=", 1) for line in output.splitlines())
+
+    def cut_at_every_step(self, verb: str, target: Target, scratch: Path) -> Iterator[int]:
+        """Calls the verb again and again. Each time it is killed one program later, until it gets to its end.
+
+        Yields after each kill.
+        """
+        bin_directory = scratch / "cut"
+        bin_directory.mkdir(parents=True, exist_ok=True)
+        stand_in = bin_directory / ".stand-in"
+        stand_in.write_text(POWER_CUT)
+        stand_in.chmod(0o755)
+        for name in PROGRAMS:
+            if shutil.which(name) and not bin_directory.joinpath(name).exists():
+                bin_directory.joinpath(name).symlink_to(stand_in)
+        for step in range(1, 1000):
+            counter = scratch / "counter"
+            counter.write_text("")
+            code, output = self.call(
+                verb,
+                target,
+                PATH=f"{bin_directory}:{os.environ['PATH']}",
+                CUT_COUNTER=str(counter),
+                CUT_BEFORE=str(step),
+            )
+            if code >= 0:
+                assert code == DONE, output
+                assert step > 1, "the verb starts no program"
+                return
+            yield step
+
+
+PROGRAMS = (
+    "basename",
+    "cat",
+    "cp",
+    "ln",
+    "mkdir",
+    "mv",
+    "readlink",
+    "rm",
+    "sync",
+    "systemctl",
+    "tar",
+    "touch",
+)
+"""The programs before which a verb is cut off."""
+
+
+def write_config(path: Path, **values: object) -> Path:
+    """Writes a configuration, and returns its path."""
+    path.write_text(json.dumps(values))
+    return path

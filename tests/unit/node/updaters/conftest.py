@@ -1,0 +1,21 @@
+"""Fixtures for the updaters that need a machine of their own."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.small_disk import may_mount
+from tests.unit.node.updaters.calling import UPDATERS
+
+
+@pytest.fixture(scope="module")
+def shared(outside: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory that a module's machine shares with this one. The updaters are in `updaters` there."""
+    directory = tmp_path_factory.mktemp("shared")
+    if not may_mount(directory):
+        pytest.skip("needs the permission to mount")
+    shutil.copytree(UPDATERS, directory / "updaters")
+    return directory

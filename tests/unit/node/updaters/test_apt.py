@@ -1,0 +1,193 @@
+"""The updater `apt`, with real packages in a machine of its own."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.machine import Machine
+from tests.processes import ProcessStarter, wait_until
+from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
+
+pytestmark = pytest.mark.system
+
+CONTROL = """\
+Package: {name}
+Version: {version}
+Architecture: all
+Maintainer: Nobody <nobody@example.org>
+Description: a component of the tests
+"""
+
+# Its service is "started" by writing down what it reads then.
+STARTS = "cat /opt/gateway/version {place}/config.json > {place}/running"
+HANGS = "touch {place}/hangs; sleep 1000"
+FAILS = "exit 1"
+
+
+LOCK = """\
+import fcntl, time
+with open("/var/lib/dpkg/lock-frontend", "w") as lock:
+    fcntl.lockf(lock, fcntl.LOCK_EX)
+    print("locked", flush=True)
+    time.sleep(1000)
+"""
+
+
+@pytest.fixture(scope="module")
+def machine(shared: Path) -> Iterator[Machine]:
+    with Machine(shared) as machine:
+        # `repository` is the only source of packages. Only root can read it.
+        source = f"deb [trusted=yes] file:{shared}/repository ./"
+        machine.run(
+            *(
+                "sh",
+                "-c",
+                'rm -r /etc/apt/sources.list* && echo "$0" > /etc/apt/sources.list',
+                source,
+            )
+        )
+        machine.run("sh", "-c", "echo 'APT::Sandbox::User \"root\";' > /etc/apt/apt.conf.d/tests")
+        yield machine
+
+
+@pytest.fixture
+def place(shared: Path, machine: Machine, request: pytest.FixtureRequest) -> Path:
+    machine.run("dpkg", "--purge", "gateway")
+    path = shared / str(request.node.name)
+    path.mkdir()
+    return path
+
+
+def package(place: Path, version: str, postinst: str = STARTS, name: str = "gateway") -> Target:
+    """Makes a package, with its configuration."""
+    content = place / f"{name}-{version}"
+    for name_in_package, text in {
+        "DEBIAN/control": CONTROL.format(name=name, version=version),
+        "DEBIAN/postinst": f"#!/bin/sh\n{postinst.format(place=place)}\n",
+        f"opt/{name}/version": version,
+    }.items():
+        file = content / name_in_package
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+    content.joinpath("DEBIAN/postinst").chmod(0o755)
+    path = place / f"{name}-{version}.content"
+    subprocess.run(["dpkg-deb", "--build", content, path], check=True, capture_output=True)
+    return Target(version, path, write_config(place / f"{version}.json", version=version))
+
+
+@pytest.fixture
+def old(place: Path) -> Target:
+    return package(place, "1:1.0~rc1")
+
+
+@pytest.fixture
+def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater:
+    settings = {"PACKAGE": "gateway", "DIRECTORY": str(place)}
+    made = Updater(shared / "updaters" / "apt", place, settings, machine)
+    assert made.inspect() == {}
+    made.do("stage", "apply", "commit", target=old)
+    return made
+
+
+def running(place: Path) -> str:
+    return place.joinpath("running").read_text()
+
+
+def test_an_update_and_the_way_back(updater: Updater, place: Path, old: Target) -> None:
+    assert running(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
+    new = package(place, "2.0")  # older than 1:1.0 for Debian
+    updater.do("stage", target=new)
+    assert updater.inspect()["version"] == "1:1.0~rc1"
+    updater.do("apply", target=new)
+    assert running(place) == '2.0{"version": "2.0"}'
+    assert updater.inspect() == {
+        "version": "2.0",
+        "config_file": f"{place}/config.json",
+        "health": "ok",
+    }
+    updater.do("rollback", target=Target(old.version, config=old.config))
+    assert running(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
+
+
+def test_a_package_that_cannot_be_configured(updater: Updater, place: Path, old: Target) -> None:
+    new = package(place, "2.0", FAILS)
+    updater.do("stage", target=new)
+    code, output = updater.call("apply", new)
+    assert code not in {DONE, NOT_NOW, REFUSED}
+    assert "post-installation script subprocess returned error exit status 1" in output
+    assert updater.inspect() == {
+        "health": "failed",
+        "reason": "the package is half-configured",
+    }
+    updater.do("rollback", target=old)
+    assert updater.inspect()["version"] == old.version
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_killed_while_it_installs(
+    updater: Updater, machine: Machine, place: Path, old: Target, start_process: ProcessStarter
+) -> None:
+    dpkg_runs = ("pgrep", "--exact", "apt-get|dpkg")
+    new = package(place, "2.0", HANGS)
+    updater.do("stage", target=new)
+    updater.kill(start_process, "apply", new, when=place.joinpath("hangs").exists)
+    wait_until(lambda: machine.call(*dpkg_runs).returncode != 0, "the killed programs have ended")
+    assert updater.inspect()["health"] == "failed"
+    updater.do("rollback", target=old)
+    assert updater.inspect()["version"] == old.version
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_dpkg_was_interrupted(updater: Updater, place: Path, machine: Machine) -> None:
+    """dpkg was killed before it merged its journal, which makes apt refuse everything."""
+    journal = "dpkg --status gateway | sed 's/^Status:.*/Status: install ok unpacked/' > /var/lib/dpkg/updates/0000"
+    machine.run("sh", "-c", journal)
+    assert machine.call("apt-get", "install", "gateway").returncode != 0
+    new = package(place, "2.0")
+    updater.do("stage", "apply", target=new)
+    assert updater.inspect()["version"] == "2.0"
+
+
+def test_another_program_installs_packages(
+    updater: Updater, place: Path, machine: Machine, start_process: ProcessStarter
+) -> None:
+    new = package(place, "2.0")
+    updater.do("stage", target=new)
+    other = start_process("other", [*machine.enter, "python3", "-c", LOCK])
+    other.wait_for_log("locked")
+    code, output = updater.call("apply", new)
+    assert code == NOT_NOW, output
+    assert updater.inspect()["health"] == "ok"
+    machine.run("pkill", "python3")
+    wait_until(lambda: updater.call("apply", new)[0] == DONE, "the lock is free")
+    assert updater.inspect()["version"] == "2.0"
+
+
+def test_other_packages_are_refused(updater: Updater, place: Path) -> None:
+    other = package(place, "2.0", name="other")
+    assert updater.call("stage", other) == (REFUSED, "this is other=2.0\n")
+    assert updater.call("stage", Target("3.0", other.payload))[0] == REFUSED
+    assert updater.call("stage", Target("3.0", other.config))[0] == REFUSED
+
+
+def test_versions_from_a_repository(
+    updater: Updater, place: Path, shared: Path, old: Target
+) -> None:
+    repository = shared / "repository"
+    repository.mkdir()
+    new = package(place, "2.0")
+    assert updater.call("stage", Target("2.0"))[0] == NOT_NOW
+    assert new.payload is not None
+    new.payload.rename(repository / "gateway.deb")
+    listed = subprocess.run(
+        ["dpkg-scanpackages", "."], cwd=repository, check=True, capture_output=True
+    )
+    repository.joinpath("Packages").write_bytes(listed.stdout)
+    updater.do("stage", "apply", target=Target("2.0"))
+    assert updater.inspect()["version"] == "2.0"
+    updater.do("rollback", target=Target(old.version))
+    assert updater.inspect()["version"] == old.version

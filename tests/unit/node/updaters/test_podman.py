@@ -1,0 +1,158 @@
+"""The updater `podman`, with real containers in a machine of its own. Their image is a shell, made from nothing."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.machine import Machine
+from tests.processes import ProcessStarter, wait_until
+from tests.unit.node.updaters.calling import DONE, NOT_NOW, REFUSED, Target, Updater, write_config
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+
+IMAGE = "localhost/gateway"
+
+# The container is seen to run by what it writes down.
+WORKS = "cat /version /data/config.json > /data/running; exec sleep infinity"
+
+MAKE_IMAGE = """
+set -e
+mkdir -p "$0/bin"
+cp /bin/busybox "$0/bin/sh"
+for name in cat sleep false; do ln -sf sh "$0/bin/$name"; done
+printf '%s' "$1" > "$0/version"
+tar --directory="$0" --create . | podman import --quiet --change="CMD $2" - "made:$1"
+podman save --quiet --output="$0.tar" "made:$1"
+podman rmi "made:$1"
+"""
+
+# The test's container has the machine's network and control group, and limits that every machine permits.
+OPTIONS = "--network=host --cgroups=disabled --ulimit=nofile=1000:1000 --ulimit=nproc=1000:1000 --stop-timeout=1"
+
+
+@pytest.fixture(scope="module")
+def machine(shared: Path) -> Iterator[Machine]:
+    with Machine(shared, "podman", "busybox-static") as machine:
+        # podman's images need a file system that is not an overlay.
+        machine.run("mkdir", "-p", "/var/lib/containers")
+        machine.run("mount", "-t", "tmpfs", "tmpfs", "/var/lib/containers")
+        yield machine
+
+
+@pytest.fixture
+def place(shared: Path, request: pytest.FixtureRequest) -> Path:
+    path = shared / str(request.node.name)
+    path.mkdir()
+    return path
+
+
+def release(machine: Machine, place: Path, version: str, program: str = WORKS) -> Target:
+    """Makes an image that runs a shell script, with a configuration."""
+    content = place / f"image-{version}"
+    command = json.dumps(["/bin/sh", "-c", program])
+    machine.run("sh", "-c", MAKE_IMAGE, content, version, command)
+    config = write_config(place / f"{version}.json", version=version)
+    return Target(version, content.with_name(f"{content.name}.tar"), config)
+
+
+@pytest.fixture
+def old(machine: Machine, place: Path) -> Target:
+    return release(machine, place, "1.0")
+
+
+@pytest.fixture
+def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater:
+    settings = {
+        "NAME": place.name,
+        "IMAGE": IMAGE,
+        "OPTIONS": f"{OPTIONS} --volume={place}:/data",
+        "DIRECTORY": str(place),
+    }
+    made = Updater(shared / "updaters" / "podman", place, settings, machine)
+    assert made.inspect() == {}
+    made.do("stage", "apply", "commit", target=old)
+    wait_until(lambda: is_running(made, "1.0"), "the old version runs")
+    return made
+
+
+def is_running(updater: Updater, version: str) -> bool:
+    running = Path(updater.environment["DIRECTORY"], "running")
+    return running.exists() and running.read_text() == f'{version}{{"version": "{version}"}}'
+
+
+def test_an_update_and_the_way_back(
+    updater: Updater, machine: Machine, place: Path, old: Target
+) -> None:
+    new = release(machine, place, "2.0")
+    updater.do("stage", target=new)
+    assert updater.inspect()["version"] == "1.0"
+    updater.do("apply", target=new)
+    wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
+    assert updater.inspect() == {
+        "version": "2.0",
+        "config_file": f"{place}/config.json",
+        "health": "ok",
+    }
+    updater.do("rollback", target=old)
+    wait_until(lambda: is_running(updater, "1.0"), "the old version runs again")
+    updater.do("commit", target=old)
+    assert machine.run("podman", "images", "--format={{.Tag}}", IMAGE) == "1.0\n"
+
+
+def test_only_the_configuration_changes(updater: Updater, place: Path) -> None:
+    updater.do("stage", "apply", target=Target(config=write_config(place / "x.json", level=2)))
+    running = place / "running"
+    wait_until(lambda: running.read_text() == '1.0{"level": 2}', "it reads the configuration")
+    assert updater.inspect()["version"] == "1.0"
+
+
+def test_a_version_that_crashes(
+    updater: Updater, machine: Machine, place: Path, old: Target
+) -> None:
+    new = release(machine, place, "2.0", "sleep 0.2; false")
+    updater.do("stage", "apply", target=new)
+    wait_until(lambda: updater.inspect()["health"] == "degraded", "its crashes are seen")
+    updater.do("rollback", target=old)
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_killed_while_it_replaces_the_container(
+    updater: Updater, machine: Machine, place: Path, start_process: ProcessStarter
+) -> None:
+    new = release(machine, place, "2.0")
+    updater.do("stage", target=new)
+    runs = ("pgrep", "--full", "^podman run")
+    updater.kill(start_process, "apply", new, when=lambda: machine.call(*runs).returncode == DONE)
+    assert updater.inspect().get("health") != "ok"
+    updater.do("apply", target=new)
+    wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_killed_while_the_old_container_stops(
+    updater: Updater, machine: Machine, place: Path, start_process: ProcessStarter
+) -> None:
+    def show(field: str) -> str:
+        return machine.run("podman", "inspect", f"--format={{{{.State.{field}}}}}", place.name)
+
+    # This container ignores SIGTERM, so its stop takes the whole time.
+    updater.environment["OPTIONS"] += " --stop-timeout=10"
+    updater.do("stage", "apply", target=release(machine, place, "2.0"))
+    process = f"/proc/{show('Pid').strip()}"
+    new = release(machine, place, "3.0")
+    updater.do("stage", target=new)
+    updater.kill(start_process, "apply", new, when=lambda: show("Status") == "stopping\n")
+    updater.do("apply", target=new)
+    wait_until(lambda: is_running(updater, "3.0"), "the new version runs")
+    wait_until(lambda: machine.call("test", "-e", process).returncode != 0, "the old one is gone")
+
+
+def test_images_that_cannot_be_had(updater: Updater, place: Path) -> None:
+    assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
+    updater.environment["IMAGE"] = "localhost:1/gateway"  # nobody listens there
+    assert updater.call("stage", Target("sha256:" + 64 * "0"))[0] == NOT_NOW
+    assert updater.inspect()["health"] == "ok"

@@ -1,0 +1,205 @@
+"""The updater `rauc`, with a real RAUC in a machine of its own. The slots are files, and its restarts are simulated."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.machine import Machine
+from tests.processes import ProcessStarter, wait_until
+from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, Target, Updater
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+
+SYSTEM = """\
+[system]
+compatible=tests
+bootloader=custom
+activate-installed=false
+statusfile={place}/status
+[handlers]
+bootloader-custom-backend={place}/bootloader
+pre-install={place}/pre-install
+[keyring]
+path={place}/certificate.pem
+[slot.rootfs.0]
+device={place}/slot-0
+type=raw
+bootname=A
+[slot.rootfs.1]
+device={place}/slot-1
+type=raw
+bootname=B
+"""
+
+MANIFEST = """\
+[update]
+compatible=tests
+version={version}
+[bundle]
+format=plain
+[image.rootfs]
+filename=rootfs.img
+"""
+
+# Stores its settings in files, as a boot loader does in its environment.
+BOOTLOADER = """\
+#!/bin/sh
+cd "${0%/*}"
+case $1 in
+get-primary) cat primary ;;
+set-primary) echo "$2" > primary ;;
+get-state) cat "state-$2" ;;
+set-state) echo "$3" > "state-$2" ;;
+esac
+"""
+
+# An installation takes as long as the file `slow` exists.
+PRE_INSTALL = """\
+#!/bin/sh
+cd "${0%/*}"
+touch installing
+while [ -e slow ]; do sleep 0.05; done
+"""
+
+SERVICE = """\
+[Unit]
+StartLimitIntervalSec=0
+[Service]
+ExecStart=
+ExecStart=/bin/sh -c 'exec rauc --mount=/run/rauc --override-boot-slot="$(cat {place}/booted)" service'
+"""
+
+
+class Device:
+    """A machine with two slots."""
+
+    def __init__(self, machine: Machine, place: Path) -> None:
+        self.machine = machine
+        self.place = place
+        subprocess.run(
+            [
+                *("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=tests"),
+                *("-keyout", place / "key.pem", "-out", place / "certificate.pem"),
+            ],
+            check=True,
+            capture_output=True,
+        )
+        for name, text in {"bootloader": BOOTLOADER, "pre-install": PRE_INSTALL}.items():
+            place.joinpath(name).write_text(text)
+            place.joinpath(name).chmod(0o755)
+        for slot in ("slot-0", "slot-1"):
+            place.joinpath(slot).write_bytes(bytes(8192))
+        for file, text in {"primary": "A", "state-A": "good", "state-B": "bad"}.items():
+            place.joinpath(file).write_text(f"{text}\n")
+        machine.write("/etc/rauc/system.conf", SYSTEM.format(place=place))
+        drop_in = "/etc/systemd/system/rauc.service.d/tests.conf"
+        machine.write(drop_in, SERVICE.format(place=place))
+        machine.run("systemctl", "daemon-reload")
+        self.restart()
+
+    def restart(self, *, falls_back: bool = False) -> None:
+        """Starts from the primary slot. If it falls back, the boot loader has given that up, and takes the other."""
+        primary = self.place.joinpath("primary")
+        if falls_back:
+            primary.write_text("A\n" if primary.read_text() == "B\n" else "B\n")
+        self.place.joinpath("booted").write_text(primary.read_text())
+        self.machine.change_boot_id()
+        self.machine.run("systemctl", "restart", "rauc")
+
+    def bundle(self, version: str) -> Target:
+        """Makes a signed bundle."""
+        content = self.place / f"bundle-{version}"
+        content.mkdir()
+        content.joinpath("rootfs.img").write_bytes(version.encode().ljust(4096, b"\0"))
+        content.joinpath("manifest.raucm").write_text(MANIFEST.format(version=version))
+        path = self.place / f"{version}.raucb"
+        keys = (f"--cert={self.place}/certificate.pem", f"--key={self.place}/key.pem")
+        self.machine.run("rauc", "bundle", *keys, content, path)
+        return Target(version, path)
+
+
+@pytest.fixture(scope="module")
+def device(shared: Path) -> Iterator[Device]:
+    with Machine(shared, "dbus", "rauc", "rauc-service", "squashfs-tools") as machine:
+        machine.run("systemctl", "start", "dbus.socket")
+        place = shared / "device"
+        place.mkdir()
+        yield Device(machine, place)
+
+
+@pytest.fixture(scope="module")
+def updater(device: Device, shared: Path) -> Updater:
+    """The updater of a device that runs version 1.0."""
+    asked = device.place / "restart"
+    made = Updater(
+        shared / "updaters" / "rauc", device.place, {"REBOOT": f"touch {asked}"}, device.machine
+    )
+    old = device.bundle("1.0")
+    made.do("stage", target=old)
+    assert made.call("apply", old)[0] == NOT_NOW
+    device.restart()
+    made.do("apply", "commit", target=old)
+    return made
+
+
+def test_an_update_and_the_way_back(updater: Updater, device: Device) -> None:
+    new = device.bundle("2.0")
+    updater.do("stage", target=new)
+    device.restart()  # the power fails
+    assert updater.inspect() == {"version": "1.0", "health": "ok"}
+
+    device.place.joinpath("restart").unlink()
+    assert updater.call("apply", new)[0] == NOT_NOW
+    assert device.place.joinpath("restart").exists()
+    device.restart()
+    updater.do("apply", target=new)
+    assert updater.inspect() == {"version": "2.0", "health": "ok"}
+
+    assert updater.call("rollback", Target("1.0"))[0] == NOT_NOW
+    device.restart()
+    updater.do("rollback", "commit", target=Target("1.0"))
+    assert updater.inspect() == {"version": "1.0", "health": "ok"}
+
+
+def test_a_version_that_does_not_start(updater: Updater, device: Device) -> None:
+    bad = device.bundle("3.0")
+    updater.do("stage", target=bad)
+    assert updater.call("apply", bad)[0] == NOT_NOW
+    device.restart(falls_back=True)
+    code, output = updater.call("apply", bad)
+    assert code == REFUSED
+    assert output == "the machine has restarted, but not with this version\n"
+    updater.do("rollback", target=Target("1.0"))
+    assert updater.inspect() == {"version": "1.0", "health": "ok"}
+
+
+def test_killed_while_it_installs(
+    updater: Updater, device: Device, start_process: ProcessStarter
+) -> None:
+    new = device.bundle("4.0")
+    slow = device.place / "slow"
+    slow.touch()
+    device.place.joinpath("installing").unlink()
+    updater.kill(start_process, "stage", new, when=device.place.joinpath("installing").exists)
+    # RAUC still installs. A second `rauc install` must not start: it would report the result of the first.
+    code, output = updater.call("stage", new)
+    assert code == NOT_NOW
+    assert "Error retrieving slot status" in output
+    assert updater.call("inspect")[0] == NOT_NOW
+    slow.unlink()
+    wait_until(lambda: updater.call("stage", new)[0] == 0, "RAUC is ready")
+    assert updater.inspect()["version"] == "1.0"
+
+
+def test_bundles_that_are_refused(updater: Updater, device: Device) -> None:
+    bundle = device.bundle("5.0").payload
+    assert bundle is not None
+    assert updater.call("stage", Target("6.0", bundle))[0] == REFUSED
+    damaged = bytearray(bundle.read_bytes())
+    damaged[100] ^= 1
+    bundle.write_bytes(damaged)
+    assert updater.call("stage", Target("5.0", bundle))[0] == REFUSED

@@ -1,0 +1,124 @@
+"""The updater `systemd`, with a real systemd in a machine of its own."""
+
+from __future__ import annotations
+
+import tarfile
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.machine import Machine
+from tests.processes import wait_until
+from tests.unit.node.updaters.calling import Target, Updater, write_config
+
+pytestmark = pytest.mark.system
+
+UNIT = """\
+[Service]
+ExecStart={program}
+Restart=always
+RestartSec=50ms
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+GOOD = "/bin/sh -c 'cat current/version config.json > running && exec sleep infinity'"
+CRASHES = "/bin/false"
+
+
+@pytest.fixture(scope="module")
+def machine(shared: Path) -> Iterator[Machine]:
+    with Machine(shared) as machine:
+        yield machine
+
+
+@pytest.fixture
+def place(shared: Path, request: pytest.FixtureRequest) -> Path:
+    path = shared / str(request.node.name)
+    path.mkdir()
+    return path
+
+
+def release(place: Path, version: str, program: str) -> Target:
+    """A version with its unit."""
+    content = place / f"content-{version}"
+    content.mkdir()
+    content.joinpath("version").write_text(version)
+    unit = UNIT.format(program=program) + f"[Service]\nWorkingDirectory={place}\n"
+    content.joinpath(f"{place.name}.service").write_text(unit)
+    archive = place / f"{version}.tar"
+    with tarfile.open(archive, "w") as tar:
+        tar.add(content, ".")
+    return Target(version, archive, write_config(place / f"{version}.json", version=version))
+
+
+@pytest.fixture
+def old(place: Path) -> Target:
+    return release(place, "1.0", GOOD)
+
+
+@pytest.fixture
+def updater(machine: Machine, shared: Path, place: Path, old: Target) -> Updater:
+    settings = {"DIRECTORY": str(place), "UNIT": f"{place.name}.service"}
+    made = Updater(shared / "updaters" / "systemd", place, settings, machine)
+    made.do("stage", "apply", "commit", target=old)
+    wait_until(lambda: is_running(made, "1.0"), "the old version runs")
+    return made
+
+
+def is_running(updater: Updater, version: str) -> bool:
+    running = Path(updater.environment["DIRECTORY"], "running")
+    return running.exists() and running.read_text() == f'{version}{{"version": "{version}"}}'
+
+
+def test_an_update_and_the_way_back(updater: Updater, place: Path, old: Target) -> None:
+    new = release(place, "2.0", GOOD + " # new")
+    updater.do("stage", "apply", target=new)
+    wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
+    assert updater.inspect()["health"] == "ok"
+    updater.do("rollback", target=old)
+    wait_until(lambda: is_running(updater, "1.0"), "the old version runs again")
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_more_than_the_state_can_be_checked(updater: Updater) -> None:
+    updater.environment["CHECK"] = "echo no answer; false"
+    assert updater.inspect()["health"] == "failed"
+    assert updater.inspect()["reason"] == "no answer"
+
+
+def test_the_unit_starts_with_the_machine(updater: Updater, machine: Machine) -> None:
+    assert machine.run("systemctl", "is-enabled", updater.environment["UNIT"]) == "enabled\n"
+
+
+def test_a_version_that_crashes(updater: Updater, place: Path, old: Target) -> None:
+    updater.do("stage", "apply", target=release(place, "2.0", CRASHES))
+    wait_until(lambda: updater.inspect()["health"] == "failed", "systemd gives up")
+    assert updater.inspect()["reason"] == "the unit is failed: exit-code"
+    # systemd would refuse to start it now.
+    updater.do("rollback", target=old)
+    wait_until(lambda: is_running(updater, "1.0"), "the old version runs again")
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_crashes_between_two_looks_are_seen(updater: Updater, machine: Machine) -> None:
+    unit = updater.environment["UNIT"]
+    machine.run("systemctl", "kill", "--signal=KILL", unit)
+    wait_until(lambda: "restarted" in updater.inspect().get("reason", ""), "the crash is seen")
+    assert machine.run("systemctl", "is-active", unit) == "active\n"
+    assert updater.inspect()["health"] == "degraded"
+    machine.run("systemctl", "reset-failed", unit)
+    assert updater.inspect()["health"] == "ok"
+
+
+def test_killed_at_every_step(updater: Updater, place: Path, shared: Path) -> None:
+    new = release(place, "2.0", GOOD + " # new")
+    updater.do("stage", target=new)
+    for _ in updater.cut_at_every_step("apply", new, shared):
+        seen = updater.inspect()
+        if seen["health"] == "ok":
+            wait_until(partial(is_running, updater, seen["version"]), "what is reported runs")
+    wait_until(lambda: is_running(updater, "2.0"), "the new version runs")

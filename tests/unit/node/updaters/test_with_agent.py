@@ -1,0 +1,120 @@
+"""The agent's part and a shipped updater work together: updates that succeed, that fall back, and that are refused."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from souverix.node.updates.component import Component
+from souverix.node.updates.declaration import PAYLOADS_DIRECTORY, ComponentSettings
+from souverix.node.updates.records import RESTART, Record, Target, read_record, write_record
+from souverix.node.updates.states import State
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+# A longer pause means that there is nothing to do but the next inspection.
+IDLE_S = 29.0
+
+
+class Gateway:
+    """A component with the updater `files`. It is healthy unless its release contains the file `broken`."""
+
+    def __init__(self, path: Path) -> None:
+        self.place, self.directory = path / "gateway", path / "components/gateway"
+        self.place.mkdir()
+        self.directory.joinpath(PAYLOADS_DIRECTORY).mkdir(parents=True)
+        self.now_s = 0.0
+        settings = ComponentSettings(
+            updater="files",
+            environment={
+                "DIRECTORY": str(self.place),
+                "RESTART": 'readlink "$DIRECTORY/current" > "$DIRECTORY/running"',
+                "CHECK": 'if [ -e "$DIRECTORY/current/broken" ]; then echo "it is broken"; false; fi',
+            },
+            start_timeout_s=0.5,
+            healthy_s=0.05,
+        )
+        self.component = Component("gateway", settings, path, path, monotonic_s=lambda: self.now_s)
+
+    def store(self, *files: str) -> str:
+        """Stores an archive as the agent does with what it fetched. Returns its digest."""
+        content = io.BytesIO()
+        with tarfile.open(fileobj=content, mode="w") as tar:
+            for name in files:
+                tar.addfile(tarfile.TarInfo(name))
+        return self.store_bytes(content.getvalue())
+
+    def store_bytes(self, content: bytes) -> str:
+        digest = hashlib.sha256(content).hexdigest()
+        self.directory.joinpath(PAYLOADS_DIRECTORY, digest).write_bytes(content)
+        return f"sha256:{digest}"
+
+    def want(self, version: str, payload: str, config: str) -> tuple[State, str]:
+        """Sets a target. Returns how the update ended, and why."""
+        return self.bring_to(Target(version=version, payload=payload, config=config))
+
+    def bring_to(self, target: Target) -> tuple[State, str]:
+        """Does the same for any target."""
+        write_record(self.directory, target)
+        while (pause_s := self.component.step()) < IDLE_S:
+            self.now_s += pause_s
+        last = self.record.history[0]
+        assert last.target.version == target.version
+        return last.state, last.reason
+
+    @property
+    def record(self) -> Record:
+        return read_record(self.directory, Record) or Record()
+
+    @property
+    def state(self) -> tuple[str, str]:
+        """What runs, and its configuration."""
+        running = self.place.joinpath("running").read_text().strip()
+        return running, self.place.joinpath("config.json").read_text()
+
+
+def test_updates_end_as_they_should(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    assert gateway.want("1.0", gateway.store("program"), '{"port":1}')[0] == State.SUCCEEDED
+    assert gateway.state == ("releases/1.0", '{"port":1}')
+
+    assert gateway.want("2.0", gateway.store("program", "new"), '{"port":2}')[0] == State.SUCCEEDED
+    assert gateway.state == ("releases/2.0", '{"port":2}')
+
+    state, reason = gateway.want("3.0", gateway.store("program", "broken"), '{"port":3}')
+    assert state == State.ROLLED_BACK
+    assert "it is broken" in reason
+    assert gateway.state == ("releases/2.0", '{"port":2}')
+
+    state, reason = gateway.want("4.0", gateway.store_bytes(b"no archive"), '{"port":4}')
+    assert state == State.FAILED
+    assert "this is not a tar archive" in reason
+    assert gateway.state == ("releases/2.0", '{"port":2}')
+
+
+def test_a_component_restarts_once_for_each_command(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.want("1.0", gateway.store("program"), '{"port":1}')
+    running = gateway.place / "running"
+    for command in ("1", "2"):
+        running.unlink()
+        restart = Target(version="1.0", command=f"{RESTART}{command}")
+        assert gateway.bring_to(restart)[0] == State.SUCCEEDED
+        assert gateway.state == ("releases/1.0", '{"port":1}')
+        running.write_text("the same process")
+        gateway.bring_to(restart)
+        assert running.read_text() == "the same process"
+
+
+def test_a_restart_that_fails_is_no_success(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.want("1.0", gateway.store("program"), '{"port":1}')
+    gateway.place.joinpath("running").unlink()
+    gateway.place.joinpath("running").mkdir()
+    state, reason = gateway.bring_to(Target(command=f"{RESTART}1"))
+    assert state == State.STUCK
+    assert "apply: " in reason

@@ -1,0 +1,51 @@
+"""Calls of updaters that do not behave."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from souverix.node.updates import updater
+from souverix.node.updates.updater import TIMED_OUT, call
+
+pytestmark = pytest.mark.usefixtures("outside")
+
+
+def test_what_an_updater_started_ends_with_it_even_if_it_ignores_signals(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(updater, "END_TIMEOUT_S", 0.2)
+    program = tmp_path / "updater"
+    program.write_text("""\
+#!/bin/sh
+(trap "" TERM; exec 3>alive; echo >&3; while :; do sleep 0.1; done) &
+wait
+""")
+    program.chmod(0o755)
+    os.mkfifo(tmp_path / "alive")
+    alive = os.open(tmp_path / "alive", os.O_RDONLY | os.O_NONBLOCK)
+    assert call(program, "apply", {}, tmp_path, timeout_s=1).exit_code == TIMED_OUT
+    os.set_blocking(alive, True)
+    with open(alive, "rb") as told:
+        assert told.read() == b"\n", "this ends with the last writer"
+
+
+def test_an_updater_that_prints_without_end_does_not_fill_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(updater, "OUTPUT_LOOK_S", 0.05)
+    monkeypatch.setattr(updater, "MAX_OUTPUT_ON_DISK_BYTES", 100_000)
+    program = tmp_path / "updater"
+    program.write_text("""\
+#!/bin/sh
+exec 3>&1
+full() { [ "$(stat -L -c %b /proc/self/fd/3)" -gt 200 ]; }
+until full; do head -c 20000 /dev/zero; done
+while full; do sleep 0.01; done
+echo done
+""")
+    program.chmod(0o755)
+    called = call(program, "apply", {}, tmp_path, timeout_s=30)
+    assert (called.exit_code, called.output.strip("\0")) == (0, "done\n")

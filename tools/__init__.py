@@ -1,0 +1,1 @@
+"""What developers run, and nothing ships: the lab, the demo, benchmarks and generators."""

@@ -1,0 +1,162 @@
+"""`python -m tools.benchmarks.against COMMIT [NAME] [--pairs N]`: compares this build with an earlier one.
+
+Each build runs its own benchmark code, in a separate checkout and virtual environment. The speed of a machine varies,
+so both builds run alternately. The result is the median of the ratios, with the lowest and the highest. The CPU time of
+the controllers is compared too, because other programs affect it least. Of all other figures that differ, both
+builds' medians are given.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tools.benchmarks import __main__ as benchmarks
+from tools.benchmarks.report import line, rounded, say
+
+ROOT = Path(__file__).resolve().parents[2]
+
+#: Pairs of runs. With five, the median is not affected by two disturbed ones.
+PAIRS = 5
+
+#: Interval at which the CPU time of the controllers is read. The last interval of a controller is not counted.
+LOOK_S = 0.2
+
+
+class Run(NamedTuple):
+    """One run of a benchmark."""
+
+    #: The result, in the benchmark's unit.
+    value: float
+    #: CPU time of all its controllers. 0 for a benchmark that starts none.
+    controllers_cpu_s: float
+    unit: str
+    #: The report's other numbers, and its baselines, by name.
+    figures: dict[str, float]
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Compares one benchmark, or all. Returns the exit code."""
+    parser = argparse.ArgumentParser(prog="python -m tools.benchmarks.against", description=__doc__)
+    parser.add_argument("commit", help="the earlier build")
+    parser.add_argument("name", nargs="*", help="benchmarks; default: all")
+    parser.add_argument("--pairs", type=int, default=PAIRS, help="default: %(default)s")
+    options = parser.parse_args(arguments)
+    unknown = set(options.name) - set(benchmarks.BENCHMARKS)
+    if unknown or options.pairs < 1:
+        parser.error(
+            f"unknown: {', '.join(sorted(unknown))}" if unknown else "--pairs is at least 1"
+        )
+    with tempfile.TemporaryDirectory(prefix="souverix-against-") as path:
+        earlier = Path(path) / "build"
+        say(f"{options.commit}: is built")
+        subprocess.run(["git", "clone", "-q", ROOT, earlier], check=True)
+        subprocess.run(["git", "checkout", "-q", options.commit], cwd=earlier, check=True)
+        subprocess.run(["make", "setup", "tools"], cwd=earlier, check=True, stdout=sys.stderr)
+        for name in options.name or benchmarks.BENCHMARKS:
+            print(line(compare(name, earlier, options.pairs)), flush=True)
+    return 0
+
+
+def compare(name: str, earlier: Path, pairs: int) -> dict[str, Any]:
+    """Runs one benchmark of both builds alternately. Ratios are this build's results divided by the earlier one's."""
+    now: list[Run] = []
+    before: list[Run] = []
+    for number in range(1, pairs + 1):
+        say(f"{name}: pair {number} of {pairs}")
+        # The order changes, so that a machine that becomes slower affects both builds.
+        for build in (ROOT, earlier) if number % 2 else (earlier, ROOT):
+            (now if build is ROOT else before).append(run(name, build))
+    return {
+        "benchmark": name,
+        "unit": now[0].unit,
+        "now": [rounded(run.value) for run in now],
+        "before": [rounded(run.value) for run in before],
+        "ratio": spread([a.value / b.value for a, b in zip(now, before, strict=True)]),
+        "controllers_cpu_ratio": spread(
+            [
+                a.controllers_cpu_s / b.controllers_cpu_s
+                for a, b in zip(now, before, strict=True)
+                if b.controllers_cpu_s
+            ]
+        ),
+        "figures": _differences(_medians(now), _medians(before)),
+    }
+
+
+def _medians(runs: Sequence[Run]) -> dict[str, float]:
+    return {
+        name: rounded(statistics.median(run.figures[name] for run in runs))
+        for name in runs[0].figures
+    }
+
+
+def _differences(now: dict[str, float], before: dict[str, float]) -> dict[str, dict[str, float]]:
+    return {
+        name: {"now": value, "before": before[name]}
+        for name, value in now.items()
+        if before.get(name, value) != value
+    }
+
+
+def spread(ratios: Sequence[float]) -> dict[str, float]:
+    """Returns the median, the lowest and the highest value. Empty without ratios."""
+    if not ratios:
+        return {}
+    found = {"median": statistics.median(ratios), "low": min(ratios), "high": max(ratios)}
+    return {name: rounded(value) for name, value in found.items()}
+
+
+def run(name: str, build: Path) -> Run:
+    """Runs a benchmark of a build once. Raises `CalledProcessError` if it fails."""
+    package = (
+        "tools.benchmarks" if (build / "tools").is_dir() else "benchmarks"
+    )  # before decision 96
+    command = [str(build / ".venv" / "bin" / "python"), "-P", "-m", package, name]
+    cpu_s: dict[int, float] = {}
+    with (
+        tempfile.TemporaryFile("w+") as output,
+        subprocess.Popen(command, cwd=build, stdout=output) as process,
+    ):
+        while process.poll() is None:
+            cpu_s |= controllers_cpu_s(build)
+            time.sleep(LOOK_S)
+        if process.returncode:
+            raise subprocess.CalledProcessError(process.returncode, command)
+        output.seek(0)
+        result = json.load(output)
+    figures = {
+        name: value
+        for name, value in (result | result["baseline"]).items()
+        if isinstance(value, int | float) and name not in ("value", "ratio")
+    }
+    return Run(result["value"], sum(cpu_s.values()), result["unit"], figures)
+
+
+def controllers_cpu_s(build: Path) -> dict[int, float]:
+    """Returns the CPU time of each running controller of a build, by process id. Reads Linux's /proc."""
+    python = str(build / ".venv" / "bin" / "python")
+    found = {}
+    for directory in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # The process has ended.
+            command = (directory / "cmdline").read_text().split("\0")
+            if command[0] == python and "controller.main" in command:
+                # Behind the name in parentheses, utime and stime are the fields 11 and 12: proc(5).
+                fields = (directory / "stat").read_text().rpartition(")")[2].split()
+                ticks = int(fields[11]) + int(fields[12])
+                found[int(directory.name)] = ticks / os.sysconf("SC_CLK_TCK")
+    return found
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,113 @@
+"""Benchmark: events per second that a region receives from a zone that was disconnected, with 100,000 events.
+
+The zone's log is written once (`zone_log`). Each run restores the region's log from before the outage, restores the
+link, and waits until the region's API shows that all events are in effect: received over gRPC, verified, committed to
+etcd with fsync, and merged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from souverix.v1 import controller_pb2
+from tools.benchmarks.cut_off_zone import (
+    REGION,
+    ZONE,
+    cut_off,
+    holds,
+    plans,
+    region_from_before,
+    start_zone,
+    wanted_of,
+)
+from tools.benchmarks.fleet_links import cost
+from tools.benchmarks.raw_etcd import BareEtcds, fill, mirror_rate
+from tools.benchmarks.report import RUNS, report, rounded, say
+from tools.benchmarks.workload import values
+from tools.benchmarks.zone_log import ZoneLogWriter
+from tools.lab.federation import LocalFederation
+from tools.lab.stubs import Stub
+
+EVENTS = 100_000
+
+#: Number of events that etcdctl mirrors for comparison. All events would take most of a minute, because it writes one
+#: after another.
+MIRRORED = 5_000
+
+#: Seconds between two checks of the region, so that they cost it little.
+POLL_S = 0.02
+
+#: Maximum duration of a run in seconds.
+RUN_TIMEOUT_S = 60.0
+
+
+class CatchUp(NamedTuple):
+    """One run."""
+
+    events_per_s: float
+    #: CPU time of the region's controller for each event.
+    region_cpu_us: float
+
+
+def run() -> dict[str, Any]:
+    """Returns events per second, from the restored link until the last event is readable at the region."""
+    with tempfile.TemporaryDirectory(prefix="souverix-catchup-") as path:
+        directory = Path(path)
+        runs, mirrored = [], []
+        with (
+            LocalFederation(directory / "federation", plans("manual")) as federation,
+            BareEtcds(directory / "bare", ["source", "target"]) as bare,
+        ):
+            written = cut_off(federation, EVENTS)
+            start_zone(federation)
+            asyncio.run(fill(bare.endpoint("source"), values(MIRRORED)))
+            for number in range(RUNS):
+                runs.append(catch_up(federation, written))
+                mirrored.append(
+                    asyncio.run(
+                        mirror_rate(
+                            bare.endpoint("source"),
+                            bare.endpoint("target"),
+                            MIRRORED,
+                            f"run{number}",
+                        )
+                    )
+                )
+                say(f"catchup: {runs[-1][0]:,.0f} events/s, make-mirror {mirrored[-1]:,.0f}")
+    return report(
+        "catchup",
+        "events/s",
+        [each.events_per_s for each in runs],
+        {"etcdctl make-mirror": mirrored},
+        region_cpu_us=rounded(statistics.median(each.region_cpu_us for each in runs)),
+        events=EVENTS,
+        event_bytes=round(written.event_bytes / written.events),
+        commits=written.head.next_offset,
+    )
+
+
+def catch_up(federation: LocalFederation, written: ZoneLogWriter) -> CatchUp:
+    """Lets a region without any of the events receive them."""
+    wanted = wanted_of(federation, written)
+    with (
+        region_from_before(federation),
+        federation.channel(ZONE) as zone,
+        federation.channel(REGION) as region,
+    ):
+        stub = Stub(region)
+        stub.ListStreams(controller_pb2.ListStreamsRequest(domain=ZONE))
+        pid = federation.processes[f"{REGION}/r1"].pid
+        began_s, began_cpu_s = time.perf_counter(), cost(pid).cpu_s
+        syncing = Stub(zone).SyncNow(controller_pb2.SyncNowRequest())
+        while not holds(stub, wanted):
+            if time.perf_counter() - began_s > RUN_TIMEOUT_S:
+                raise TimeoutError(f"{REGION} has not caught up; {federation.last_lines(REGION)}")
+            time.sleep(POLL_S)
+        took_s, cpu_s = time.perf_counter() - began_s, cost(pid).cpu_s - began_cpu_s
+        syncing.cancel()
+        return CatchUp(written.events / took_s, cpu_s / written.events * 1e6)

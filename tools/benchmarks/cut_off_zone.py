@@ -1,0 +1,127 @@
+"""A disconnected zone with a long log, and a region that has none of its events."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import AsyncExitStack, contextmanager
+
+from controller.eventlog.embedded_etcd import EmbeddedEtcd
+from controller.eventlog.etcd.access import Access
+from controller.pki.signing import Ed25519Signer
+from federation.events.identifiers import Identity, StreamId
+from souverix.v1 import controller_pb2
+from tools.benchmarks.report import say
+from tools.benchmarks.zone_log import ZoneLogWriter, write_zone_log
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.processes import find_program
+from tools.lab.stubs import Stub
+
+#: Maximum time for the start of the zone. It has no snapshot, so it replays the whole log, at about 40 µs per event.
+ZONE_START_TIMEOUT_S = 240.0
+
+REGION = "region-a"
+ZONE = "edge-zone-a1"
+
+
+def plans(sync_mode: str, zone_log: str = "etcd") -> list[DomainPlan]:
+    """Returns the plans of region and zone. With `zone_log` "embedded", the zone has its own etcd, as an edge zone
+    does.
+    """
+    return [
+        DomainPlan(REGION, kind="region", level="regional"),
+        DomainPlan(ZONE, parent=REGION, sync_mode=sync_mode, log=zone_log),
+    ]
+
+
+def cut_off(federation: LocalFederation, events: int) -> ZoneLogWriter:
+    """Connects zone and region once, writes the zone's events while they are disconnected, and saves the region's
+    log. The zone is stopped afterwards.
+    """
+    federation.start_all()
+    for name in (f"{ZONE}/r1", f"{REGION}/r1", f"{REGION}/etcd"):
+        federation.processes[name].stop()
+    for name in (f"{REGION}-etcd", f"{REGION}-r1"):
+        shutil.copytree(federation.directory / name, federation.directory / f"{name}-before")
+    say(f"the zone writes {events:,} events")
+    return asyncio.run(_write(federation, events))
+
+
+def start_zone(federation: LocalFederation) -> None:
+    """Starts the zone with its long log."""
+    federation.start_controller(ZONE)
+    federation.wait_for_master(ZONE, ZONE_START_TIMEOUT_S)
+
+
+async def _write(federation: LocalFederation, events: int) -> ZoneLogWriter:
+    controller = federation.plan(ZONE).controller
+    root = next(
+        line.split('"')[1]
+        for line in federation.config_path(ZONE).read_text().splitlines()
+        if line.startswith("root_public_key")
+    )
+    async with AsyncExitStack() as stack:
+        if federation.plan(ZONE).log == "embedded":
+            etcd = EmbeddedEtcd(find_program("etcd"), federation.data_dir(ZONE) / "etcd")
+            await stack.enter_async_context(etcd)
+            access = etcd.access
+        else:
+            access = Access([federation.etcd_endpoint(ZONE)])
+        return await write_zone_log(
+            access,
+            federation.log_prefix(ZONE),
+            Identity(controller, ZONE, 1),
+            Ed25519Signer.load(federation.directory / f"{controller}.pem"),
+            bytes.fromhex(root),
+            events,
+        )
+
+
+@contextmanager
+def region_from_before(federation: LocalFederation) -> Iterator[None]:
+    """Runs the region with its log from before the outage."""
+    for name in (f"{REGION}-etcd", f"{REGION}-r1"):
+        shutil.rmtree(federation.directory / name)
+        shutil.copytree(federation.directory / f"{name}-before", federation.directory / name)
+    federation.start_etcd(REGION)
+    federation.start_controller(REGION)
+    try:
+        federation.wait_for_master(REGION)
+        yield
+    finally:
+        federation.processes[f"{REGION}/r1"].stop()
+        federation.processes[f"{REGION}/etcd"].stop()
+
+
+def wanted_of(federation: LocalFederation, written: ZoneLogWriter) -> dict[StreamId, int]:
+    """Returns the last event of each of the zone's own streams."""
+    return {
+        stream: held.received
+        for stream, held in written.state.streams.items()
+        if stream.origin.controller == federation.plan(ZONE).controller
+    }
+
+
+#: Controller, incarnation and lane of a stream.
+StreamName = tuple[str, int, int]
+
+
+def applied(stub: Stub) -> dict[StreamName, int]:
+    """Returns how many events of each of the zone's streams are in effect at the region."""
+    listed = stub.ListStreams(controller_pb2.ListStreamsRequest(domain=ZONE))
+    return {
+        (s.stream.controller, s.stream.incarnation, s.stream.lane): s.applied
+        for s in listed.streams
+    }
+
+
+def holds(stub: Stub, wanted: Mapping[StreamId, int]) -> bool:
+    """Returns whether every stream is in effect up to the given event."""
+    held = applied(stub)
+    return all(
+        held.get((stream.origin.controller, stream.origin.incarnation, int(stream.lane)), 0)
+        >= number
+        for stream, number in wanted.items()
+    )

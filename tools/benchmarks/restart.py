@@ -1,0 +1,64 @@
+"""Benchmark: how soon a controller answers again after it was killed, with a million events in its log.
+
+It is started from what it had stored beside the log, and from the log alone, as after the loss of that store.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+from tools.benchmarks.fleet import fleet
+from tools.benchmarks.fleet_log import give_fleet
+from tools.benchmarks.queries import START_TIMEOUT_S, wait_until_read
+from tools.benchmarks.report import RUNS, report, say
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+
+DOMAIN = "global"
+
+#: Each has seven events.
+NODES = 143_000
+
+TARGET_S = 10.0
+
+
+def run() -> dict[str, Any]:
+    """Returns the seconds from the start of the process until it answers with all nodes."""
+    plan = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
+    with (
+        tempfile.TemporaryDirectory(prefix="souverix-restart-") as path,
+        LocalFederation(Path(path), [plan]) as federation,
+    ):
+        federation.start_all()
+        events = give_fleet(federation, DOMAIN, fleet(NODES, int(time.time())))
+        say(f"restart: a log of {events:,} events is made")
+        replay_s = _start(federation)
+        say(f"restart: {replay_s:.1f} s from the log alone")
+        _wait_until_stored(federation)
+        runs = []
+        for _ in range(RUNS):
+            federation.processes[f"{DOMAIN}/r1"].process.kill()
+            federation.processes[f"{DOMAIN}/r1"].process.wait()
+            runs.append(_start(federation))
+            say(f"restart: {runs[-1]:.1f} s after a kill")
+    baseline = {"from the log alone": [replay_s]}
+    return report("restart", "s", runs, baseline, target=TARGET_S, events=events, nodes=NODES)
+
+
+def _start(federation: LocalFederation) -> float:
+    began_s = time.perf_counter()
+    federation.start_controller(DOMAIN)
+    federation.wait_for_master(DOMAIN, START_TIMEOUT_S)
+    wait_until_read(federation.address(DOMAIN), NODES)
+    return time.perf_counter() - began_s
+
+
+def _wait_until_stored(federation: LocalFederation) -> None:
+    """Waits until the store beside the log does not grow any more."""
+    file, size = federation.data_dir(DOMAIN) / "store.sqlite-wal", -1
+    while (now := file.stat().st_size if file.exists() else 0) != size:
+        size = now
+        time.sleep(10.0)

@@ -1,0 +1,135 @@
+"""Benchmark: by how much the memory of two controllers grows while their link breaks and their callers give up.
+
+A zone and the controller above it run for half an hour. Every second, the link is cut, stalled or restored, and callers
+give up: some before the answer, some in the middle of a stream. `python -m tools.benchmarks.soak 180` runs for three
+minutes.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from souverix.v1 import (
+    attention_pb2,
+    controller_pb2,
+    domain_pb2,
+    node_pb2,
+    policy_pb2,
+)
+from tools.benchmarks.fleet_links import cost
+from tools.benchmarks.report import line, report
+from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.federation import LocalFederation
+from tools.lab.link_proxy import LinkProxy, linked_zone
+
+TOP, ZONE = "global", "zone"
+
+DURATION_S = 1800.0
+
+#: Share of the time after which memory may no longer grow: five minutes of half an hour.
+SETTLED = 1 / 6
+
+#: Largest growth after that, in percent.
+TARGET_PERCENT = 2.0
+
+#: Seconds between two states of the link.
+STEP_S = 1.0
+
+#: Seconds after which callers give up, from before the controller has read the call to some answers of a stream.
+PATIENCE_S = (0.0005, 0.002, 0.01, 0.2)
+
+
+def run(duration_s: float = DURATION_S) -> dict[str, Any]:
+    """Returns the memory at the end, and how much each controller has grown since the first sixth of the time."""
+    with (
+        tempfile.TemporaryDirectory(prefix="souverix-soak-") as path,
+        linked_zone(Path(path), TOP, ZONE) as (link, federation),
+    ):
+        resident = list(_samples(link, federation, duration_s))
+    settled, ended = resident[int(len(resident) * SETTLED)], resident[-1]
+    return report(
+        "soak",
+        "MiB of both controllers at the end",
+        [sum(ended) / 1024**2],
+        {"after the first sixth of the time": [sum(settled) / 1024**2]},
+        target_percent=TARGET_PERCENT,
+        growth_percent=[
+            round(100 * (end / begin - 1), 2) for begin, end in zip(settled, ended, strict=True)
+        ],
+        minutes=round(duration_s / 60, 1),
+    )
+
+
+def _samples(
+    link: LinkProxy, federation: LocalFederation, duration_s: float
+) -> Iterator[tuple[int, int]]:
+    """Yields the resident bytes of both controllers after each round of states of the link."""
+    states: list[Callable[[], None]] = [
+        link.cut,
+        link.heal,
+        link.reset_connections,
+        link.stall,
+        link.heal,
+    ]
+    top, zone = (federation.processes[f"{domain}/r1"].pid for domain in (TOP, ZONE))
+    end_s = time.monotonic() + duration_s
+    with Clients(federation.address(TOP)) as above, Clients(federation.address(ZONE)) as below:
+        for client, domain in ((above, TOP), (below, ZONE)):
+            client.create_policy(domain, "soaked", "0")
+        for number in itertools.count(1):
+            for state in states:
+                state()
+                for client in (above, below):
+                    _give_up(client)
+                time.sleep(STEP_S)
+            for client, domain in ((above, TOP), (below, ZONE)):
+                client.update_policy(domain, "soaked", str(number))
+            wait_until(lambda: _is_linked(above), "the link is back")
+            yield cost(top).resident_bytes, cost(zone).resident_bytes
+            if time.monotonic() > end_s:
+                return
+
+
+def _give_up(client: Clients) -> None:
+    """Calls methods of all kinds, and gives up after some time or some answers."""
+    stub = client.stub
+    unary = [
+        (stub.ListNodes, node_pb2.ListNodesRequest()),
+        (stub.ListDomains, domain_pb2.ListDomainsRequest()),
+        (stub.ListAttentionItems, attention_pb2.ListAttentionItemsRequest()),
+    ]
+    streams = [
+        (stub.WatchNodes, node_pb2.WatchNodesRequest()),
+        (stub.WatchPolicies, policy_pb2.WatchPoliciesRequest()),
+        (stub.SyncNow, controller_pb2.SyncNowRequest()),
+    ]
+    for patience_s in PATIENCE_S:
+        for method, request in unary:
+            call = method.future(request, timeout=patience_s)
+            call.exception()
+        for method, request in streams:
+            answers = method(request, timeout=DEADLINE_S)
+            time.sleep(patience_s)
+            answers.cancel()
+            try:
+                for _ in answers:
+                    pass
+            except grpc.RpcError:
+                pass
+
+
+def _is_linked(client: Clients) -> bool:
+    peers = client.stub.ListPeers(controller_pb2.ListPeersRequest(), timeout=DEADLINE_S).peers
+    return [peer.state for peer in peers] == [controller_pb2.PEER_STATE_LIVE]
+
+
+if __name__ == "__main__":
+    print(line(run(float(sys.argv[1]) if len(sys.argv) > 1 else DURATION_S)), flush=True)

@@ -1,0 +1,255 @@
+"""Benchmark: what the reports of a zone with 1,000 nodes leave in the logs of a year.
+
+Real agents look at their hosts every 30 seconds, and a real zone and region store what they report. The agents' date
+runs faster: a day of some nodes takes a minute. It ends earlier if there are enough reports to know their size. Each
+look waits until its report is acknowledged. So each report has a commit of its own, as with 33 reports a second that
+are spread evenly. On average, a node has something new every four hours: a measured value of a component.
+
+The bytes are those of the commits in etcd, keys and values, before compression and without etcd's own files. Processor
+and disk do not affect them, so there is one run. The baseline is a plain etcd in which each look puts a key of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from controller.eventlog.etcd.access import Access
+from controller.eventlog.etcd.client import Etcd, prefix_end
+from controller.eventlog.etcd_layout import Layout
+from souverix.fleetsim.host import SyntheticHost
+from souverix.internal.v1 import event_pb2
+from souverix.node.agent import Agent
+from souverix.node.clock import US_PER_S, Clock
+from souverix.node.settings import Settings
+from souverix.node.storage.statedir import Database, in_memory
+from souverix.v1 import controller_pb2, lifecycle_pb2, node_pb2
+from tools.benchmarks.raw_etcd import BareEtcds, put_rate
+from tools.benchmarks.report import report, rounded, say
+from tools.benchmarks.workload import actual_state
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.stubs import Stub
+
+REGION, ZONE = "region-a", "edge-zone-a1"
+
+#: The zone that the result is about. A part of it is simulated, for a day, or until there are so many reports.
+NODES = 1_000
+SIMULATED_NODES = 5
+SIMULATED_S = 86_400
+ENOUGH_REPORTS = 1_000
+YEAR_S = 365 * 86_400
+
+LOOK_S = 30
+
+#: Average time between two changes of a node.
+CHANGE_S = 4 * 3600
+
+#: Real seconds until a report is acknowledged, or has reached the region.
+TIMEOUT_S = 60.0
+
+#: Keys read at a time.
+PAGE = 500
+
+
+class SimulatedDate:
+    """The date of all simulated nodes. It ends at the present, because the future would be a wrong clock."""
+
+    def __init__(self) -> None:
+        self.now_us = time.time_ns() // 1000 - SIMULATED_S * US_PER_S
+
+
+class Node(SyntheticHost):
+    """A simulated host, and what its agent reports."""
+
+    def __init__(self, name: str, address: str, database: Database, date: SimulatedDate) -> None:
+        super().__init__(name, 1)
+        self._date, self._started_us = date, date.now_us - 30 * 86_400 * US_PER_S
+        self._chance = random.Random(name)
+        self._state = actual_state(self._chance, 0)
+        self._state.ClearField("runtime")
+        self._state.ClearField("report_time")
+        self.name, self.sessions = name, 0
+        #: What each look found, as an event.
+        self.found: list[bytes] = []
+        self.agent = Agent(
+            Settings(node=name, controllers=(address,), report_interval_s=86_400.0),
+            database,
+            Path(tempfile.gettempdir()) / "no-configuration",
+            self,
+            Clock(wall_us=lambda: date.now_us),
+            self._chance.random,
+            self._describe,
+        )
+
+    def uptime_s(self) -> float:
+        """See `Host`."""
+        return (self._date.now_us - self._started_us) / US_PER_S
+
+    def look(self) -> None:
+        """Looks at the host once. Now and then, there is something new."""
+        self.sessions += self._chance.random() < LOOK_S / CHANGE_S
+        self.agent.report()
+
+    def _describe(self, state: node_pb2.ActualState) -> None:
+        state.MergeFrom(self._state)
+        state.components.add(name="gateway", values={"sessions": str(self.sessions)})
+        event = event_pb2.Event(
+            subject=f"nodes/{self.name}", principal=f"node:{self.name}", actual_state=state
+        )
+        self.found.append(event.SerializeToString())
+
+
+def run() -> dict[str, Any]:
+    """Returns the gigabytes that a year leaves in the zone's log. The report also has those of the region."""
+    plans = [DomainPlan(REGION, kind="region", level="regional"), DomainPlan(ZONE, parent=REGION)]
+    with (
+        tempfile.TemporaryDirectory(prefix="souverix-space-") as path,
+        LocalFederation(Path(path) / "federation", plans) as federation,
+        BareEtcds(Path(path) / "bare", ["bare"]) as bare,
+    ):
+        federation.start_all()
+        return asyncio.run(_measure(federation, bare.endpoint("bare")))
+
+
+async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
+    date, database = SimulatedDate(), in_memory()
+    address = federation.address(ZONE)
+    nodes = [Node(f"{ZONE}-n{n}", address, database, date) for n in range(1, SIMULATED_NODES + 1)]
+    async with (
+        grpc.aio.insecure_channel(address) as zone,
+        grpc.aio.insecure_channel(federation.address(REGION)) as region,
+        _running(nodes),
+    ):
+        stubs = {ZONE: Stub(zone), REGION: Stub(region)}
+        await _until(lambda: _are_active(stubs[REGION], nodes), "the nodes are active")
+        begin, reports = [await _end(stub) for stub in stubs.values()], _numbered(database)
+        changes = sum(node.sessions for node in nodes)
+        for node in nodes:
+            node.found.clear()
+        lasted_s = await _live_a_day(nodes, date, database, reports + ENOUGH_REPORTS)
+        for node in nodes:
+            node.sessions += 1
+            node.agent.report()
+        await _until(lambda: _knows_the_last(stubs[REGION], nodes), "the region knows all reports")
+        end = [await _end(stub) for stub in stubs.values()]
+        reports = _numbered(database) - reports
+        changes = sum(node.sessions for node in nodes) - changes
+    sizes = [
+        await _log_bytes(federation, domain, *between)
+        for domain, between in zip(stubs, zip(begin, end, strict=True), strict=True)
+    ]
+    looks = [event for node in nodes for event in node.found]
+    await put_rate(bare, looks, 64)
+    plain = await _stored_bytes(bare, b"put/", prefix_end(b"put/"), len(looks))
+    say(f"space: {len(looks)} looks found {changes} changes, and made {reports} reports")
+
+    def gb_a_year(size_bytes: int) -> float:
+        return size_bytes * (NODES / SIMULATED_NODES) * (YEAR_S / lasted_s) / 1e9
+
+    return report(
+        "space",
+        "GB a year",
+        [gb_a_year(sizes[0])],
+        {"one key for each look in etcd": [gb_a_year(plain)]},
+        region_gb=rounded(gb_a_year(sizes[1])),
+        looks=len(looks),
+        changes=changes,
+        reports=reports,
+    )
+
+
+@asynccontextmanager
+async def _running(nodes: Sequence[Node]) -> AsyncIterator[None]:
+    stop = asyncio.Event()
+    running = [asyncio.create_task(node.agent.run(stop)) for node in nodes]
+    try:
+        yield
+    finally:
+        stop.set()
+        await asyncio.gather(*running)
+
+
+async def _live_a_day(
+    nodes: Sequence[Node], date: SimulatedDate, database: Database, most: int
+) -> int:
+    """Lets a day pass, or less if the number of the last report reaches `most`. Returns the simulated seconds."""
+    for number in range(SIMULATED_S // LOOK_S):
+        if _numbered(database) >= most:
+            return number * LOOK_S
+        for node in nodes:
+            date.now_us += LOOK_S * US_PER_S // len(nodes)
+            node.look()
+            # The links of all agents need the event loop, too.
+            await asyncio.sleep(0)
+            end_s = time.monotonic() + TIMEOUT_S
+            while database.number("SELECT COUNT(*) FROM report"):
+                if time.monotonic() > end_s:
+                    raise TimeoutError(f"a report of {node.name} was not acknowledged")
+                await asyncio.sleep(0.001)
+    return SIMULATED_S
+
+
+async def _are_active(region: Stub, nodes: Sequence[Node]) -> bool:
+    phases = [found.lifecycle.phase for found in await _listed(region)]
+    return phases == [lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE] * len(nodes)
+
+
+async def _knows_the_last(region: Stub, nodes: Sequence[Node]) -> bool:
+    told = {
+        found.id: found.actual_state.components[0].values["sessions"]
+        for found in await _listed(region)
+    }
+    return told == {node.name: str(node.sessions) for node in nodes}
+
+
+async def _listed(region: Stub) -> Sequence[node_pb2.Node]:
+    request = node_pb2.ListNodesRequest(domain=ZONE, include_subtree=True)
+    found: Sequence[node_pb2.Node] = (await region.ListNodes(request)).nodes
+    return found
+
+
+async def _until(condition: Callable[[], Any], what: str) -> None:
+    end_s = time.monotonic() + TIMEOUT_S
+    while not await condition():
+        if time.monotonic() > end_s:
+            raise TimeoutError(f"not so within {TIMEOUT_S:g} s: {what}")
+        await asyncio.sleep(0.2)
+
+
+async def _end(stub: Stub) -> int:
+    """Returns the offset of a log's next commit."""
+    return int((await stub.GetStatus(controller_pb2.GetStatusRequest())).next_offset)
+
+
+def _numbered(database: Database) -> int:
+    """Returns how many reports were sent so far."""
+    return database.number("SELECT SUM(numbered) FROM node")
+
+
+async def _log_bytes(federation: LocalFederation, domain: str, begin: int, end: int) -> int:
+    """Returns the size of the commits from one offset up to another, which is not included."""
+    layout = Layout(federation.log_prefix(domain))
+    first, last = layout.commit(begin), layout.commit(end)
+    return await _stored_bytes(federation.etcd_endpoint(domain), first, last, end - begin)
+
+
+async def _stored_bytes(endpoint: str, first: bytes, end: bytes, count: int) -> int:
+    """Returns the size of `count` keys with their values. Raises `RuntimeError` if there are more or fewer."""
+    size = found = 0
+    async with Etcd(Access([endpoint])) as etcd:
+        while page := (await etcd.range(first, end, limit=PAGE)).kvs:
+            size += sum(len(each.key) + len(each.value) for each in page)
+            found += len(page)
+            first = page[-1].key + b"\0"
+    if found != count:
+        raise RuntimeError(f"{endpoint} holds {found} of {count} keys")
+    return size

@@ -1,0 +1,57 @@
+"""Benchmark: the cost of mutual TLS and roles. It measures `catchup` with them, and without them as the baseline.
+
+Two federations run at the same time, each with its own log. One uses mutual TLS, checks certificates and revocations,
+and enforces roles. The other does not. Both verify chains, signatures, keys and grants, which cannot be switched off.
+Runs alternate.
+"""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from tools.benchmarks.catchup import EVENTS, CatchUp, catch_up
+from tools.benchmarks.cut_off_zone import cut_off, plans, start_zone
+from tools.benchmarks.report import RUNS, report, rounded, say
+from tools.benchmarks.zone_log import ZoneLogWriter
+from tools.lab.federation import LocalFederation
+
+OPERATOR = "user:operator"
+
+
+def run() -> dict[str, Any]:
+    """Returns events per second with certificates and roles. The baseline is without them."""
+    verified: list[CatchUp] = []
+    plain: list[CatchUp] = []
+    with (
+        tempfile.TemporaryDirectory(prefix="souverix-verified-catchup-") as path,
+        ExitStack() as stack,
+    ):
+        one = LocalFederation(
+            Path(path) / "verified", plans("manual"), secured=True, admins=[OPERATOR]
+        )
+        other = LocalFederation(Path(path) / "plain", plans("manual"))
+        made = [(each, _made(stack.enter_context(each))) for each in (one, other)]
+        for _ in range(RUNS):
+            for (federation, written), runs in zip(made, (verified, plain), strict=True):
+                runs.append(catch_up(federation, written))
+            say(f"verified-catchup: {verified[-1][0]:,.0f} events/s, in clear {plain[-1][0]:,.0f}")
+    return report(
+        "verified-catchup",
+        "events/s",
+        [each.events_per_s for each in verified],
+        {"the same in clear, without roles": [each.events_per_s for each in plain]},
+        baseline_runs=[round(each.events_per_s) for each in plain],
+        region_cpu_us=rounded(statistics.median(each.region_cpu_us for each in verified)),
+        events=EVENTS,
+    )
+
+
+def _made(federation: LocalFederation) -> ZoneLogWriter:
+    """Creates a disconnected zone with its log."""
+    written = cut_off(federation, EVENTS)
+    start_zone(federation)
+    return written

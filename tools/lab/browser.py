@@ -1,0 +1,31 @@
+"""Debian's Chromium, for tests and pictures of the console."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from playwright.sync_api import Browser, ViewportSize, sync_playwright
+
+from tools.lab.processes import find_program
+
+WIDE = ViewportSize(width=1280, height=800)
+PHONE = ViewportSize(width=390, height=844)
+
+#: Without these, the browser looks for its maker's hosts.
+_QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync")
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    """Runs the browser without a window."""
+    with sync_playwright() as playwright:
+        # As root, Chromium does not start with its sandbox.
+        browser = playwright.chromium.launch(
+            executable_path=find_program("chromium"),
+            args=_QUIET,
+            chromium_sandbox=os.geteuid() != 0,
+        )
+        yield browser
+        browser.close()

@@ -1,0 +1,115 @@
+"""A link between two controllers that tests can cut and restore: the TCP proxy in its own thread, so that tests need
+no event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Self
+
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.tcp_proxy import TcpProxy
+
+
+class LinkProxy:
+    """Forwards connections to one address while its block runs."""
+
+    def __init__(self, target: str) -> None:
+        host, _, port = target.rpartition(":")
+        self._proxy = TcpProxy(host, int(port))
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        asyncio.run_coroutine_threadsafe(self._proxy.__aenter__(), self._loop).result()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        asyncio.run_coroutine_threadsafe(self._proxy.__aexit__(), self._loop).result()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    @property
+    def endpoint(self) -> str:
+        """The address to connect to."""
+        return self._proxy.endpoint
+
+    @property
+    def connections(self) -> int:
+        """Number of open connections."""
+        return self._proxy.connections
+
+    @property
+    def swallowed_bytes(self) -> int:
+        """Number of bytes lost so far."""
+        return self._proxy.swallowed_bytes
+
+    @property
+    def reply_bytes(self) -> int:
+        """Number of bytes that the target has sent so far."""
+        return self._proxy.reply_bytes
+
+    def cut(self) -> None:
+        """Closes all connections and accepts no new ones."""
+        self._call(self._proxy.cut)
+
+    def slow(self, bytes_per_s: int) -> None:
+        """Limits the bytes per second in each direction."""
+        self._call(lambda: self._proxy.slow(bytes_per_s))
+
+    def stall(self) -> None:
+        """Delays all bytes."""
+        self._call(self._proxy.stall)
+
+    def stall_after(self, request_bytes: int) -> None:
+        """Forwards a number of bytes to the target, and then delays all."""
+        self._call(lambda: self._proxy.stall_after(request_bytes))
+
+    def swallow_replies(self) -> None:
+        """Drops all replies of the target."""
+        self._call(self._proxy.swallow_replies)
+
+    def reset_connections(self) -> None:
+        """Closes all connections. New ones work."""
+        self._call(self._proxy.reset_connections)
+
+    def heal(self) -> None:
+        """Forwards everything again."""
+        self._call(self._proxy.heal)
+
+    def _call(self, action: Callable[[], None]) -> None:
+        done = threading.Event()
+
+        def run() -> None:
+            action()
+            done.set()
+
+        self._loop.call_soon_threadsafe(run)
+        done.wait()
+
+
+@contextmanager
+def linked_zone(
+    directory: Path, top: str, zone: str, settings: str = ""
+) -> Iterator[tuple[LinkProxy, LocalFederation]]:
+    """Runs a zone below a global domain, and gives the link between their controllers. Both get the settings."""
+    plans = [
+        DomainPlan(top, kind="global", level="global", log="sqlite"),
+        DomainPlan(zone, top, log="sqlite"),
+    ]
+    federation = LocalFederation(directory, plans)
+    with LinkProxy(federation.address(top)) as link:
+        federation.parent_addresses[f"{zone}-control"] = [link.endpoint]
+        with federation:
+            for domain in (top, zone):
+                path = federation.config_path(domain)
+                path.write_text(f"{path.read_text()}\n{settings}")
+            federation.start_all()
+            yield link, federation

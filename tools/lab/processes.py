@@ -1,0 +1,173 @@
+"""Runs processes on this machine: finds programs and free ports, starts processes, and stops them by pid."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import itertools
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO
+
+from controller.eventlog import die_with_parent
+
+#: Programs that `make tools` installed.
+TOOLS = Path(__file__).resolve().parents[2] / ".tools"
+
+#: Few arenas, and free memory is returned within a second. This needs a fifth less memory, at the same speed.
+MALLOC_CONF = "narenas:2,dirty_decay_ms:1000,muzzy_decay_ms:0"
+
+#: Seconds between SIGTERM and SIGKILL.
+STOP_TIMEOUT_S = 10.0
+
+#: Listeners get ports below the range for outgoing connections. A federation has hundreds of those, and one of them
+#: could take a port between its choice and its use. So could another process that chooses ports. Therefore each process
+#: has its own share of the ports, as long as there are enough shares.
+PORT_SPAN = 10_000
+PORT_SHARES = 16
+MAX_PORT_ATTEMPTS = 100
+
+#: Start of the range for outgoing connections if the system does not tell it (Linux's default).
+DEFAULT_OUTGOING_PORT = 32_768
+
+
+@dataclass(slots=True)
+class RunningProcess:
+    """A process that we started."""
+
+    name: str
+    command: Sequence[str]
+    log_path: Path
+    process: subprocess.Popen[bytes]
+    _output: IO[bytes]
+
+    @property
+    def pid(self) -> int:
+        """Its process id."""
+        return self.process.pid
+
+    def kill(self) -> None:
+        """Sends SIGKILL and waits for the end."""
+        self.process.kill()
+        self.process.wait()
+        self._output.close()
+
+    def pause(self) -> None:
+        """Sends SIGSTOP."""
+        self.process.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        """Sends SIGCONT."""
+        self.process.send_signal(signal.SIGCONT)
+
+    def stop(self) -> None:
+        """Sends SIGTERM, and SIGKILL if the process does not end."""
+        if self.process.poll() is None:
+            self.process.send_signal(signal.SIGCONT)
+            self.process.terminate()
+            try:
+                self.process.wait(STOP_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                self.process.kill()
+                self.process.wait()
+        if not self._output.closed:
+            self._output.close()
+
+
+def start_process(
+    directory: Path,
+    name: str,
+    command: Sequence[str],
+    environment: Mapping[str, str] | None = None,
+) -> RunningProcess:
+    """Starts a program that ends when this process ends. Its output goes to a log file in the directory.
+
+    `environment` is added to this process's variables.
+    """
+    log_path = directory / (name.replace("/", "-") + ".log")
+    output = log_path.open("ab")
+    # It has its own process group, so that Ctrl-C reaches only us, and we stop the others in order.
+    process = subprocess.Popen(
+        [sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid()), *command],
+        env={**os.environ, **(environment or {})},
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=subprocess.STDOUT,
+        process_group=0,
+    )
+    return RunningProcess(name, command, log_path, process, output)
+
+
+def find_program(name: str) -> str:
+    """Path of an external program, from the project's tools or from PATH. Raises `FileNotFoundError`."""
+    program = TOOLS / "bin" / name
+    if program.exists():
+        return str(program)
+    found = shutil.which(name)
+    if found is None:
+        raise FileNotFoundError(f"{name} is neither in .tools/bin nor on PATH; run `make tools`")
+    return found
+
+
+def allocator_environment() -> dict[str, str]:
+    """Environment variables that select a controller's memory allocator, as in its systemd unit (`deploy/systemd`).
+
+    Empty if `make tools` did not find the library.
+    """
+    library = TOOLS / "lib" / "libjemalloc.so.2"
+    return {"LD_PRELOAD": str(library), "MALLOC_CONF": MALLOC_CONF} if library.exists() else {}
+
+
+def free_port(taken: Collection[int]) -> int:
+    """A free port that no outgoing connection can get. Raises `OSError`.
+
+    It is not returned again until hundreds of others have been.
+    """
+    for port in itertools.islice(_ports(), MAX_PORT_ATTEMPTS):
+        with contextlib.suppress(OSError), socket.socket() as probe:
+            if port not in taken:
+                probe.bind(("127.0.0.1", port))
+                return port
+    raise OSError(f"no free port among {MAX_PORT_ATTEMPTS} tried below {_first_outgoing_port()}")
+
+
+@functools.cache
+def _ports() -> Iterator[int]:
+    """The ports of this process's share, in a cycle that starts at a random one."""
+    size = PORT_SPAN // PORT_SHARES
+    first = _first_outgoing_port() - PORT_SPAN + _port_share() * size
+    begin = random.randrange(size)
+    return itertools.cycle(first + (begin + number) % size for number in range(size))
+
+
+def _port_share() -> int:
+    """This process's share of the ports, locked until it ends. If all are locked, it uses a random one."""
+    for share in range(PORT_SHARES):
+        path = Path(tempfile.gettempdir()) / f"souverix-ports-{share}"
+        with contextlib.suppress(PermissionError):
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                os.close(descriptor)
+            else:
+                return share
+    return random.randrange(PORT_SHARES)
+
+
+def _first_outgoing_port() -> int:
+    """The first port of the kernel's range for outgoing connections."""
+    try:
+        return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    except (OSError, ValueError):
+        return DEFAULT_OUTGOING_PORT
