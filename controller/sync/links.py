@@ -20,8 +20,8 @@ from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms, wall_ms
 from controller.sync.forwarded_writes import Forwards, Local
 from federation.events.identifiers import StreamId
-from federation.rules.stream_index import SyncDebt
 from federation.sync.child_limits import Use, Wait
+from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole

@@ -7,17 +7,10 @@ per stream after a reconnect, however many writes there were. A confirmation doe
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
-
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Key, Lane, Origin, StreamId
 from federation.rules.streams import own_stream
 from souverix.internal.v1 import facts_pb2
-
-if TYPE_CHECKING:
-    from federation.state.state import State
-    from federation.writes.proposal import Proposal
 
 
 class Confirmations:
@@ -54,34 +47,3 @@ class Confirmations:
         if left:
             self.waiting[stream] = left
         return [key for key in waiting if key not in left]
-
-
-def confirm(proposal: Proposal) -> None:
-    """Drafts the due confirmations, as many as fit."""
-    me = proposal.identity.controller
-    for key, confirmation in confirmations_due(proposal.state, me):
-        proposal.write(*key, confirmation, principal=f"controller:{me}")
-        if proposal.full:
-            return
-
-
-def confirmations_due(
-    state: State, controller: str
-) -> Iterator[tuple[Key, facts_pb2.Confirmation]]:
-    """Returns the confirmations that a controller must write: in domains of which it is, and will stay, the
-    master-of-record.
-    """
-    for stream, waiting in state.confirmations.waiting.items():
-        if not state.authority.is_decided_by(controller, stream.domain):
-            continue
-        (writer, incarnation), lane = stream.origin, stream.lane
-        subject = f"streams/{writer}.{incarnation}.{lane.name.lower()}"
-        yield (
-            Key(stream.domain, subject, "confirmation"),
-            facts_pb2.Confirmation(
-                controller=writer,
-                incarnation=incarnation,
-                lane=lane,
-                sequence=max(waiting.values()),
-            ),
-        )

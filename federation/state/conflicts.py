@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key
@@ -28,9 +27,6 @@ from federation.events.merge import (
 )
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import conflict_pb2
-
-if TYPE_CHECKING:
-    from federation.state.state import State
 
 #: Largest total size of the values in one record. With names and terms the record stays well below the largest event.
 MAX_RECORDED_VALUES_BYTES = 192 * 1024
@@ -157,12 +153,6 @@ class ConflictLedger:
     def records_due(self) -> list[DueConflict]:
         """Returns the unrecorded conflicts whose values are complete."""
         return [due for due in self.due.values() if due.complete]
-
-
-def conflicts_due(state: State, controller: str) -> list[DueConflict]:
-    """Returns the conflicts that a controller must record, as the master-of-record of their domains."""
-    decided_by = state.authority.is_decided_by
-    return [d for d in state.conflicts.records_due() if decided_by(controller, d.key.domain)]
 
 
 def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts_pb2.RecordedValue]:

@@ -11,15 +11,11 @@ come back.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from federation.events.codec import ASPECTS, Write
-from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
-
-if TYPE_CHECKING:
-    from federation.state.state import State
 
 ASPECT = "dropped_events"
 
@@ -97,19 +93,3 @@ class DroppedEvents:
 def _record(domain: str, count: int, named: Iterable[EventName]) -> facts_pb2.DroppedEvents:
     events = [facts_pb2.DroppedEvent(**name._asdict()) for name in named]
     return facts_pb2.DroppedEvents(domain=domain, count=count, events=events)
-
-
-def drops_due(state: State, own_domain: str) -> Iterator[tuple[Key, facts_pb2.DroppedEvents]]:
-    """Returns the records that the controller of `own_domain` must write, because its last ones say something else.
-
-    A record stands in the domain of its events, or in `own_domain` if the controller may not write there.
-    """
-    if state.authority.path_of(own_domain) is None:
-        return
-    for domain in state.dropped.missing:
-        at = domain if state.authority.is_within(domain, own_domain) else own_domain
-        key = Key(at, f"drops/{state.controller}/{domain}", ASPECT)
-        record, written = state.dropped.record(domain), state.winner(key)
-        told = written.body() if written is not None else facts_pb2.DroppedEvents(domain=domain)
-        if told != record:
-            yield key, record

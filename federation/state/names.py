@@ -13,12 +13,8 @@ nodes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from federation.events.identifiers import Key, StreamId
-
-if TYPE_CHECKING:
-    from federation.state.state import State
+from federation.state.state import State
 
 ASPECT = "name_clash"
 
@@ -34,12 +30,6 @@ def clash_key(domain: str, subject: str) -> Key:
 def lost_in(state: State, subject: str) -> tuple[str, ...]:
     """Returns the domains with a fact that "domains/{id}" or "nodes/{id}" has lost its id."""
     return state.domains_of_subject.get(f"{COLLECTION}/{subject}", ())
-
-
-def placements_that_may_turn(state: State, clash: Key) -> list[Key]:
-    """Returns the placement that a new fact is about, if any. The id of that node may mean another node from now on."""
-    placement = Key(clash.domain, clash.subject.partition("/")[2], "placement")
-    return [placement] if state.siblings(placement) else []
 
 
 def reaches(state: State, controller: str, domain: str) -> bool:

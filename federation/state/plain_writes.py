@@ -7,18 +7,21 @@ merges them one by one. Both paths give the same state.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from federation.events.codec import ASPECTS, Write
 from federation.events.identifiers import StreamId, as_key
 from federation.events.merge import Siblings, merge
 from federation.rules.acceptance import GRANTING_ASPECTS
+from federation.rules.authority import AuthorityTable
 from federation.rules.bounds import BOUNDING_FACTS
-from federation.state.applied import TRANSITION_ASPECTS, Applied, as_audit_item
-
-if TYPE_CHECKING:
-    from federation.state.state import State
+from federation.rules.streams import StreamState
+from federation.rules.validity import Validity
+from federation.state.applied import TRANSITION_ASPECTS, Applied, AuditItem, as_audit_item
+from federation.state.requests import RememberedRequests
+from federation.state.table import Table
 
 #: Aspects whose writes are never plain, because the core itself acts on them.
 CORE_ASPECTS = frozenset(
@@ -38,8 +41,20 @@ CORE_ASPECTS = frozenset(
 _CONTESTED = frozenset(aspect for aspect, rule in ASPECTS.items() if rule.contested)
 
 
+class MergeTarget(Protocol):
+    """The parts of `State` that plain writes read or change."""
+
+    table: Table
+    streams: dict[StreamId, StreamState]
+    authority: AuthorityTable
+    grounds: Validity
+    requests: RememberedRequests
+    audits: deque[AuditItem]
+    audits_seen: int
+
+
 def merge_plain(
-    state: State, stream: StreamId, writes: Iterable[Write], applied: Applied
+    state: MergeTarget, stream: StreamId, writes: Iterable[Write], applied: Applied
 ) -> Iterator[Write]:
     """Merges the plain ones of a stream's next writes, and yields the others, all in the order of the stream.
 

@@ -38,7 +38,6 @@ from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
 from federation.state.deletions import lost_values
 from federation.state.dropped_events import DroppedEvents
-from federation.state.names import placements_that_may_turn
 from federation.state.plain_writes import merge_plain
 from federation.state.progress import Merges, Progress
 from federation.state.requests import RememberedRequests
@@ -425,7 +424,10 @@ class State:
             self._rivals_may_turn(capped, applied)
             return
         if aspect == "name_clash":
-            applied.keys += placements_that_may_turn(self, key)
+            # The id of a node may mean another node from now on (see `federation.state.names`).
+            placement = Key(key.domain, key.subject.partition("/")[2], "placement")
+            if self.siblings(placement):
+                applied.keys.append(placement)
             return
         if aspect == "authority":
             self._put_authority(key, applied)

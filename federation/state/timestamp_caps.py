@@ -14,7 +14,6 @@ everywhere.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from federation.events.clock import MAX_AHEAD_MS, stamp_of
 from federation.events.codec import Write
@@ -22,9 +21,6 @@ from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import StreamState
 from souverix.internal.v1 import facts_pb2
-
-if TYPE_CHECKING:
-    from federation.state.state import State
 
 #: Largest number of runs of one stream that wait for a cap. Later runs are added to the last of these.
 MAX_UNADMITTED_A_STREAM = 1000
@@ -66,37 +62,7 @@ def stands_above(
     )
 
 
-def admissions_due(
-    state: State, own_domain: str, latest_ms: int | None = None
-) -> list[tuple[Key, facts_pb2.Admission]]:
-    """Returns the caps that the controller of `own_domain` must still write.
-
-    They are for events that arrived before their writer was known, and for own events that are ahead of every clock.
-    `latest_ms` is the latest time shown by its own clock or a linked peer's clock. It is None if no peer is linked: the
-    own clock may then be behind.
-    """
-    table, keys = state.authority, state.keys
-
-    def is_due(stream: StreamId, record: facts_pb2.Admission) -> bool:
-        writer = stream.origin.controller
-        if writer != state.controller:
-            return stands_above(table, own_domain, keys.domain_of(writer), stream)
-        made_ms = state.streams[stream].index.time_ms_of(record.last_sequence) or 0
-        return latest_ms is not None and made_ms > latest_ms + MAX_AHEAD_MS
-
-    due = [
-        (stream, record)
-        for stream, waiting in state.admissions.unadmitted.items()
-        for record in waiting
-        if is_due(stream, record)
-    ]
-    if latest_ms is not None and state.clock > stamp_of(latest_ms + MAX_AHEAD_MS):
-        # Nothing was written since the clock was set back.
-        due += _ahead(state.own_streams(), latest_ms)
-    return [(admission_key(stream.domain, record), record) for stream, record in due]
-
-
-def _ahead(
+def caps_ahead(
     own: Mapping[StreamId, StreamState], time_ms: int
 ) -> Iterator[tuple[StreamId, facts_pb2.Admission]]:
     """Returns the caps for the last events of each stream that were all committed after a time."""
@@ -161,7 +127,7 @@ class TimestampCaps:
             ]
             if waiting:
                 self.unadmitted[stream] = waiting
-        for stream, record in _ahead(own, time_ms):
+        for stream, record in caps_ahead(own, time_ms):
             waiting = self.unadmitted.setdefault(stream, [])
             if len(waiting) < MAX_UNADMITTED_A_STREAM:
                 waiting.append(record)

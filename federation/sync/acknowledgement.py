@@ -11,10 +11,10 @@ from collections.abc import Iterable, Mapping
 from federation.errors import PeerError
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.stream_index import RateMeter, SyncDebt, debt_of
 from federation.state.state import State
 from federation.sync.comparison import POSITIONS_A_FRAME
 from federation.sync.inbox import Inbox
+from federation.sync.lag import RateMeter, SyncDebt, debt_of
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
 from federation.sync.pending_acknowledgements import PendingAcknowledgements

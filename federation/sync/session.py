@@ -20,7 +20,6 @@ from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from federation.errors import InvalidWrite, PeerError
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.stream_index import SyncDebt
 from federation.state.state import State
 from federation.sync.acknowledgement import Acknowledgements
 from federation.sync.child_limits import Wait
@@ -41,6 +40,7 @@ from federation.sync.effects import (
 from federation.sync.handshake import REMOVED_EVENTS_VERSION, hello_of, refusal_of
 from federation.sync.inbox import MAX_STREAMS, Inbox
 from federation.sync.intake import Intake, lanes_of, waits_in
+from federation.sync.lag import SyncDebt
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import LogReading, Outbox
 from federation.sync.peer_clock import PeerClock

@@ -10,16 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from federation.events.chain import key_id_of
 from federation.events.codec import STRATEGY_ASPECTS, Term
 from federation.events.identifiers import Key
+from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2
-
-if TYPE_CHECKING:
-    from federation.state.state import State
 
 #: Drafts one event from its domain, subject, aspect and body, as `Proposal.write` does for a certain principal.
 WriteEvent = Callable[[str, str, str, Any], object]

@@ -243,7 +243,7 @@ class Proposal:
             report=report,
             moved_from=moved_from,
             request_digest=request_digest,
-            deletes=seen_values(self, domain, subject) if is_deletion else None,
+            deletes=seen_values(self.siblings, domain, subject) if is_deletion else None,
             last_write_wins=last_write_wins,
             is_master=self.state.authority.is_decided_by(self._origin.controller, domain),
         )

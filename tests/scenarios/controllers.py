@@ -12,11 +12,11 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.writes import write_audit
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Identity, StreamId
-from federation.state.confirmations import confirm
-from federation.state.deletions import show_lost_changes
 from federation.sync.effects import Ingest
 from federation.sync.fork_search import truncated_by_parent
 from federation.sync.settings import PeerRole
+from federation.writes.due_records import confirm
+from federation.writes.lost_changes import show_lost_changes
 from federation.writes.placement import carry_late_writes
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_overlooked, truncate

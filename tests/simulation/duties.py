@@ -7,14 +7,18 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from federation.state.confirmations import confirm, confirmations_due
-from federation.state.conflicts import conflict_record, conflicts_due
-from federation.state.deletions import lost_changes_due, show_lost_changes
-from federation.state.dropped_events import drops_due
+from federation.state.conflicts import conflict_record
 from federation.state.state import Applied
-from federation.state.timestamp_caps import admissions_due
 from federation.sync.name_claims import give_up, giving_up_due
 from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.due_records import (
+    admissions_due,
+    confirm,
+    confirmations_due,
+    conflicts_due,
+    drops_due,
+)
+from federation.writes.lost_changes import lost_changes_due, show_lost_changes
 from federation.writes.node_chains import clashes_due, record_clashes
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_overlooked

@@ -25,7 +25,7 @@ from controller.sync.links import Links, PeerView
 from federation.errors import InvalidField, WrongState
 from federation.events.clock import wall_ms_of
 from federation.events.codec import stream_to_message
-from federation.rules.stream_index import SyncDebt, debt_of
+from federation.sync.lag import SyncDebt, debt_of
 from federation.sync.phases import Phase
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import authority_pb2, child_limit_pb2, connectivity_pb2, controller_pb2

@@ -17,12 +17,16 @@ from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from federation.events.identifiers import Identity, Key
 from federation.events.merge import WIN_EXPLANATIONS
-from federation.state.confirmations import confirm, confirmations_due
-from federation.state.conflicts import conflict_record, conflicts_due, win_reason_of
-from federation.state.deletions import lost_changes_due, show_lost_changes
-from federation.state.dropped_events import drops_due
+from federation.state.conflicts import conflict_record, win_reason_of
 from federation.state.state import Applied
-from federation.state.timestamp_caps import admissions_due
+from federation.writes.due_records import (
+    admissions_due,
+    confirm,
+    confirmations_due,
+    conflicts_due,
+    drops_due,
+)
+from federation.writes.lost_changes import lost_changes_due, show_lost_changes
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_overlooked
 from federation.writes.transfers import authority_key, claims_due, release_key, releases_due

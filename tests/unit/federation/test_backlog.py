@@ -1,7 +1,8 @@
 from __future__ import annotations
 
 from federation.events.clock import MAX_AHEAD_MS, stamp_of
-from federation.rules.stream_index import RateMeter, StreamIndex, sync_debt
+from federation.rules.stream_index import StreamIndex
+from federation.sync.lag import RateMeter, sync_debt
 
 
 def index() -> StreamIndex:

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from federation.events.identifiers import Key
-from federation.state.confirmations import confirmations_due
+from federation.writes.due_records import confirmations_due
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller

@@ -12,9 +12,10 @@ import souverix.v1
 from controller.fleet.facts import exists as is_there
 from federation.events.codec import ASPECTS, encode_event
 from federation.events.identifiers import Key
-from federation.state.confirmations import confirm
-from federation.state.deletions import VALUES, show_lost_changes
+from federation.state.deletions import VALUES
 from federation.writes import proposal as proposal_module
+from federation.writes.due_records import confirm
+from federation.writes.lost_changes import show_lost_changes
 from federation.writes.transfers import authority_key, transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import domain_pb2

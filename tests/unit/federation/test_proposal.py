@@ -7,7 +7,7 @@ from federation.events.causality import EMPTY
 from federation.events.chain import MAX_OWN_RUN_BYTES
 from federation.events.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of
 from federation.events.identifiers import Dot, Key, Lane, StreamId
-from federation.state.timestamp_caps import admissions_due
+from federation.writes.due_records import admissions_due
 from federation.writes.proposal import FULL_BYTES, MAX_EVENT_BYTES, Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2

@@ -17,7 +17,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.rpc.paging import encode_token, query_digest
 from controller.sync.links import PeerView
 from federation.events.identifiers import Key
-from federation.rules.stream_index import SyncDebt
+from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
 from federation.sync.settings import PeerRole
 from federation.writes.domains import DomainDeclaration, declare_domain

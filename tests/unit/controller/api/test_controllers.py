@@ -11,7 +11,7 @@ from controller.sync.bundle.ledger import Ledger
 from controller.sync.links import PeerView
 from federation.errors import InvalidWrite, WrongState
 from federation.events.identifiers import Key
-from federation.rules.stream_index import SyncDebt
+from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import facts_pb2

@@ -8,7 +8,7 @@ from controller.fleet.attention.rules import Limits
 from federation.events.identifiers import Key
 from federation.rules.authority import next_record
 from federation.state.conflicts import conflict_record
-from federation.state.deletions import show_lost_changes
+from federation.writes.lost_changes import show_lost_changes
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2
 from tests.federation_fixture import (

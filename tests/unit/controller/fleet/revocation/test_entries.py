@@ -15,7 +15,7 @@ from controller.fleet.revocation.targets import (
     subject_of_identity,
 )
 from federation.errors import InvalidWrite
-from federation.state.timestamp_caps import admissions_due
+from federation.writes.due_records import admissions_due
 from federation.writes.proposal import Proposal
 from souverix.v1 import revocation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller

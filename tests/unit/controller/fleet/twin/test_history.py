@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.fleet.twin.history import Histories
-from federation.state.timestamp_caps import admissions_due
+from federation.writes.due_records import admissions_due
 from federation.writes.proposal import Proposal
 from souverix.v1 import lifecycle_pb2
 from tests.federation_fixture import ROOT, root_controller
