@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import grpc
@@ -268,12 +268,12 @@ async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> 
     return await _facts_of(replica, keys, above, time_ms, "one of these domains")
 
 
-async def conflicts_at(replica: Replica, domain: str, time_ms: int) -> PastFacts:
-    """Returns the conflicts that were recorded here at a past time, in one domain or in all, with their values. Raises
+async def conflicts_at(replica: Replica, covers: Callable[[str], bool], time_ms: int) -> PastFacts:
+    """Returns the conflicts that were recorded here at a past time, in the covered domains, with their values. Raises
     `ServiceError` or `LogError`.
     """
     recorded = replica.state.conflicts.recorded.values()
-    keys = dict.fromkeys(key for key, _ in recorded if domain in ("", key.domain))
+    keys = dict.fromkeys(key for key, _ in recorded if covers(key.domain))
     await _require_begun(replica, time_ms)
     domains = {key.domain for key in keys}
     return await _facts_of(replica, keys, domains, time_ms, "a resource with a conflict")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from controller.fleet.twin.domain import check_domain
-from controller.fleet.twin.fields import check_id
+from controller.fleet.twin.fields import check_domain_filter, check_id
 from controller.replica.replica import Replica
 
 
@@ -33,3 +34,15 @@ class Scope:
         if not self._domain or domain == self._domain:
             return True
         return self._include_subtree and self._authority.is_within(domain, self._domain)
+
+
+def domain_filter(replica: Replica, request: Any) -> Callable[[str], bool]:
+    """Returns a test for the domains that a request covers.
+
+    Unlike `Scope`, it accepts a domain that is not known here. Raises `InvalidWrite` for an invalid id.
+    """
+    top: str = request.domain
+    check_domain_filter(top)
+    if top and request.include_subtree:
+        return lambda domain: replica.state.authority.is_within(domain, top)
+    return lambda domain: top in ("", domain)

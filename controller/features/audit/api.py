@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 
 import grpc
@@ -14,10 +14,10 @@ from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import HashUnknown, LogCorrupt
 from controller.features.audit.reading import AuditReading, entry_of, place_of
 from controller.features.audit.verification import Verification
-from controller.fleet.twin.fields import check_domain_filter
 from controller.readmodel.changes import Subscription
 from controller.replica.replica import Replica
 from controller.rpc.paging import Room, page_of
+from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.rpc.watching import (
     BOOKMARK_INTERVAL_S,
@@ -61,9 +61,9 @@ class AuditService(Part):
         self, request: audit_pb2.ListAuditEntriesRequest, caller: Caller
     ) -> audit_pb2.ListAuditEntriesResponse:
         """Returns a page of entries, newest first."""
-        check_domain_filter(request.domain)
+        covers = domain_filter(self._replica, request)
         page = page_of(request)
-        reading = AuditReading(self._replica, request.domain)
+        reading = AuditReading(self._replica, covers)
         response = audit_pb2.ListAuditEntriesResponse()
         scanned = 0
         room = Room()
@@ -92,14 +92,14 @@ class AuditService(Part):
         self, request: audit_pb2.WatchAuditEntriesRequest, caller: Caller
     ) -> AsyncIterator[audit_pb2.WatchAuditEntriesResponse]:
         """Streams entries as they take effect, from the token or from now, until the stream reaches its maximum age."""
-        check_domain_filter(request.domain)
+        covers = domain_filter(self._replica, request)
         replica = self._replica
         tokens = ResumeTokens(replica.state, request, replica.log_nonce, (Lane.AUDIT,))
         with replica.changes.subscribe() as subscription:
             token = tokens.at()
             if request.resume_token:
                 settled = settled_offset(replica.state, (Lane.AUDIT,))
-                reading = AuditReading(replica, request.domain)
+                reading = AuditReading(replica, covers)
                 since = tokens.offset_of(request.resume_token)
                 async with aclosing(reading.since(since)) as entries:
                     async for offset, entry in entries:
@@ -108,12 +108,12 @@ class AuditService(Part):
                                 changed=entry, resume_token=tokens.of(min(settled, offset))
                             )
             yield audit_pb2.WatchAuditEntriesResponse(bookmark=True, resume_token=token)
-            async for response in self._follow(request, tokens, token, subscription):
+            async for response in self._follow(covers, tokens, token, subscription):
                 yield response
 
     async def _follow(
         self,
-        request: audit_pb2.WatchAuditEntriesRequest,
+        covers: Callable[[str], bool],
         tokens: ResumeTokens,
         token: str,
         subscription: Subscription,
@@ -125,11 +125,7 @@ class AuditService(Part):
             applied = await subscription.next(max(0.0, min(bookmark, end) - now()))
             if applied is not None:
                 before, token = token, tokens.at(applied.offset + 1)
-                items = [
-                    item
-                    for item in applied.audits
-                    if not request.domain or item.stream.domain == request.domain
-                ]
+                items = [item for item in applied.audits if covers(item.stream.domain)]
                 for left, item in enumerate(items, 1 - len(items)):
                     entry = entry_of(item.stream, item.write.sequence, item.write.event())
                     yield audit_pb2.WatchAuditEntriesResponse(
@@ -150,21 +146,19 @@ class AuditService(Part):
                 f"{MAX_VERIFICATIONS} verifications run already; retry when one has ended",
                 retry_after_ms=10_000,
             )
-        check_domain_filter(request.domain)
+        covers = domain_filter(self._replica, request)
         self._verifications += 1
         try:
-            async for step in self._verify(request):
+            async for step in self._verify(request, covers):
                 yield step
         finally:
             self._verifications -= 1
 
     async def _verify(
-        self, request: audit_pb2.VerifyAuditRequest
+        self, request: audit_pb2.VerifyAuditRequest, covers: Callable[[str], bool]
     ) -> AsyncIterator[audit_pb2.VerifyAuditResponse]:
         def is_wanted(stream: StreamId) -> bool:
-            return (request.all_lanes or stream.lane is Lane.AUDIT) and (
-                not request.domain or stream.domain == request.domain
-            )
+            return (request.all_lanes or stream.lane is Lane.AUDIT) and (covers(stream.domain))
 
         replica = self._replica
         verification = Verification(replica.state, replica.signer, replica.verifier, is_wanted)

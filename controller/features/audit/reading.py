@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import NamedTuple
 
 from controller.fleet.facts import timestamp
@@ -75,15 +75,15 @@ Entry = audit_pb2.AuditEntry | None
 
 
 class AuditReading:
-    """Reads the audit streams of one domain, or of all domains if `domain` is empty. Raises `LogError`."""
+    """Reads the audit streams of the domains that `covers` accepts. Raises `LogError`."""
 
-    def __init__(self, replica: Replica, domain: str) -> None:
+    def __init__(self, replica: Replica, covers: Callable[[str], bool]) -> None:
         self.commits_read = 0
         self._replica = replica
         self._streams = {
             stream: held
             for stream, held in replica.state.streams.items()
-            if stream.lane is Lane.AUDIT and (not domain or stream.domain == domain)
+            if stream.lane is Lane.AUDIT and covers(stream.domain)
         }
         self._newest = reversed(list(replica.state.audits))
         self._found: dict[tuple[StreamId, int], bytes] = {}

@@ -25,13 +25,13 @@ from controller.fleet.command.messages import (
 )
 from controller.fleet.command.targets import resolve
 from controller.fleet.facts import Facts
-from controller.fleet.twin.fields import check_domain_filter, check_text, id_in_name
+from controller.fleet.twin.fields import check_text, id_in_name
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import check_etag, freshness_of
 from controller.replica.writes import WriteContext, audit_override, check_repeat
 from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.paging import listed
-from controller.rpc.scopes import Scope
+from controller.rpc.scopes import Scope, domain_filter
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
@@ -156,10 +156,10 @@ class CommandService(Part):
         self, request: command_pb2.ListCommandsRequest, caller: Caller
     ) -> command_pb2.ListCommandsResponse:
         """Returns a page of commands, newest first."""
-        check_domain_filter(request.domain)
+        covers = domain_filter(self._replica, request)
         places = (
             f"{MAX_STAMP - stamp:020d}/{command_id}"
-            for stamp, command_id in listed_commands(self._state, request.domain)
+            for stamp, command_id in listed_commands(self._state, covers)
         )
         sees = self._replica.gate.sees(caller)
         return listed(request, places, lambda at: self._listed(request, at.partition("/")[2], sees))

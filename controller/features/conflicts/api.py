@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 
 from google.protobuf import json_format
 
@@ -10,7 +10,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import Facts, conflicts_in, home_of, state_of, timestamp
 from controller.fleet.twin.domain import is_known
-from controller.fleet.twin.fields import check_domain_filter, id_in_name
+from controller.fleet.twin.fields import id_in_name
 from controller.replica.node_rules import (
     OPERATE,
     Permissions,
@@ -21,6 +21,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.facts.rules import RULES, ruled_aspects
 from controller.rpc.paging import listed
 from controller.rpc.past import conflicts_at, past_time_ms
+from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
@@ -54,14 +55,14 @@ class ConflictService(Part):
         self, request: conflict_pb2.ListConflictsRequest, caller: Caller
     ) -> conflict_pb2.ListConflictsResponse:
         """Returns a page of recorded conflicts, newest first, now or as they were known at a past time."""
-        check_domain_filter(request.domain)
+        covers = domain_filter(self._replica, request)
         facts: Facts = self._state
         if request.HasField("as_of_time"):
-            facts = await conflicts_at(self._replica, request.domain, past_time_ms(request))
+            facts = await conflicts_at(self._replica, covers, past_time_ms(request))
         newest_first = sorted(
             f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
             for conflict_id, (key, write) in conflicts_in(facts).recorded.items()
-            if request.domain in ("", key.domain)
+            if covers(key.domain)
             and (not request.states or _state(facts, conflict_id) in request.states)
         )
         return listed(request, newest_first, lambda place: _show(facts, place.partition("/")[2]))
@@ -77,9 +78,9 @@ class ConflictService(Part):
         self, request: conflict_pb2.WatchConflictsRequest, caller: Caller
     ) -> AsyncIterator[conflict_pb2.WatchConflictsResponse]:
         """Yields the open conflicts, or those recorded or resolved since the token, and then every change."""
-        check_domain_filter(request.domain)
+        covers = domain_filter(self._replica, request)
         replica = self._replica
-        view = _View(replica.state, request)
+        view = _View(replica.state, covers, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
         async for step in watch.steps(request.resume_token):
             yield reply_of(step, conflict_pb2.WatchConflictsResponse)
@@ -164,25 +165,23 @@ class ConflictService(Part):
 class _View:
     """The view for a watch of conflicts (`watching.View`): open, new and resolved conflicts."""
 
-    def __init__(self, state: State, request: conflict_pb2.WatchConflictsRequest) -> None:
+    def __init__(self, state: State, covers: Callable[[str], bool], *, resumes: bool) -> None:
         self._state = state
-        self._domain = request.domain
-        self._resumes = bool(request.resume_token)
+        self._covers = covers
+        self._resumes = resumes
         self._open: dict[Key, str] = {}
 
     def items(self) -> Iterable[str]:
         """Returns the open recorded conflicts. A resumed watch also checks the others: they may be resolved since."""
         ledger = self._state.conflicts
         if self._resumes:
-            return [
-                i for i, (key, _) in ledger.recorded.items() if self._domain in ("", key.domain)
-            ]
+            return [i for i, (key, _) in ledger.recorded.items() if self._covers(key.domain)]
         return [i for key, i in ledger.open_keys.items() if i in ledger.recorded]
 
     def touched(self, applied: Applied) -> Iterator[str]:
         """Yields the conflicts that a commit recorded, and shown conflicts that it resolved."""
         for key in applied.keys:
-            if self._domain not in ("", key.domain):
+            if not self._covers(key.domain):
                 continue
             if key.aspect == "conflict":
                 yield key.subject.partition("/")[2]
@@ -197,7 +196,7 @@ class _View:
     def show(self, item: str) -> conflict_pb2.Conflict | None:
         """Returns the current state of the conflict, or None."""
         recorded = self._state.conflicts.recorded.get(item)
-        if recorded is None or self._domain not in ("", recorded[0].domain):
+        if recorded is None or not self._covers(recorded[0].domain):
             return None
         conflict = _show(self._state, item)
         if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:

@@ -391,7 +391,7 @@ class DomainMethods(Part):
             within = dict.fromkeys(each for domain in domains for each in tree.subtree(domain))
             _, columns = await columns_at(self._replica, within, time_ms)
             oldest = OldestReports(columns)
-            known = await conflicts_at(self._replica, "", time_ms)
+            known = await conflicts_at(self._replica, lambda _: True, time_ms)
             conflicts = Counter(key.domain for key in known.conflicts.open_keys)
             summaries = DomainSummaries(columns, oldest, tree, freshness, {}, conflicts, {})
         return DomainReader(facts, freshness, summaries)

@@ -12,10 +12,10 @@ from controller.auth.caller import Caller
 from controller.config.history import KeptHistory
 from controller.eventlog.errors import LogError
 from controller.fleet.facts import optional_timestamp, set_span, timestamp
-from controller.fleet.twin.fields import check_domain_filter
 from controller.replica.children import refused_children
 from controller.replica.replica import Replica
 from controller.replica.retention import history_of
+from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.ledger import Ledger
@@ -159,11 +159,11 @@ class ControllerService(Part):
         self, request: controller_pb2.ListStreamsRequest, caller: Caller
     ) -> controller_pb2.ListStreamsResponse:
         """Returns how far each stream has arrived here."""
-        check_domain_filter(request.domain)
+        covers = domain_filter(self._replica, request)
         state = self._replica.state
         reply = controller_pb2.ListStreamsResponse()
         for stream in sorted(state.streams):
-            if request.domain in ("", stream.domain):
+            if covers(stream.domain):
                 held = state.streams[stream]
                 waiting = held.waiting_reason if held.waiting else ""
                 quarantined = len(held.waiting) if held.quarantine_reason else 0

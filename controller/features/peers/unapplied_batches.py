@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.fleet.facts import optional_timestamp, timestamp
-from controller.fleet.twin.fields import check_domain_filter, check_text
+from controller.fleet.twin.fields import check_text
 from controller.replica.writes import WriteContext
 from controller.rpc.paging import listed
+from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.rpc.writes import parent_of, write_as_parent
 from federation.errors import InvalidField, NotFound, WrongState
@@ -39,11 +40,11 @@ class UnappliedBatchMethods(Part):
         self, request: controller_pb2.ListUnappliedBatchesRequest, caller: Caller
     ) -> controller_pb2.ListUnappliedBatchesResponse:
         """Returns a page of unapplied batches."""
-        check_domain_filter(request.domain)
+        covers = domain_filter(self._replica, request)
         found = {
             batch.name: batch
             for batch in unapplied_batches(self._state)
-            if request.domain in ("", batch.stream.domain)
+            if covers(batch.stream.domain)
         }
         return listed(request, sorted(found), found.get)
 

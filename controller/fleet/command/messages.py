@@ -260,12 +260,10 @@ def view_of(
     return view
 
 
-def listed_commands(facts: Facts, domain: str) -> list[tuple[int, str]]:
-    """Returns (timestamp, id) of the commands known here, newest first. If `domain` is not empty, only commands with
-    targets in that domain are included.
-    """
+def listed_commands(facts: Facts, covers: Callable[[str], bool]) -> list[tuple[int, str]]:
+    """Returns (timestamp, id) of the commands with targets in the covered domains, newest first."""
     state = state_of(facts)
-    domains = [domain] if domain else [d for d, kind in state.table.subjects if kind == "commands"]
+    domains = [d for d, kind in state.table.subjects if kind == "commands" and covers(d)]
     newest: dict[str, int] = {}
     for at in domains:
         for subject in state.subjects_of(at, "commands"):

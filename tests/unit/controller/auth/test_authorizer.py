@@ -185,7 +185,7 @@ def test_who_sees_two_parts_must_name_one(federation: Federation) -> None:
 
 def test_a_list_without_subtrees_is_not_narrowed_but_refused(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
-    method = "/souverix.v1.CommandService/ListCommands"
+    method = "/souverix.v1.NodeService/ListReconnects"
     with pytest.raises(AccessDenied, match="ask for a domain of: region-a"):
         federation.gate.admit(method, request_of(method, ""), alice())
 
