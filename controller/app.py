@@ -151,14 +151,14 @@ async def serve(config: ControllerConfig, file: Path | None = None) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    foreknown: KnownInvalidations | None = None
+    known_invalidations: KnownInvalidations | None = None
     while not stop.is_set():
         try:
-            async with running(config, foreknown, file):
+            async with running(config, known_invalidations, file):
                 await stop.wait()
                 _log.info("stopping")
         except RebuildRequired as outdated:
-            foreknown = outdated.foreknown
+            known_invalidations = outdated.known_invalidations
             body = asyncio.current_task()
             if body is not None:
                 body.uncancel()
@@ -166,21 +166,25 @@ async def serve(config: ControllerConfig, file: Path | None = None) -> None:
 
 @contextlib.asynccontextmanager
 async def running(
-    config: ControllerConfig, foreknown: KnownInvalidations | None = None, file: Path | None = None
+    config: ControllerConfig,
+    known_invalidations: KnownInvalidations | None = None,
+    file: Path | None = None,
 ) -> AsyncIterator[Replica]:
     """Runs a replica and its services while the block runs. Raises the error that ended the replica, if any.
 
-    With `foreknown`, the replica rebuilds its state by replaying the log from the beginning.
+    With `known_invalidations`, the replica rebuilds its state by replaying the log from the beginning.
     """
     signer = load_signer(config.trust.signing_key)
     credentials = read_credentials(config)
     oidc = read_oidc(config)
-    telling = _start_telemetry(config)
+    started_telemetry = _start_telemetry(config)
     async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_callback(asyncio.to_thread, telling.stop)
+        stack.push_async_callback(asyncio.to_thread, started_telemetry.stop)
         log = await stack.enter_async_context(open_log(config))
         links = Links()
-        replica = Replica(config, log, signer, links, telling, credentials, foreknown)
+        replica = Replica(
+            config, log, signer, links, started_telemetry, credentials, known_invalidations
+        )
         application = Application(
             config, replica, links, load_bundle_key(config.trust.bundle_key), oidc, file
         )
@@ -362,7 +366,7 @@ class Application:
     def _add_services(self) -> None:
         replica, peers, add = self._replica, self._links.peers, self._add
         nodes = NodeLinkService(replica, self.values, self.bearers)
-        self._nodes, self._relays = nodes, RelayLinkService(nodes.desk)
+        self._nodes, self._relays = nodes, RelayLinkService(nodes.link_manager)
         verifier = ArtifactVerifier(replica, self.values)
         replica.add_duty(verifier.run)
         self.attention = AttentionFeed(replica, peers, self._certificates_held.look)
@@ -373,7 +377,7 @@ class Application:
         controllers = ControllerService(
             replica, self._links, bundles.ledger, self.payloads, lambda: len(nodes.links)
         )
-        add(node_pb2, *node_service(replica, self.values, nodes.desk))
+        add(node_pb2, *node_service(replica, self.values, nodes.link_manager))
         lags = LagRecorder(replica, peers)
         replica.add_duty(lags.run, patient=True)
         counts = NodeCountRecorder(replica)

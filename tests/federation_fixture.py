@@ -111,13 +111,13 @@ class MemoryController:
             built = proposal.build(len(self.commits).to_bytes(16, "big"), "r1", 1)
             self.last_applied = self.state.apply(built.commit.offset, built.commit, built.prepared)
             self.commits.append(built.commit)
-            if self.state.grounds.outdated:
+            if self.state.validity.needs_rebuild:
                 self.state = self.replayed()
         return value
 
     def read(self, offset: int) -> event_pb2.Commit:
         """Returns a commit of the log."""
-        return self.state.grounds.truncations.standing(self.commits[offset])
+        return self.state.validity.truncations.standing(self.commits[offset])
 
     def set_back(self, end: int) -> None:
         """Restores an earlier copy of the log, with the commits before `end`."""
@@ -164,16 +164,18 @@ class MemoryController:
 
     def replayed(self) -> State:
         """Returns a new state, rebuilt from the bytes of the log, as after a restart."""
-        foreknown = KnownInvalidations()
+        known_invalidations = KnownInvalidations()
         for _ in range(MAX_FOLDS):
             root_key = self.root_signer.public_key
-            state = State(self.name, Ed25519Verifier(), root_key, foreknown, self.root_chain)
+            state = State(
+                self.name, Ed25519Verifier(), root_key, known_invalidations, self.root_chain
+            )
             for commit in self.commits:
                 again = event_pb2.Commit.FromString(commit.SerializeToString())
                 state.apply(commit.offset, again)
-            if state.grounds.stand:
+            if state.validity.is_final:
                 return state
-            foreknown = state.grounds.to_foreknow()
+            known_invalidations = state.validity.to_preload()
         raise AssertionError(f"the state does not stand after {MAX_FOLDS} folds")
 
     def rotate_root(self, new: Ed25519Signer, old: Ed25519Signer | None = None) -> None:
@@ -229,7 +231,7 @@ class MemoryController:
 
     def go_on(self) -> None:
         """Continues with the next incarnation and the present key."""
-        incarnation = self.state.grounds.bounds.sealed_incarnation(self.name) + 1
+        incarnation = self.state.validity.bounds.sealed_incarnation(self.name) + 1
         self.identity = Identity(self.name, self.identity.domain, incarnation)
 
     def declare(

@@ -71,10 +71,10 @@ class ActiveCalls(Generic[P]):
         """Returns the certificates or tokens of the callers, one for each active call."""
         return [call.proof for call in self._calls]
 
-    def recheck(self, judge: Callable[[P], object]) -> None:
-        """Checks the callers of all active calls again. Ends the calls for which `judge` raises `ClientRefused`."""
+    def recheck(self, check: Callable[[P], object]) -> None:
+        """Checks the callers of all active calls again. Ends the calls for which `check` raises `ClientRefused`."""
         for call in list(self._calls):
             try:
-                judge(call.proof)
+                check(call.proof)
             except ClientRefused as refusal:
                 call.end(refusal)

@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from controller.auth.bindings import ROLE_BINDING, Bearing, Grant, Grants, read_bindings
+from controller.auth.bindings import ROLE_BINDING, Grant, Grants, Principal, read_bindings
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, OPEN_SERVICES
 from controller.auth.roles import Role
@@ -80,14 +80,14 @@ class Authorizer:
                 text = f"{caller.principal} is no {kinds}, which {method.lstrip('/')} is for"
                 raise _denied(method, caller.principal, text)
             return
-        bearing = self.bearing_of(caller)
+        principal = self.principal_of(caller)
         within = forwarded_from(self._state, caller.via)
         domains = domains_of(rule.place, request, self._state, self._own_domain, within)
         if not domains and rule.place is Place.LISTED:
-            self._narrow(method, request, bearing, rule.role)
+            self._narrow(method, request, principal, rule.role)
             return
         stated = stated_domains(rule.place, request, self._own_domain)
-        if denial := self.denial(method, rule.role, bearing, domains, stated):
+        if denial := self.denial(method, rule.role, principal, domains, stated):
             raise denial
 
     def sees(self, caller: Caller) -> Sees:
@@ -103,7 +103,7 @@ class Authorizer:
 
     def allows(self, role: Role, caller: Caller, domain: str) -> bool:
         """Tells whether a caller has a role in a domain, or needs none."""
-        return not self.enforced or self._covers(self.bearing_of(caller), role, domain)
+        return not self.enforced or self._covers(self.principal_of(caller), role, domain)
 
     def check_domain(self, method: str, caller: Caller, domain: str) -> None:
         """Checks the permission again, once the domain of the named resource is known. Raises `AccessDenied`.
@@ -114,7 +114,7 @@ class Authorizer:
         rule = METHODS.get(method)
         if not self.enforced or rule is None or rule.place is Place.NAME_AND_DOMAIN:
             return
-        if denial := self.denial(method, rule.role, self.bearing_of(caller), {domain}, ()):
+        if denial := self.denial(method, rule.role, self.principal_of(caller), {domain}, ()):
             raise denial
 
     def require(self, role: Role, action: str, caller: Caller, domain: str) -> None:
@@ -124,7 +124,7 @@ class Authorizer:
         """
         if not self.enforced:
             return
-        denial = self.denial(action, role, self.bearing_of(caller), {domain}, {domain})
+        denial = self.denial(action, role, self.principal_of(caller), {domain}, {domain})
         if denial is not None:
             raise denial
 
@@ -133,14 +133,14 @@ class Authorizer:
         path = self._state.authority.path_of(domain) or (domain,)
         if not self.enforced:
             return path[0]
-        grants, bearing = self.grants(), self.bearing_of(caller)
-        return next((at for at in path if grants.covers(bearing, role, at)), domain)
+        grants, principal = self.grants(), self.principal_of(caller)
+        return next((at for at in path if grants.covers(principal, role, at)), domain)
 
     def denial(
         self,
         action: str,
         role: Role,
-        bearing: Bearing,
+        principal: Principal,
         domains: Collection[str],
         stated: Collection[str],
     ) -> AccessDenied | None:
@@ -154,25 +154,27 @@ class Authorizer:
         """
         if role is Role.ANYBODY:
             return None
-        missing = [domain for domain in sorted(domains) if not self._covers(bearing, role, domain)]
-        if not missing and (domains or self.grants().reach(bearing, role)):
+        missing = [
+            domain for domain in sorted(domains) if not self._covers(principal, role, domain)
+        ]
+        if not missing and (domains or self.grants().reach(principal, role)):
             return None
-        told = (
+        detail = (
             domain[:MAX_ID]
             for domain in missing
             if domain != NOT_KNOWN
-            and (domain in stated or self._covers(bearing, Role.VIEWER, domain))
+            and (domain in stated or self._covers(principal, Role.VIEWER, domain))
         )
-        domain = next(told, "")
+        domain = next(detail, "")
         text = (
-            f"{action.lstrip('/')} {self._advice(role, bearing, domain, is_anywhere=not missing)}"
+            f"{action.lstrip('/')} {self._advice(role, principal, domain, is_anywhere=not missing)}"
         )
-        denial = _denied(action, bearing.principal, text, role, domain)
+        denial = _denied(action, principal.principal, text, role, domain)
         if missing and not domain:
             denial.hidden_domain = missing[0]
         return denial
 
-    def _advice(self, role: Role, bearing: Bearing, domain: str, *, is_anywhere: bool) -> str:
+    def _advice(self, role: Role, principal: Principal, domain: str, *, is_anywhere: bool) -> str:
         """Says what is missing, and the next step. `domain` is empty if the refusal names none."""
         where = (
             f"over domain {domain}"
@@ -181,30 +183,30 @@ class Authorizer:
             if is_anywhere
             else "for what it names"
         )
-        needs = f"needs the role {role.label} {where}, and {bearing.principal} has {self._held(bearing)}"
+        needs = f"needs the role {role.label} {where}, and {principal.principal} has {self._held(principal)}"
         above = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
-        surely_exists = domain in above or (domain and self._covers(bearing, Role.VIEWER, domain))
+        surely_exists = domain in above or (domain and self._covers(principal, Role.VIEWER, domain))
         # Who has a role elsewhere has more likely mistyped a name.
-        if not (is_anywhere or surely_exists) and self.grants().of(bearing):
+        if not (is_anywhere or surely_exists) and self.grants().of(principal):
             return (
                 f"{needs}; it is not known to this controller, or not yours to see: check the name, or ask a "
                 "domain-admin there for the role"
             )
         return (
             f"{needs}; somebody who is domain-admin there can give it: "
-            f"souverixctl access grant {domain or 'DOMAIN'} {role.label} {shlex.quote(bearing.principal)}"
+            f"souverixctl access grant {domain or 'DOMAIN'} {role.label} {shlex.quote(principal.principal)}"
         )
 
-    def _covers(self, bearing: Bearing, role: Role, domain: str) -> bool:
+    def _covers(self, principal: Principal, role: Role, domain: str) -> bool:
         is_known = domain in self._state.authority.records
-        return self.grants().covers(bearing, role, domain if is_known else self._own_domain)
+        return self.grants().covers(principal, role, domain if is_known else self._own_domain)
 
-    def bearing_of(self, caller: Caller) -> Bearing:
+    def principal_of(self, caller: Caller) -> Principal:
         """Returns who calls, and the limits of its grants: the subtrees of its issuer and of who forwarded it."""
         bounds = [caller.issued_by] if caller.issued_by else []
         if caller.via:
             bounds.append(forwarded_from(self._state, caller.via))
-        return Bearing(caller.principal, tuple(bounds), caller.groups)
+        return Principal(caller.principal, tuple(bounds), caller.groups)
 
     def grants(self) -> Grants:
         """Returns the current grants of all principals."""
@@ -216,27 +218,31 @@ class Authorizer:
             )
         return self._grants
 
-    def _narrow(self, method: str, request: Any, bearing: Bearing, role: Role) -> None:
+    def _narrow(self, method: str, request: Any, principal: Principal, role: Role) -> None:
         """Limits a list of all domains to the domains that the caller may see."""
-        if denial := self.denial(method, role, bearing, (), ()):
+        if denial := self.denial(method, role, principal, (), ()):
             raise denial
-        reach = self.grants().reach(bearing, role)
+        reach = self.grants().reach(principal, role)
         root = root_of(self._state, self._own_domain)
         if root in reach:
             return
         if len(reach) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
-            text = f"{bearing.principal} may not see all domains at once; ask for a domain of: {_some(reach)}"
-            raise _denied(method, bearing.principal, text, role)
+            text = f"{principal.principal} may not see all domains at once; ask for a domain of: {_some(reach)}"
+            raise _denied(method, principal.principal, text, role)
         request.domain, request.include_subtree = reach[0], True
 
-    def _held(self, bearing: Bearing) -> str:
-        grants = sorted({f"{g.role.label} over {g.domain}" for g in self.grants().of(bearing)})
+    def _held(self, principal: Principal) -> str:
+        grants = sorted({f"{g.role.label} over {g.domain}" for g in self.grants().of(principal)})
         return _some(grants) or "no role"
 
 
-def _some(words: list[str]) -> str:
-    shown = ", ".join(words[:DOMAINS_NAMED])
-    return f"{shown} and {len(words) - DOMAINS_NAMED} more" if len(words) > DOMAINS_NAMED else shown
+def _some(names: list[str]) -> str:
+    presented = ", ".join(names[:DOMAINS_NAMED])
+    return (
+        f"{presented} and {len(names) - DOMAINS_NAMED} more"
+        if len(names) > DOMAINS_NAMED
+        else presented
+    )
 
 
 def _denied(

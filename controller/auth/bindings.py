@@ -24,7 +24,7 @@ class Grant(NamedTuple):
     binding: str
 
 
-class Bearing(NamedTuple):
+class Principal(NamedTuple):
     """A caller's name and groups, and the limits of its grants."""
 
     principal: str
@@ -61,15 +61,17 @@ class Grants:
         for member, grant in members:
             self._of.setdefault(member, []).append(grant)
 
-    def of(self, bearing: Bearing) -> list[Grant]:
+    def of(self, principal: Principal) -> list[Grant]:
         """Returns a caller's grants, reduced to the part within the caller's limits. Omits those without one."""
         found = []
         held = (
-            g for member in (bearing.principal, *bearing.groups) for g in self._of.get(member, ())
+            g
+            for member in (principal.principal, *principal.groups)
+            for g in self._of.get(member, ())
         )
         for grant in held:
             domain: str | None = self._root if grant.role is Role.FLEET_ADMIN else grant.domain
-            for bound in bearing.bounds:
+            for bound in principal.bounds:
                 domain = self._lower(domain, bound)
                 if domain is None:
                     break
@@ -77,9 +79,9 @@ class Grants:
                 found.append(Grant(grant.role, domain or self._root, grant.binding))
         return found
 
-    def reach(self, bearing: Bearing, role: Role) -> list[str]:
+    def reach(self, principal: Principal, role: Role) -> list[str]:
         """Returns the topmost domains in which a caller has at least this role, sorted."""
-        held = {grant.domain for grant in self.of(bearing) if grant.role >= role}
+        held = {grant.domain for grant in self.of(principal) if grant.role >= role}
         return sorted(
             domain
             for domain in held
@@ -88,11 +90,11 @@ class Grants:
             )
         )
 
-    def covers(self, bearing: Bearing, role: Role, domain: str) -> bool:
+    def covers(self, principal: Principal, role: Role, domain: str) -> bool:
         """Returns whether a caller has at least this role in a domain."""
         return any(
             grant.role >= role and self._authority.is_within(domain, grant.domain)
-            for grant in self.of(bearing)
+            for grant in self.of(principal)
         )
 
     def _lower(self, one: str | None, other: str) -> str | None:

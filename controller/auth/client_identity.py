@@ -48,7 +48,7 @@ ASPECT = "certificate_authority"
 
 #: Bound of the cache of checked certificates: more than the connections of any controller. The cache is cleared when it
 #: is full.
-MAX_JUDGED = 65_536
+MAX_CACHED = 65_536
 
 #: Metadata key in which clients send OIDC tokens (RFC 6750).
 AUTHORIZATION = "authorization"
@@ -155,7 +155,7 @@ def is_secured(context: Any) -> bool:
     return b"ssl" in context.auth_context().get(_SECURITY, ())
 
 
-def token_shown(context: Any) -> bool:
+def token_presented(context: Any) -> bool:
     """Returns whether a call has an `authorization` header, whatever is in it."""
     return any(key == AUTHORIZATION for key, _ in context.invocation_metadata() or ())
 
@@ -172,7 +172,7 @@ class CertificateAuthentication:
         self.held = held
         self._state = state
         self._now = now
-        self._judged: dict[bytes, ClientIdentity] = {}
+        self._verified: dict[bytes, ClientIdentity] = {}
         self._calls: ActiveCalls[ClientIdentity] = ActiveCalls(now)
         #: Further checks of a client, run each time the client is checked. Each raises `ClientRefused`.
         self.checks: list[Callable[[ClientIdentity], None]] = []
@@ -183,21 +183,21 @@ class CertificateAuthentication:
 
     def of_call(self, context: Any) -> ClientIdentity:
         """Returns the client identity of a call. Raises `ClientRefused`."""
-        if token_shown(context):
+        if token_presented(context):
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "TOKEN_NOT_TAKEN",
                 "a token was shown, and this listener takes certificates alone; tokens are taken at the controller's "
                 "listen.people_address",
             )
-        shown = context.auth_context().get(_LEAF)
-        if not shown:
+        presented = context.auth_context().get(_LEAF)
+        if not presented:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "CERTIFICATE_MISSING",
                 "no certificate was shown, and this listener demands one",
             )
-        return self._admit(shown[0])
+        return self._admit(presented[0])
 
     def of_certificate(self, leaf: bytes) -> ClientIdentity:
         """Returns the client of a PEM certificate; it may not have the private key. Raises `ClientRefused`."""
@@ -234,16 +234,16 @@ class CertificateAuthentication:
         return ""
 
     def _of_leaf(self, leaf: bytes) -> ClientIdentity:
-        bearer = self._judged.get(leaf)
+        bearer = self._verified.get(leaf)
         if bearer is None or not bearer.not_before <= self._now() <= bearer.not_after:
-            bearer = self._judge(leaf)
+            bearer = self._verify(leaf)
         return bearer
 
     def _check(self, bearer: ClientIdentity) -> None:
         for check in self.checks:
             check(bearer)
 
-    def of_shown(self, der: bytes, recovery: timedelta = timedelta(0)) -> ClientIdentity:
+    def of_presented(self, der: bytes, recovery: timedelta = timedelta(0)) -> ClientIdentity:
         """Returns the client identity of a certificate that was sent in a request, not through TLS.
 
         Raises `ClientRefused`.
@@ -261,14 +261,14 @@ class CertificateAuthentication:
             raise _refused(error) from error
         return self._let_in(bearer)
 
-    def _judge(self, leaf: bytes) -> ClientIdentity:
+    def _verify(self, leaf: bytes) -> ClientIdentity:
         try:
             bearer = self._bearer(parse_pem(leaf)[0], leaf, self._now())
         except CertificateRefused as error:
             raise _refused(error) from error
-        if len(self._judged) >= MAX_JUDGED:
-            self._judged.clear()
-        self._judged[leaf] = bearer
+        if len(self._verified) >= MAX_CACHED:
+            self._verified.clear()
+        self._verified[leaf] = bearer
         return bearer
 
     def authorities_of(self, domain: str) -> list[x509.Certificate]:
@@ -341,9 +341,9 @@ class CertificateAuthentication:
 
     def recheck(self) -> None:
         """Checks the clients of active calls again, as authorities have changed, and ends calls of refused ones."""
-        self._judged.clear()
+        self._verified.clear()
         self._calls.recheck(lambda bearer: self._check(self._of_leaf(bearer.leaf)))
-        self._tell_rechecked()
+        self._notify_rechecked()
 
     def note(self, applied: Applied) -> None:
         """Checks active calls again after changes of authorities; after revocations, without their signatures."""
@@ -351,9 +351,9 @@ class CertificateAuthentication:
             self.recheck()
         elif applied.of(REVOCATION):
             self._calls.recheck(self._check)
-            self._tell_rechecked()
+            self._notify_rechecked()
 
-    def _tell_rechecked(self) -> None:
+    def _notify_rechecked(self) -> None:
         for listener in self.on_recheck:
             listener()
 

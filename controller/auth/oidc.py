@@ -17,12 +17,12 @@ import grpc
 from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.client_identity import AUTHORIZATION, TokenIdentity
 from souverix.trust.errors import TokenReason, TokenRefused, TrustError
-from souverix.trust.tokens import Person, ReloadedTokenKeys, TokenRules, judge_token
+from souverix.trust.tokens import Person, ReloadedTokenKeys, TokenRules, verify_token
 
 _log = logging.getLogger(__name__)
 
 #: Bound of the cache of validated tokens: more than the users of any controller. The cache is cleared when it is full.
-MAX_JUDGED: Final = 4096
+MAX_CACHED: Final = 4096
 
 #: Seconds between checks of the key file. Tokens of a removed key are refused within this time.
 LOOK_S: Final = 1.0
@@ -46,13 +46,13 @@ class OidcAuthentication:
         self._now = now
         #: Keyed by the token's digest, so this cache holds no usable tokens. Tokens themselves are held only during
         #: their calls.
-        self._judged: dict[bytes, Person] = {}
+        self._verified: dict[bytes, Person] = {}
         self._calls: ActiveCalls[TokenIdentity] = ActiveCalls(now)
-        self._told_problem = ""
+        self._logged_problem = ""
 
     def of_call(self, context: Any) -> TokenIdentity:
         """Returns the identity in the token of a call. Raises `ClientRefused`."""
-        return self.of_token(shown_token(context))
+        return self.of_token(presented_token(context))
 
     def standing(self, bearer: TokenIdentity) -> AbstractAsyncContextManager[None]:
         """Lets the block run until the token expires. Raises `ClientRefused` then."""
@@ -68,7 +68,7 @@ class OidcAuthentication:
 
     async def run(self) -> None:
         """Reloads the key file when it changes, until cancelled, and ends calls with tokens of removed keys."""
-        self._tell_passed_over()
+        self._log_skipped_keys()
         while True:
             await asyncio.sleep(LOOK_S)
             self._look()
@@ -77,54 +77,54 @@ class OidcAuthentication:
         try:
             replaced = self._keys.reload()
         except TrustError as error:
-            if str(error) != self._told_problem:
-                self._told_problem = str(error)
+            if str(error) != self._logged_problem:
+                self._logged_problem = str(error)
                 _log.error("keys of tokens cannot be read again", extra={"error": str(error)})
             return
-        self._told_problem = ""
+        self._logged_problem = ""
         if replaced:
             _log.info("keys of tokens replaced", extra={"file": str(self._keys.path)})
-            self._tell_passed_over()
-            self._judged.clear()
+            self._log_skipped_keys()
+            self._verified.clear()
             self._calls.recheck(lambda bearer: self.of_token(bearer.token))
 
     def of_token(self, token: str) -> TokenIdentity:
         """Returns the identity in a token. Raises `ClientRefused`."""
         digest = hashlib.sha256(token.encode()).digest()
-        person = self._judged.get(digest)
+        person = self._verified.get(digest)
         if person is None or self._now() > person.not_after:
-            person = self._judge(token)
-            if len(self._judged) >= MAX_JUDGED:
-                self._judged.clear()
-            self._judged[digest] = person
+            person = self._verify(token)
+            if len(self._verified) >= MAX_CACHED:
+                self._verified.clear()
+            self._verified[digest] = person
         return TokenIdentity(
             person.principal, person.groups, person.issuer, person.not_after, self._domain, token
         )
 
-    def _judge(self, token: str) -> Person:
+    def _verify(self, token: str) -> Person:
         try:
-            return judge_token(token, self._keys.current, self._rules, self._now())
+            return verify_token(token, self._keys.current, self._rules, self._now())
         except TokenRefused as error:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
             ) from error
 
-    def _tell_passed_over(self) -> None:
+    def _log_skipped_keys(self) -> None:
         for reason in self._keys.current.passed_over:
             _log.warning("a key of tokens is passed over", extra={"reason": reason})
 
 
-def shown_token(context: Any) -> str:
+def presented_token(context: Any) -> str:
     """Returns the token of a call. Raises `ClientRefused` if there is not exactly one."""
-    shown = [v for key, v in context.invocation_metadata() or () if key == AUTHORIZATION]
-    if not shown:
+    presented = [v for key, v in context.invocation_metadata() or () if key == AUTHORIZATION]
+    if not presented:
         raise ClientRefused(
             grpc.StatusCode.UNAUTHENTICATED,
             "TOKEN_MISSING",
             "no token was shown, and this listener demands one: souverixctl --token-file FILE",
         )
-    text = shown[0] if isinstance(shown[0], str) else shown[0].decode(errors="replace")
-    if len(shown) > 1 or not text.isascii() or text[: len(_SCHEME)].lower() != _SCHEME:
+    text = presented[0] if isinstance(presented[0], str) else presented[0].decode(errors="replace")
+    if len(presented) > 1 or not text.isascii() or text[: len(_SCHEME)].lower() != _SCHEME:
         raise ClientRefused(
             grpc.StatusCode.UNAUTHENTICATED,
             TokenReason.MALFORMED.value,

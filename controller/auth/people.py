@@ -20,8 +20,8 @@ from controller.auth.client_identity import (
     Proof,
     TokenIdentity,
 )
-from controller.auth.oidc import OidcAuthentication, shown_token
-from souverix.trust.certificate_tokens import certificate_in, judge_signed
+from controller.auth.oidc import OidcAuthentication, presented_token
+from souverix.trust.certificate_tokens import certificate_in, verify_signed
 from souverix.trust.errors import CertificateRefused, TokenReason, TokenRefused
 from souverix.trust.identity import Kind
 
@@ -43,7 +43,7 @@ class PeopleAuthentication:
 
     def of_call(self, context: Any) -> Proof:
         """Returns the identity in the token of a call. Raises `ClientRefused`."""
-        token = shown_token(context)
+        token = presented_token(context)
         certificate = certificate_in(token)
         if certificate is not None:
             return self._of_signed(token, certificate)
@@ -63,12 +63,12 @@ class PeopleAuthentication:
 
     def _of_signed(self, token: str, certificate: bytes) -> ClientIdentity:
         try:
-            end = judge_signed(token, certificate, self._domain, self._now())
+            end = verify_signed(token, certificate, self._domain, self._now())
         except (TokenRefused, CertificateRefused) as error:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
             ) from error
-        found = self._certificates.of_shown(certificate)
+        found = self._certificates.of_presented(certificate)
         if found.identity.kind is not Kind.USER:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,

@@ -46,7 +46,7 @@ class RevocationCheck:
                 grpc.StatusCode.UNAUTHENTICATED,
                 Reason.REVOKED.value,
                 f"the certificate of {identity.principal} of domain {identity.domain} "
-                f"{words_of(entry, renewed=not itself)}",
+                f"{format_revocation(entry, renewed=not itself)}",
                 {"revocation": f"domains/{entry.domain}/{entry.subject}"},
             )
 
@@ -56,7 +56,7 @@ class RevocationCheck:
             self._knocks.take(identity.domain, identity.principal, str(refusal))
 
 
-def words_of(entry: Entry, *, renewed: bool) -> str:
+def format_revocation(entry: Entry, *, renewed: bool) -> str:
     """Says when, by whom and why. `renewed`: the certificate was renewed from the one that was revoked."""
     at = datetime.fromtimestamp(entry.revoke_ms / 1000, UTC)
     which = "was renewed from one that was revoked" if renewed else "was revoked"

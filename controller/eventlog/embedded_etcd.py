@@ -63,7 +63,7 @@ QUOTA_BYTES = 8 * 1024**3
 """File size at which etcd refuses writes: the largest that etcd recommends."""
 OUTPUT_BYTES = 4 * 1024 * 1024
 """If etcd's output file is larger than this, a start begins a new file and keeps one old one."""
-OUTPUT_LINES_TOLD = 5
+OUTPUT_TAIL_LINES = 5
 """Number of lines of etcd's output that an error quotes."""
 _TRUST_DOMAIN = "embedded.internal"
 """This name is used only in the certificates of the embedded etcd."""
@@ -167,7 +167,7 @@ class EmbeddedEtcd:
             if process is not None:
                 status = await process.wait()
                 self._process = None
-                _log.warning("etcd ended with status %d: %s", status, self._last_words())
+                _log.warning("etcd ended with status %d: %s", status, self._last_output())
             if time.monotonic() - started_s > STEADY_S:
                 pauses.reset()
             await asyncio.sleep(pauses.next_s())
@@ -237,7 +237,7 @@ class EmbeddedEtcd:
             if not healthy.done():
                 raise LogUnavailable(
                     f"our own etcd {'ended' if ended.done() else 'does not come up'}; "
-                    f"it says: {self._last_words()}"
+                    f"it says: {self._last_output()}"
                 )
         finally:
             for task in (healthy, ended):
@@ -253,10 +253,10 @@ class EmbeddedEtcd:
                         return
             await asyncio.sleep(HEALTH_PAUSE_S)
 
-    def _last_words(self) -> str:
+    def _last_output(self) -> str:
         try:
             with self._output_path.open(errors="replace") as output:
-                lines = deque(output, maxlen=OUTPUT_LINES_TOLD)
+                lines = deque(output, maxlen=OUTPUT_TAIL_LINES)
         except OSError as error:
             return f"nothing ({error})"
         return " | ".join(line.strip() for line in lines) or "nothing"

@@ -232,16 +232,16 @@ class SqliteLog:
 
     async def campaign(self, candidate: str, ttl_s: float) -> SqliteMastershipLease:
         """Implements Log.campaign. `ttl_s` is ignored, because the lock ends with the process."""
-        told = ""
+        logged_error = ""
         while True:
             try:
                 return await self._campaign(candidate)
             except LogUnavailable as error:
                 if self._closed:
                     raise
-                if str(error) != told:
-                    told = str(error)
-                    _log.warning("no mastership until the disk takes writes: %s", told)
+                if str(error) != logged_error:
+                    logged_error = str(error)
+                    _log.warning("no mastership until the disk takes writes: %s", logged_error)
                 await asyncio.sleep(POLL_S)
 
     async def _campaign(self, candidate: str) -> SqliteMastershipLease:

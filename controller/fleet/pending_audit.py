@@ -49,7 +49,7 @@ class PendingAudit:
     """Facts without an audit entry, counted by kind."""
 
     def __init__(self, state: State) -> None:
-        self.untold: dict[Fact, Tally] = {}
+        self.unaudited: dict[Fact, Tally] = {}
         self._state = state
 
     def take_note(self, applied: Applied) -> None:
@@ -86,14 +86,14 @@ class PendingAudit:
                     "last": tally.example,
                 },
             )
-            for fact, tally in islice(self.untold.items(), most)
+            for fact, tally in islice(self.unaudited.items(), most)
         ]
 
     def stored(self) -> bytes:
         """See `Fold.stored`."""
         facts = [
             snapshot_pb2.UnauditedEvent(**fact._asdict(), count=tally.count, example=tally.example)
-            for fact, tally in self.untold.items()
+            for fact, tally in self.unaudited.items()
         ]
         return snapshot_pb2.UnauditedEvents(facts=facts).SerializeToString()
 
@@ -101,12 +101,12 @@ class PendingAudit:
         """See `Fold.restore`."""
         for each in snapshot_pb2.UnauditedEvents.FromString(data).facts:
             fact = Fact(each.action, each.domain, each.controller, each.reason)
-            self.untold[fact] = Tally(each.count, each.example)
+            self.unaudited[fact] = Tally(each.count, each.example)
 
     def _count(self, fact: Fact, example: str) -> None:
-        if fact not in self.untold and len(self.untold) >= MAX_FACTS:
+        if fact not in self.unaudited and len(self.unaudited) >= MAX_FACTS:
             fact = Fact(fact.action, "", "", "MANY_STREAMS")
-        tally = self.untold.setdefault(fact, Tally(0, example))
+        tally = self.unaudited.setdefault(fact, Tally(0, example))
         tally.count += 1
         tally.example = example
 
@@ -115,8 +115,8 @@ class PendingAudit:
             return
         details = record.details
         fact = Fact(record.action, details["domain"], details["controller"], record.reason)
-        tally = self.untold.get(fact)
+        tally = self.unaudited.get(fact)
         if tally is not None:
             tally.count -= record.suppressed_count
             if tally.count <= 0:
-                del self.untold[fact]
+                del self.unaudited[fact]

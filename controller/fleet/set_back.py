@@ -36,11 +36,11 @@ def key_of(domain: str, controller: str) -> Key:
     return Key(domain, f"controllers/{controller}", ASPECT)
 
 
-def is_untold(state: State, identity: Identity) -> bool:
+def is_unrecorded(state: State, identity: Identity) -> bool:
     """Returns whether a controller writes under a later incarnation and its log does not say why."""
-    sealed = state.grounds.bounds.sealed_incarnation(identity.controller)
-    told = state.winner(key_of(identity.domain, identity.controller))
-    known = max(1, sealed + 1, told.body().incarnation if told is not None else 0)
+    sealed = state.validity.bounds.sealed_incarnation(identity.controller)
+    record = state.winner(key_of(identity.domain, identity.controller))
+    known = max(1, sealed + 1, record.body().incarnation if record is not None else 0)
     placed = state.authority.path_of(identity.domain) is not None
     return placed and identity.incarnation > known
 
@@ -64,7 +64,7 @@ def pause_s(state: State, key: Key) -> float:
     return min(MAX_PAUSE_S, 2.0**beyond) if beyond > 0 else 0.0
 
 
-def in_words(event: facts_pb2.DroppedEvent) -> str:
+def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
     """Describes a dropped event, so that people can make the change again."""
     written = Timestamp(seconds=min(wall_ms_of(event.stamp) // 1000, _LAST_SECOND))
     return (
@@ -73,6 +73,6 @@ def in_words(event: facts_pb2.DroppedEvent) -> str:
     )
 
 
-def count_in_words(dropped: facts_pb2.DroppedEvents) -> str:
+def format_dropped_count(dropped: facts_pb2.DroppedEvents) -> str:
     """Returns the number of dropped events, for people."""
     return f"{dropped.count} or more" if dropped.count >= MAX_REMEMBERED else str(dropped.count)

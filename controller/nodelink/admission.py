@@ -81,7 +81,7 @@ class Calendar:
                 del self._kept[node]
 
 
-class Admission:
+class ReconnectLimiter:
     """The two calendars of one replica: nodes with a backlog, and nodes without one."""
 
     def __init__(
@@ -92,13 +92,13 @@ class Admission:
         chance: Callable[[], float],
     ) -> None:
         self._behind = Calendar(reconnect_limit_per_s, max_kept, chance)
-        self._level = Calendar(arrivals_per_s, max_kept, chance)
+        self._in_sync = Calendar(arrivals_per_s, max_kept, chance)
 
     @property
     def deferred(self) -> int:
         """Number of nodes with a reserved time."""
-        return self._behind.kept + self._level.kept
+        return self._behind.kept + self._in_sync.kept
 
     def ask(self, node: str, *, is_behind: bool, now_s: float) -> float:
         """Like `Calendar.ask`, on the calendar for nodes with or without a backlog."""
-        return (self._behind if is_behind else self._level).ask(node, now_s)
+        return (self._behind if is_behind else self._in_sync).ask(node, now_s)

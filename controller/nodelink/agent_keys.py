@@ -41,8 +41,8 @@ def is_vouched(facts: Facts, revocations: Revocations, domain: str, node: str) -
         return False
     # The certificate's serial number and its chain are not stored with the key.
     began_s = pinned.certificate_line_time.seconds or pinned.time.seconds
-    shown = (vouching, *pinned.certificate_renewed_from)
-    if revocations.find((), named.domain, named.principal, began_s, shown) is not None:
+    presented = (vouching, *pinned.certificate_renewed_from)
+    if revocations.find((), named.domain, named.principal, began_s, presented) is not None:
         return False
     # If another certificate of the node was revoked later, it is not known which of the two the node uses now.
     revoked_ms = revocations.revoked_singly_ms(named.domain, named.principal)
@@ -147,10 +147,10 @@ def _fingerprint(facts: Facts, domain: str, node: str) -> str:
 
 def _message(certificate: x509.Certificate) -> supply_chain_pb2.Certificate:
     digest = certificate.signature_hash_algorithm
-    shown = supply_chain_pb2.Certificate(
+    presented = supply_chain_pb2.Certificate(
         issuer=certificate.issuer.rfc4514_string(),
         subject=certificate.subject.rfc4514_string(),
         signature=f"{digest.name if digest else 'ed25519'}:{certificate.signature.hex()}",
     )
-    shown.valid_until_time.FromDatetime(certificate.not_valid_after_utc)
-    return shown
+    presented.valid_until_time.FromDatetime(certificate.not_valid_after_utc)
+    return presented

@@ -126,7 +126,7 @@ class Attesting:
                     given += self._run_out()
                 await self._write(journal, given)
                 if refusals := self._refusals.take():
-                    await commit(journal, lambda p, told=refusals: draft_refusals(p, told))  # type: ignore[misc]
+                    await commit(journal, lambda p, batch=refusals: draft_refusals(p, batch))  # type: ignore[misc]
                 # The wait below may return at once, and then it would not let other tasks run.
                 await asyncio.sleep(0)
                 await self._wait(next_sweep_s)

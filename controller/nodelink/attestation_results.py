@@ -7,7 +7,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from controller.fleet.attestation.baseline import Baseline, Update
-from controller.fleet.attestation.record import Decision, Given, failure_words, quarantine, state_in
+from controller.fleet.attestation.record import (
+    Decision,
+    Given,
+    format_findings,
+    quarantine,
+    state_in,
+)
 from controller.fleet.attestation.statement import StatementRefused
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.facts import body_of, timestamp
@@ -84,8 +90,8 @@ def draft_decision(proposal: Proposal, given: Given, decision: Decision) -> None
     def write(aspect: str, body: Any) -> None:
         proposal.write(domain, subject, aspect, body, principal=principal)
 
-    if decision.believed is not None:
-        write("attestation_baseline", baseline_message(decision.believed, proposal.wall_ms))
+    if decision.new_baseline is not None:
+        write("attestation_baseline", baseline_message(decision.new_baseline, proposal.wall_ms))
     entry = decision.attestation
     if entry is None:
         return
@@ -103,12 +109,14 @@ def draft_decision(proposal: Proposal, given: Given, decision: Decision) -> None
         # Other successful attestations are not audited. Their events are enough.
         return
     outcome = audit_pb2.AUDIT_OUTCOME_DENIED if failed else audit_pb2.AUDIT_OUTCOME_ALLOWED
-    words = f"{state.name}: {failure_words(entry) or entry.reason}"
-    if decision.updated and decision.believed is not None:
-        newest = max(decision.believed.updates, key=lambda each: each.accept_time.ToMilliseconds())
-        words = f"{state.name}: {_update_words(newest, decision.updated)}"
-    words += "; the node is quarantined" if asked is not None else ""
-    record = _record(given.node, domain, outcome, entry.reason, words)
+    detail = f"{state.name}: {format_findings(entry) or entry.reason}"
+    if decision.updated and decision.new_baseline is not None:
+        newest = max(
+            decision.new_baseline.updates, key=lambda each: each.accept_time.ToMilliseconds()
+        )
+        detail = f"{state.name}: {_format_update(newest, decision.updated)}"
+    detail += "; the node is quarantined" if asked is not None else ""
+    record = _record(given.node, domain, outcome, entry.reason, detail)
     write_audit(proposal, record, domain=domain)
 
 
@@ -128,7 +136,7 @@ def baseline_message(
     return message
 
 
-def _update_words(update: Update, registers: Sequence[str]) -> str:
+def _format_update(update: Update, registers: Sequence[str]) -> str:
     """Describes an accepted update, such as "the update to version 2.0.0 has changed files, as stated by …"."""
     of = f" of {update.component}" if update.component else ""
     what = (

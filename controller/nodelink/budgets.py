@@ -94,8 +94,8 @@ class Budgets:
         paid_ms = max(paid_ms, now_ms - max_credit_bytes / self._bytes_per_ms)
         now_s = time.monotonic()
         measured = self._replica.connectivity.measured(node, now_s)
-        if measured is not None and measured.level_s is not None:
-            paid_ms = max(paid_ms, now_ms - (now_s - measured.level_s) * 1000)
+        if measured is not None and measured.in_sync_s is not None:
+            paid_ms = max(paid_ms, now_ms - (now_s - measured.in_sync_s) * 1000)
         return Account(self._bytes_per_ms, self._burst_bytes, now_ms, paid_ms)
 
     def _recorded_ms(self, facts: Facts, domain: str, node: str, now_ms: int) -> float:

@@ -43,7 +43,7 @@ from controller.fleet.command.messages import (
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.facts import body_of, timestamp
 from controller.fleet.lifecycle.transitions import takes_command
-from controller.fleet.twin.change_rules import freezes_above, judge_levels
+from controller.fleet.twin.change_rules import check_levels, freezes_above
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
@@ -229,9 +229,9 @@ class Dispatcher:
     def _may_change(self, command: CommandForNodes, node: str) -> bool:
         domain, now_ms = command.domain, self._clock.now_ms()
         if command.obeys_constraints:
-            return not self._desired.judge(domain, node, now_ms).reasons
+            return not self._desired.check_change(domain, node, now_ms).reasons
         levels = freezes_above(self._replica.state, domain, command.override_domain)
-        return not judge_levels(levels, now_ms).reasons
+        return not check_levels(levels, now_ms).reasons
 
     def _may_be_sent(self, link: Link) -> bool:
         """Returns whether a link may carry commands. It may not before the node's backlog is applied."""

@@ -148,14 +148,14 @@ class ConnectivityRecorder:
             return None
         if recorded.relay != path:
             reason = "path_changed"
-            words = f"comes through relay {path}" if path else "comes by itself"
+            detail = f"comes through relay {path}" if path else "comes by itself"
         elif recorded.run != link.run:
-            reason, words = "agent_restarted", "its agent runs anew"
+            reason, detail = "agent_restarted", "its agent runs anew"
         else:
             return None
         mode = measured.mode
         return Change(
-            link.node, mode, mode, reason, words, now_s, now_s, None, None, measured.backlog
+            link.node, mode, mode, reason, detail, now_s, now_s, None, None, measured.backlog
         )
 
     async def _read_recorded(self, journal: Journal) -> None:
@@ -246,8 +246,8 @@ class ConnectivityRecorder:
 @cache
 def _not_back(patience_s: float) -> Gone:
     """Returns why a recorded node has no link. All nodes share the object: a million would take 140 MiB."""
-    words = f"no link within {patience_s:g} s of the change of master"
-    return Gone("not_back_after_change_of_master", words)
+    detail = f"no link within {patience_s:g} s of the change of master"
+    return Gone("not_back_after_change_of_master", detail)
 
 
 def _relay_of(link: Link) -> str:

@@ -189,14 +189,14 @@ def _audit_record(
         outcome=audit_pb2.AUDIT_OUTCOME_DENIED,
         reason=incident.reason or kind,
         message=incident.evidence,
-        details=_told(incident),
+        details=_audit_details(incident),
     )
 
 
-def _told(incident: reconnect_pb2.ReturnIncident) -> dict[str, str]:
+def _audit_details(incident: reconnect_pb2.ReturnIncident) -> dict[str, str]:
     """Returns the details of an audit entry."""
     seen = incident.backlog
-    told = {
+    details = {
         "key_id": seen.key_id or incident.offered_key_id,
         "relay": incident.relay,
         "linked_source": incident.linked_source,
@@ -208,7 +208,7 @@ def _told(incident: reconnect_pb2.ReturnIncident) -> dict[str, str]:
         "chain_computed": seen.chain_computed.hex(),
         "chain_claimed": seen.chain_claimed.hex(),
     }
-    return {name: value for name, value in told.items() if value}
+    return {name: value for name, value in details.items() if value}
 
 
 def _draft_refusal(

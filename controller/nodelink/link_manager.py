@@ -14,7 +14,7 @@ from controller.auth.client_identity import CertificateAuthentication
 from controller.eventlog.errors import LogError
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import home_of
-from controller.nodelink.admission import Admission
+from controller.nodelink.admission import ReconnectLimiter
 from controller.nodelink.attestation import Attesting
 from controller.nodelink.budgets import Budgets
 from controller.nodelink.command_dispatch import Dispatcher
@@ -71,7 +71,7 @@ class LinkManager:
             TokenBucket(ENROLLMENTS_PER_S, ENROLLMENTS_BURST, time.monotonic()),
             replica.state,
         )
-        self.admission = Admission(
+        self.reconnect_limiter = ReconnectLimiter(
             agents.reconnect_limit_per_s, agents.arrivals_per_s, agents.max_links, random.random
         )
         #: Replay turns, given in the order of requests.
@@ -197,7 +197,7 @@ class LinkManager:
         """Records an incident, within the rate limit."""
         if await self.incidents.record(journal, domain, node, incident, time.monotonic()):
             facts = {"node": node, "cause": incident.evidence}
-            _log.warning("a return is not in order", extra=facts)
+            _log.warning("node reconnect incident", extra=facts)
 
     async def note_against(
         self, caller: Identity, incident: reconnect_pb2.ReturnIncident, journal: Journal

@@ -33,32 +33,32 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
     ) -> None:
         """With `bearers`, an agent's key must be bound to the node's certificate."""
         self._replica = replica
-        self.desk = LinkManager(replica, values, bearers)
-        self.links = self.desk.links
+        self.link_manager = LinkManager(replica, values, bearers)
+        self.links = self.link_manager.links
         if bearers is not None:
             bearers.on_recheck.append(lambda: self._end_unvouched(bearers.why_refused))
         replica.add_duty(self.duty)
 
     async def duty(self, journal: Journal) -> None:
         """Serves agents until the mastership ends, then ends all links."""
-        desk = self.desk
-        desk.forget()
-        desk.journal = journal
+        link_manager = self.link_manager
+        link_manager.forget()
+        link_manager.journal = journal
         try:
             with self._replica.changes.listen(self._note):
                 async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(desk.dispatcher.run(journal))
-                    tasks.create_task(desk.connectivity.run(journal))
-                    tasks.create_task(desk.attesting.run(journal))
-                    tasks.create_task(desk.correction.run(journal))
+                    tasks.create_task(link_manager.dispatcher.run(journal))
+                    tasks.create_task(link_manager.connectivity.run(journal))
+                    tasks.create_task(link_manager.attesting.run(journal))
+                    tasks.create_task(link_manager.correction.run(journal))
                     tasks.create_task(self._sweep(journal))
         finally:
-            desk.journal = None
+            link_manager.journal = None
             self.links.end_all(nodelink_pb2.LINK_END_NOT_MASTER, "master_lost", NOT_MASTER_MESSAGE)
 
     def stop(self) -> None:
         """Ends all links because the process stops."""
-        self.desk.journal = None
+        self.link_manager.journal = None
         self.links.end_all(
             nodelink_pb2.LINK_END_SHUTDOWN, "controller_stopped", "the controller's process stops"
         )
@@ -67,7 +67,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self, request_iterator: AsyncIterator[Request], context: Any
     ) -> AsyncGenerator[Response, None]:
         """Serves one agent's stream."""
-        session = AgentSession(self.desk, request_iterator, context.peer())
+        session = AgentSession(self.link_manager, request_iterator, context.peer())
         context.add_done_callback(lambda _: session.close())
         async for frame in session.frames():
             yield frame
@@ -80,12 +80,12 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             self._end_expired()
             for link in self.links:
                 if link.contest is not None and link.heard_s > link.contest.at_s:
-                    await self.desk.heard_while_contested(link, journal)
+                    await self.link_manager.heard_while_contested(link, journal)
             await asyncio.sleep(self._replica.config.agents.heartbeat_interval_s)
 
     def _end_expired(self) -> None:
         """Ends the links of nodes whose certificate has expired, if their stream does not end with it anyway."""
-        bearers = self.desk.bearers
+        bearers = self.link_manager.bearers
         if bearers is not None:
             self._end_unvouched(lambda b: "it has ended" if bearers.has_ended(b) else "")
 
@@ -106,7 +106,9 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 nodelink_pb2.LINK_END_MOVED,
                 "moved",
                 "another controller delivers to the node's domain now",
-                lambda link: delivering_controller(table, link.domain) != self.desk.controller,
+                lambda link: (
+                    delivering_controller(table, link.domain) != self.link_manager.controller
+                ),
             )
         for key in applied.of("placement", "existence", "lifecycle"):
             link = self.links.get(key.subject.removeprefix("nodes/"))

@@ -31,7 +31,7 @@ class Step(enum.Enum):
     PLACE_FREE = "there is room for the node now"
     NO_PLACE = "too many return at once"
     NOT_WELCOME = "the agent is not this node's, or not to be served here"
-    PROVED_LEVEL = "it proved its identity, and nothing waits at the node"
+    PROVED_IN_SYNC = "it proved its identity, and nothing waits at the node"
     PROVED_BEHIND = "it proved its identity, and a backlog waits at the node"
     PROVED_ISOLATED = "it proved its identity, and the node is isolated for what it brought back"
     TURN_CAME = "one of the places for replays is free"
@@ -60,7 +60,7 @@ TRANSITIONS: Final[Mapping[tuple[SessionState, Step], Edge]] = {
         _S.DEFERRED, "those who are in must not be harmed: a later time is kept for it"
     ),
     (_S.GREETED, _T.NOT_WELCOME): Edge(_S.REFUSED, "the goodbye says why, and what to do"),
-    (_S.CHALLENGED, _T.PROVED_LEVEL): Edge(_S.LIVE, "there is nothing to reconcile"),
+    (_S.CHALLENGED, _T.PROVED_IN_SYNC): Edge(_S.LIVE, "there is nothing to reconcile"),
     (_S.CHALLENGED, _T.PROVED_BEHIND): Edge(
         _S.ADMITTED, "the lock is on: nothing is sent to the node before it is reconciled"
     ),

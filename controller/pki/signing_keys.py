@@ -18,7 +18,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.errors import WrongState
 from federation.events.identifiers import Origin
 from federation.state.state import State
-from federation.writes.signing_blocked import why_barred
+from federation.writes.signing_blocked import blocked_reason
 from souverix.trust.durable_files import sync_directory
 
 _log = logging.getLogger(__name__)
@@ -85,11 +85,11 @@ class SigningKeys:
 
     def follow(self, state: State, origin: Origin, domain: str) -> None:
         """Changes to another available key if the log says that this one is in force, and the present one is not."""
-        if not why_barred(state, origin, domain, self._present.key_id):
+        if not blocked_reason(state, origin, domain, self._present.key_id):
             return
         for key, path in self._others:
             known = state.keys.knows(origin.controller, key.key_id)
-            if known and not why_barred(state, origin, domain, key.key_id):
+            if known and not blocked_reason(state, origin, domain, key.key_id):
                 self._take(key, path)
                 return
 

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S
-from controller.readmodel.drift_cache import ALONE, DIGEST_BYTES, Basis, Comparison, Grounds
+from controller.readmodel.drift_cache import ALONE, DIGEST_BYTES, Basis, Comparison, DomainInputs
 from controller.readmodel.ids import FIRST_ROWS, GROWTH, IdIndex
 from controller.readmodel.node_summary import NEVER, NO_RELEASE, TIMES, NodeSummary
 from controller.readmodel.totals import Totals
@@ -52,25 +52,25 @@ class Interner(Generic[V]):
         return [code for code in map(self._codes.get, values) if code]
 
 
-class Judged(Generic[V]):
+class CachedPredicate(Generic[V]):
     """A condition that is evaluated once for each value, because the value of a code never changes."""
 
-    __slots__ = ("_holds", "_of", "_told")
+    __slots__ = ("_holds", "_of", "_results")
 
     def __init__(self, holds: Callable[[V], bool]) -> None:
         self._holds = holds
         self._of: weakref.ref[Interner[V]] | None = None
-        self._told = np.empty(0, np.bool_)
+        self._results = np.empty(0, np.bool_)
 
     def where(self, held: Interner[V]) -> npt.NDArray[np.bool_]:
         """Returns for each code whether its value fulfils the condition. Callers must not change the array."""
         if self._of is None or self._of() is not held:
-            self._of, self._told = weakref.ref(held), np.empty(0, np.bool_)
-        fresh = held.values[len(self._told) :]
+            self._of, self._results = weakref.ref(held), np.empty(0, np.bool_)
+        fresh = held.values[len(self._results) :]
         if fresh:
-            told = np.fromiter(map(self._holds, fresh), np.bool_, len(fresh))
-            self._told = np.concatenate([self._told, told])
-        return self._told
+            results = np.fromiter(map(self._holds, fresh), np.bool_, len(fresh))
+            self._results = np.concatenate([self._results, results])
+        return self._results
 
 
 Column = npt.NDArray[Any]
@@ -124,7 +124,7 @@ INTERNED: dict[str, Any] = {
 }
 
 #: Columns that tell what a row was computed from.
-BASIS: dict[str, Any] = {"inputs": f"S{DIGEST_BYTES}", "grounds": np.int32}
+BASIS: dict[str, Any] = {"inputs": f"S{DIGEST_BYTES}", "domain_inputs": np.int32}
 
 #: Values of the column "stale": the node must be compared again, or read again.
 COMPARE, READ = 1, 2
@@ -151,7 +151,7 @@ class NodeColumns:
             "stale": np.zeros(FIRST_ROWS, np.uint8),
             "unsaved": np.zeros(FIRST_ROWS, np.bool_),
         }
-        self.grounds: Interner[Grounds] = Interner(Grounds())
+        self.domain_inputs: Interner[DomainInputs] = Interner(DomainInputs())
         #: Rows whose drift will change by time alone, and when (ms). Few nodes have waivers or limits for dates.
         self._ends: dict[int, int] = {}
         #: The earliest of these times that has not been handled. So it is known at once if nothing is due.
@@ -198,7 +198,7 @@ class NodeColumns:
         self._columns["stale"][row] = 0
         self._columns["unsaved"][row] = True
         self._columns["inputs"][row] = basis.inputs
-        self._columns["grounds"][row] = self.grounds.code(basis.grounds)
+        self._columns["domain_inputs"][row] = self.domain_inputs.code(basis.domain_inputs)
         if summary is None:
             self._ends.pop(row, None)
         else:
@@ -238,7 +238,9 @@ class NodeColumns:
         for name, interner in self.values.items():
             columns[name][:] = list(map(interner.code, fields[name]))
         columns["inputs"][:] = [basis.inputs for basis in bases]
-        columns["grounds"][:] = [self.grounds.code(basis.grounds) for basis in bases]
+        columns["domain_inputs"][:] = [
+            self.domain_inputs.code(basis.domain_inputs) for basis in bases
+        ]
         columns["present"][:] = True
         for row, end_ms in enumerate(fields["valid_until_ms"], first):
             if end_ms != sys.maxsize:
@@ -250,10 +252,10 @@ class NodeColumns:
         rows: npt.NDArray[np.int64],
         which: npt.NDArray[np.int64],
         made: Sequence[Comparison],
-        grounds: npt.NDArray[np.int32],
+        domain_inputs: npt.NDArray[np.int32],
     ) -> npt.NDArray[np.int64]:
-        """Stores new comparisons. `which` gives, for each of `rows`, the index of its comparison in `made`. `grounds`
-        gives the code of its grounds. Returns the rows that changed.
+        """Stores new comparisons. `which` gives, for each of `rows`, the index of its comparison in `made`.
+        `domain_inputs` gives the code of its grounds. Returns the rows that changed.
         """
         before, after = {}, {}
         changed = np.zeros(len(rows), np.bool_)
@@ -269,7 +271,7 @@ class NodeColumns:
         self._count_many(domains, {n: held[changed] for n, held in after.items()}, 1)
         for name, held in after.items():
             self._columns[name][rows] = held
-        self._columns["grounds"][rows] = grounds
+        self._columns["domain_inputs"][rows] = domain_inputs
         self._columns["stale"][rows] = 0
         self._columns["unsaved"][rows] = True
         return changed_rows
@@ -295,13 +297,13 @@ class NodeColumns:
             held[name] = [interner.values[code] for code in self._columns[name][rows].tolist()]
         held["valid_until_ms"] = [self._ends.get(row, sys.maxsize) for row in rows.tolist()]
         made = map(NodeSummary._make, zip(*(held[n] for n in NodeSummary._fields), strict=True))
-        grounds = self._columns["grounds"][rows].tolist()
+        domain_inputs = self._columns["domain_inputs"][rows].tolist()
         return [
-            (summary if present else None, Basis(self.grounds.values[code], inputs))
+            (summary if present else None, Basis(self.domain_inputs.values[code], inputs))
             for summary, present, code, inputs in zip(
                 made,
                 self._columns["present"][rows].tolist(),
-                grounds,
+                domain_inputs,
                 self._columns["inputs"][rows].tolist(),
                 strict=True,
             )

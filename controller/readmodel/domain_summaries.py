@@ -176,14 +176,14 @@ class DomainSummaries:
         )
         counted = self.columns.totals.counted_in(self.columns.values["domain"].all_known(below))
         # While these stay the same, the totals stay the same too.
-        grounds = (counted, below, tuple(self.freshness.cut_off(below)), conflicts, waiting)
+        cache_key = (counted, below, tuple(self.freshness.cut_off(below)), conflicts, waiting)
         held, summary = self.kept.get(domain, (None, None))
-        if summary is None or held != grounds:
+        if summary is None or held != cache_key:
             summary = _summary(self._scope(below))
             summary.node_count = self._scope([domain]).sums.nodes
             summary.subtree_domain_count = len(below) - 1
             summary.open_conflict_count, summary.backlog_message_count = conflicts, waiting
-            self.kept[domain] = (grounds, summary)
+            self.kept[domain] = (cache_key, summary)
         return summary
 
     def fill(self, resource: domain_pb2.Domain) -> None:

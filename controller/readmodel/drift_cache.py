@@ -57,18 +57,18 @@ class Comparison(NamedTuple):
     drift_unknown: int = 0
 
 
-class Grounds(NamedTuple):
+class DomainInputs(NamedTuple):
     """The facts that the nodes of a domain share, as digests. Empty if there are none."""
 
     #: All policies from the root down to the domain.
     policies: bytes = b""
     #: The timestamp caps of the domain.
-    admissions: bytes = b""
+    timestamp_caps: bytes = b""
     #: An admission policy is enforced. Then the result also depends on the time and on verdicts about artifacts, so no
     #: comparison is shared.
     is_gated: bool = False
 
-    def differs_in_policies(self, other: Grounds) -> bool:
+    def differs_in_policies(self, other: DomainInputs) -> bool:
         """Returns whether a new comparison is enough after a change from `other`, without reading the node again."""
         return not self.is_gated and self._replace(policies=other.policies) == other
 
@@ -76,7 +76,7 @@ class Grounds(NamedTuple):
 class Basis(NamedTuple):
     """What a row was computed from, besides the node's own facts."""
 
-    grounds: Grounds = Grounds()
+    domain_inputs: DomainInputs = DomainInputs()
     #: Digest of the node's own facts that the comparison uses. `ALONE` if the node cannot share a comparison.
     inputs: bytes = ALONE
 
@@ -148,26 +148,26 @@ class Comparisons:
         self._made[alike] = made
 
 
-class DomainGrounds:
+class DomainInputsCache:
     """The grounds of each domain, cached until one of them changes."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._of: dict[str, Grounds] = {}
+        self._of: dict[str, DomainInputs] = {}
         #: By domain: the digest of its own policies, and the tags they name.
         self._policies: dict[str, tuple[bytes, frozenset[str]]] = {}
         #: By digest of all policies down to a domain: the tags they name.
         self._tags: dict[bytes, frozenset[str]] = {b"": frozenset()}
-        self._admissions: dict[str, bytes] | None = None
+        self._timestamp_caps: dict[str, bytes] | None = None
 
     def forget(self) -> None:
         """Clears the cache, because a policy, a timestamp cap or the tree has changed."""
         self._of.clear()
         self._policies.clear()
         self._tags = {b"": frozenset()}
-        self._admissions = None
+        self._timestamp_caps = None
 
-    def of(self, domain: str) -> Grounds:
+    def of(self, domain: str) -> DomainInputs:
         """Returns the grounds of a domain."""
         found = self._of.get(domain)
         if found is None:
@@ -175,21 +175,21 @@ class DomainGrounds:
             levels = [level for level in map(self._policies_in, path) if level[0]]
             policies = _digest(digest for digest, _ in levels) if levels else b""
             self._tags[policies] = frozenset().union(*(tags for _, tags in levels))
-            if self._admissions is None:
-                self._admissions = self._read_admissions()
+            if self._timestamp_caps is None:
+                self._timestamp_caps = self._read_timestamp_caps()
             is_gated = (
                 AdmissionPolicy(self._state, 0).mode(domain)
                 == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
             )
-            admissions = self._admissions.get(domain, b"")
-            found = self._of[domain] = Grounds(policies, admissions, is_gated)
+            timestamp_caps = self._timestamp_caps.get(domain, b"")
+            found = self._of[domain] = DomainInputs(policies, timestamp_caps, is_gated)
         return found
 
-    def alike(self, grounds: Grounds, inputs: bytes, tags: Sequence[str]) -> Alike:
+    def alike(self, domain_inputs: DomainInputs, inputs: bytes, tags: Sequence[str]) -> Alike:
         """Returns the key for a node's comparison, by its domain's grounds and all its tags, sorted."""
-        named = self._tags[grounds.policies]
+        named = self._tags[domain_inputs.policies]
         counting = tuple(tag for tag in tags if tag in named) if named else ()
-        return Alike(grounds.policies, inputs, counting)
+        return Alike(domain_inputs.policies, inputs, counting)
 
     def _policies_in(self, domain: str) -> tuple[bytes, frozenset[str]]:
         found = self._policies.get(domain)
@@ -203,9 +203,9 @@ class DomainGrounds:
             found = self._policies[domain] = (digest, frozenset(tags))
         return found
 
-    def _read_admissions(self) -> dict[str, bytes]:
+    def _read_timestamp_caps(self) -> dict[str, bytes]:
         by_domain: dict[str, list[bytes]] = {}
-        for stream, ranges in self._state.admissions.ranges.items():
+        for stream, ranges in self._state.timestamp_caps.ranges.items():
             said = repr((stream.origin, int(stream.lane), sorted(ranges))).encode()
             by_domain.setdefault(stream.domain, []).append(said)
         return {domain: _digest(sorted(said)) for domain, said in by_domain.items()}

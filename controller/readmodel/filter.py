@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from controller.readmodel.columns import INTERNED, Judged, Rows
+from controller.readmodel.columns import INTERNED, CachedPredicate, Rows
 from controller.readmodel.fields import KNOWN, Field, Kind, field_of
 from controller.readmodel.filter_syntax import (
     ORDERINGS,
@@ -288,10 +288,12 @@ def _labels(field: Field, key: str, given: Comparison, sign: str) -> Filter:
 
 def _of_values(field: Field, test: Test) -> Filter:
     part = field.part
-    judged = Judged(test if part is None else lambda value: test(value[part]))
+    predicate = CachedPredicate(test if part is None else lambda value: test(value[part]))
 
     def holds(at: Snapshot, rows: Rows) -> Mask:
-        found: Mask = judged.where(at.columns.values[field.column])[at.column(field.column, rows)]
+        found: Mask = predicate.where(at.columns.values[field.column])[
+            at.column(field.column, rows)
+        ]
         return found
 
     return holds

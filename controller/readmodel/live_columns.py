@@ -127,7 +127,7 @@ class LiveColumns:
         """Schedules all nodes to be read, and starts to note what commits touch."""
         if not self._begun:
             self._begun = True
-            self._summariser.grounds.forget()
+            self._summariser.domain_inputs.forget()
             subjects = self._state.table.subjects
             self._unread_count = sum(len(s) for (_, k), s in subjects.items() if k == "nodes")
             self.columns.reserve(self._unread_count)
@@ -148,7 +148,7 @@ class LiveColumns:
                 await asyncio.sleep(0)
         self._unread = iter(unread)
         self._unread_count = len(unread)
-        self._mark_other_grounds()
+        self._mark_changed_inputs()
         self.columns.mark_ended(self._now_ms())
         self._probe(unread)
         _log.info(
@@ -180,20 +180,20 @@ class LiveColumns:
         if ids:
             self.columns.load(ids, summaries, bases)
 
-    def _mark_other_grounds(self) -> None:
+    def _mark_changed_inputs(self) -> None:
         """Marks rows whose domain data (policies, timestamp caps) has changed since they were computed. Also marks the
         rows of domains with an enforced admission policy, because those also depend on other data.
         """
         columns = self.columns
-        width = len(columns.grounds)
+        width = len(columns.domain_inputs)
         pairs, pair_of = np.unique(
-            columns.column("domain") * np.int64(width) + columns.column("grounds"),
+            columns.column("domain") * np.int64(width) + columns.column("domain_inputs"),
             return_inverse=True,
         )
         how = np.zeros(len(pairs), np.uint8)
         for number, (domain, code) in enumerate(divmod(pair, width) for pair in pairs.tolist()):
-            then = columns.grounds.values[code]
-            now = self._summariser.grounds.of(columns.values["domain"].values[domain])
+            then = columns.domain_inputs.values[code]
+            now = self._summariser.domain_inputs.of(columns.values["domain"].values[domain])
             if then != now or now.is_gated:
                 how[number] = COMPARE if now.differs_in_policies(then) else READ
         for each in (COMPARE, READ):
@@ -274,7 +274,7 @@ class LiveColumns:
         done = len(touched)
         if done < most:
             stale = self.columns.stale_rows(READ, most - done)
-            self._tell(self._read(self.columns.subjects(stale)))
+            self._notify(self._read(self.columns.subjects(stale)))
             done += len(stale)
         return done == most or self._compare(most)
 
@@ -284,40 +284,40 @@ class LiveColumns:
         rows = columns.stale_rows(COMPARE, self._compared_at_once)
         if not len(rows):
             return False
-        told: list[str] = []
-        found, members, grounds = [], [], []
+        to_notify: list[str] = []
+        found, members, domain_inputs = [], [], []
         reads = 0
         for (alike, code), group in self._alike(rows).items():
             made = comparisons.get(alike)
             if made is None and reads < most:
                 reads += 1
-                told += self._read(self.columns.subjects(group[:1]))
+                to_notify += self._read(self.columns.subjects(group[:1]))
                 made = comparisons.get(alike)
                 if made is None:
                     self.columns.read_again(group[1:])
             if made is not None:
                 found.append(made)
                 members.append(group)
-                grounds.append(code)
+                domain_inputs.append(code)
         if found:
             sizes = [len(group) for group in members]
             changed = columns.take_comparisons(
                 np.concatenate(members),
                 np.repeat(np.arange(len(found)), sizes),
                 found,
-                np.repeat(np.array(grounds, np.int32), sizes),
+                np.repeat(np.array(domain_inputs, np.int32), sizes),
             )
-            told += self.columns.subjects(changed)
-        self._tell(told)
+            to_notify += self.columns.subjects(changed)
+        self._notify(to_notify)
         at_once = self._compared_at_once * 2 if reads < most else self._compared_at_once // 2
         self._compared_at_once = min(max(at_once, SLICE), MAX_COMPARED_AT_ONCE)
         return True
 
     def _alike(self, rows: npt.NDArray[np.int64]) -> dict[tuple[Alike, int], npt.NDArray[np.int64]]:
         """Groups rows by what their comparison depends on, and by the code of their grounds."""
-        columns, of_domains = self.columns, self._summariser.grounds
+        columns, of_domains = self.columns, self._summariser.domain_inputs
         domains, tags = columns.values["domain"].values, columns.values["tags"].values
-        grounds = {
+        domain_inputs = {
             code: of_domains.of(domains[code])
             for code in np.unique(columns.column("domain", rows)).tolist()
         }
@@ -329,8 +329,8 @@ class LiveColumns:
             columns.column("tags", rows).tolist(),
             strict=True,
         ):
-            now = grounds[domain]
-            key = of_domains.alike(now, inputs, tags[code]), columns.grounds.code(now)
+            now = domain_inputs[domain]
+            key = of_domains.alike(now, inputs, tags[code]), columns.domain_inputs.code(now)
             groups.setdefault(key, []).append(row)
         return {key: np.array(group) for key, group in groups.items()}
 
@@ -349,7 +349,7 @@ class LiveColumns:
         stale = self.columns.stale_rows(READ, len(self.columns))
         return [*self._dirty, *self.columns.subjects(stale)]
 
-    def _tell(self, changed: list[str]) -> None:
+    def _notify(self, changed: list[str]) -> None:
         """Notifies watchers of nodes whose computed values changed without a commit to them."""
         if changed:
             keys = [Key("", subject, "drift") for subject in changed]
@@ -406,7 +406,7 @@ class LiveColumns:
     def _take_note(self, applied: Applied) -> None:
         if applied.authority_changed:
             self._forget_tree()
-            self._summariser.grounds.forget()
+            self._summariser.domain_inputs.forget()
         if not self._begun:
             self.tree.forget()
             return
@@ -416,10 +416,10 @@ class LiveColumns:
         for key in applied.except_nodes():
             subject = key[1]
             if subject.startswith("policies/"):
-                self._summariser.grounds.forget()
+                self._summariser.domain_inputs.forget()
                 self._dirty_domains.setdefault(key[0], COMPARE)
             elif key[2] in ("admission", "authority", "supply_policy"):
-                self._summariser.grounds.forget()
+                self._summariser.domain_inputs.forget()
                 self._dirty_domains[key[0]] = READ
             elif subject.startswith("artifacts/"):
                 if self._gates_closed():

@@ -12,7 +12,7 @@ from controller.fleet.facts import exists, home_of
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.effective import PolicyAt
 from controller.fleet.twin.node import find_node
-from controller.readmodel.columns import Judged
+from controller.readmodel.columns import CachedPredicate
 from controller.readmodel.live_columns import LiveColumns
 from federation.state import names
 from federation.state.scan import Scan
@@ -64,5 +64,5 @@ def _losers(facts: Scan) -> Iterator[tuple[str, str]]:
 
 
 @lru_cache(MAX_KEPT)
-def _having(tags: frozenset[str]) -> Judged[tuple[str, ...]]:
-    return Judged(tags.issubset)
+def _having(tags: frozenset[str]) -> CachedPredicate[tuple[str, ...]]:
+    return CachedPredicate(tags.issubset)

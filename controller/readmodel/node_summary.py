@@ -33,8 +33,8 @@ from controller.readmodel.drift_cache import (
     Basis,
     Comparison,
     Comparisons,
-    DomainGrounds,
-    Grounds,
+    DomainInputs,
+    DomainInputsCache,
     comparison_of,
     inputs_of,
 )
@@ -161,22 +161,22 @@ class Summariser:
     """Summarises nodes in their current state. Equal nodes share one comparison."""
 
     def __init__(self, state: State) -> None:
-        self.grounds = DomainGrounds(state)
+        self.domain_inputs = DomainInputsCache(state)
         self.comparisons = Comparisons()
 
     def summarise(
         self, facts: Facts, analyzer: DriftAnalyzer, at: NodeAt
     ) -> tuple[NodeSummary, Basis]:
         """Returns the summary of an existing node, and what it was computed from."""
-        grounds = self.grounds.of(at.home.domain)
+        domain_inputs = self.domain_inputs.of(at.home.domain)
         inputs = ALONE
 
         def compare(bodies: dict[str, Any]) -> tuple[Comparison, int]:
             nonlocal inputs
-            inputs = ALONE if grounds.is_gated else inputs_of(bodies)
+            inputs = ALONE if domain_inputs.is_gated else inputs_of(bodies)
             spec = bodies.get("node_spec")
-            alike = self.grounds.alike(
-                grounds, inputs, sorted(set(spec.tags)) if spec is not None else ()
+            alike = self.domain_inputs.alike(
+                domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()
             )
             made = self.comparisons.get(alike)
             if made is not None:
@@ -190,7 +190,7 @@ class Summariser:
             return made, drift.valid_until_ms
 
         summary = summarise(facts, analyzer, at, compare)
-        return summary, Basis(grounds, inputs)
+        return summary, Basis(domain_inputs, inputs)
 
 
 _READ_ASPECTS = frozenset({
@@ -312,9 +312,9 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
         config_hash=config_hash,
         policy_version=policy_version,
         inputs=basis.inputs,
-        policies=basis.grounds.policies,
-        admissions=basis.grounds.admissions,
-        gated=basis.grounds.is_gated,
+        policies=basis.domain_inputs.policies,
+        admissions=basis.domain_inputs.timestamp_caps,
+        gated=basis.domain_inputs.is_gated,
         **fields,
     ).SerializeToString()
 
@@ -365,4 +365,4 @@ def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
         m.usual_update_s,
         m.main_component,
     )
-    return summary, Basis(Grounds(m.policies, m.admissions, m.gated), m.inputs)
+    return summary, Basis(DomainInputs(m.policies, m.admissions, m.gated), m.inputs)

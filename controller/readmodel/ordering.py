@@ -99,10 +99,10 @@ def place_of(at: Snapshot, row: int, order: tuple[OrderField, ...]) -> Place:
     return [*place, at.columns.ids.id_of(row)]
 
 
-def read_place(told: str, order: tuple[OrderField, ...]) -> Place:
+def read_place(encoded: str, order: tuple[OrderField, ...]) -> Place:
     """Parses the place in a page token. Raises `InvalidWrite` if it does not belong to this order."""
     try:
-        place = json.loads(told)
+        place = json.loads(encoded)
     except ValueError:
         place = None
     keys = [each.field for each in order if each.field.kind is not Kind.ID]

@@ -40,8 +40,8 @@ class Arrivals:
             return response
         for receipt in receipts:
             receipt.arrival_pending = True
-        told: bytes = reply.SerializeToString()
-        return told
+        encoded: bytes = reply.SerializeToString()
+        return encoded
 
     async def _wait(self, positions: Mapping[StreamId, int], timeout_s: float) -> bool:
         if self._are_applied(positions):

@@ -60,7 +60,7 @@ async def keep_witness(
     file: WitnessFile, log: Log, state: State, known_head: Callable[[], Awaitable[Head]]
 ) -> None:
     """Stores the head of the log that this replica knows, until cancelled. Logs each new reason why it cannot."""
-    stored, told = -1, ""
+    stored, logged_error = -1, ""
     while True:
         await asyncio.sleep(WITNESS_INTERVAL_S)
         if state.next_offset == stored:
@@ -70,9 +70,9 @@ async def keep_witness(
             await asyncio.to_thread(file.store, Witness(log.identity, head))
             stored = head.next_offset
         except (OSError, LogError, IndexError) as error:
-            if str(error) != told:
+            if str(error) != logged_error:
                 _log.error("the witness of the log was not stored", extra={"error": str(error)})
-            told = str(error)
+            logged_error = str(error)
 
 
 class IncarnationFile:

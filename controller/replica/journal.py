@@ -78,13 +78,15 @@ SLICE_S = 0.001
 class RebuildRequired(Exception):
     """A fact invalidates something that is already in effect here, or ends this controller's own streams.
 
-    `foreknown` holds the invalidations that the next replay must know from its beginning; None if the state is still
-    valid. `own` is true if the latest events of this controller itself may be void.
+    `known_invalidations` holds the invalidations that the next replay must know from its beginning; None if the state
+    is still valid. `own` is true if the latest events of this controller itself may be void.
     """
 
-    def __init__(self, foreknown: KnownInvalidations | None, *, own: bool = False) -> None:
+    def __init__(
+        self, known_invalidations: KnownInvalidations | None, *, own: bool = False
+    ) -> None:
         super().__init__("what is in effect rests on something that was voided")
-        self.foreknown = foreknown
+        self.known_invalidations = known_invalidations
         self.own = own
 
 
@@ -143,7 +145,7 @@ class Journal:
         self._signer = signer
         self._replica = replica
         self._on_applied = on_applied
-        self._telling = CommitTelemetry(telemetry)
+        self._telemetry = CommitTelemetry(telemetry)
         self._parent_ms = parent_ms
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[_Waiting] = deque()
@@ -255,7 +257,7 @@ class Journal:
         built = proposal.build(os.urandom(16), self._replica, self.fencing_token)
         traces = (gathered.waiting.trace for gathered in self._in_flight)
         try:
-            with self._telling.append(len(self._in_flight), len(built.data), traces):
+            with self._telemetry.append(len(self._in_flight), len(built.data), traces):
                 self.head = await self._log.append(self._mastership, self.head, built.data)
         except (LogUnavailable, CommitTooLarge) as error:
             self._refuse_in_flight(error)

@@ -19,7 +19,7 @@ class KeptRecord:
         self._log = log
         self._mastership = Mastership(journal.fencing_token)
         self._name = name
-        self._told = ""
+        self._logged_error = ""
         #: What the store is known to have.
         self._stored: bytes | None = None
 
@@ -36,14 +36,14 @@ class KeptRecord:
         self._stored = None
         try:
             await self._log.keep(self._mastership, self._name, record)
-            self._stored, self._told = record, ""
+            self._stored, self._logged_error = record, ""
         except Fenced:
             # The caller runs as part of the mastership, and is about to be cancelled.
             await asyncio.Event().wait()
         except (LogUnavailable, LogRefused) as error:
-            if str(error) != self._told:
-                self._told = str(error)
+            if str(error) != self._logged_error:
+                self._logged_error = str(error)
                 _log.warning(
                     "a record for the next master was not stored",
-                    extra={"record": self._name, "error": self._told},
+                    extra={"record": self._name, "error": self._logged_error},
                 )

@@ -38,13 +38,13 @@ class LogFreshness:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._level_s = time.monotonic()
+        self._in_sync_s = time.monotonic()
         self._scopes: set[asyncio.Timeout] = set()
 
     @property
     def age_s(self) -> float:
         """Seconds since this replica was last known to hold the whole log."""
-        return 0.0 if self._replica.is_master else time.monotonic() - self._level_s
+        return 0.0 if self._replica.is_master else time.monotonic() - self._in_sync_s
 
     @property
     def is_old(self) -> bool:
@@ -60,7 +60,7 @@ class LogFreshness:
             while self._replica.state.next_offset < head.next_offset:
                 read.clear()
                 await read.wait()
-        self._level_s = max(self._level_s, asked_s)
+        self._in_sync_s = max(self._in_sync_s, asked_s)
 
     async def run(self) -> None:
         """Asks the log for its end regularly, until cancelled."""

@@ -53,7 +53,7 @@ from controller.telemetry.gc_tuning import GC_TUNER
 from federation.events.identifiers import Identity, Origin
 from federation.rules.bounds import KnownInvalidations
 from federation.state.state import Applied, State
-from federation.writes.signing_blocked import why_barred
+from federation.writes.signing_blocked import blocked_reason
 from souverix.internal.v1 import event_pb2
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.trust.files import ReloadedCredentials
@@ -76,7 +76,7 @@ MAX_RECENT_BYTES = 4 * 1024 * 1024
 class Replica:
     """One replica of a controller. Call `run` to run it. Services read `state` and write by `writer` and `journal()`.
 
-    With `foreknown`, it discards what it stored beside the log, and replays the log from the beginning.
+    With `known_invalidations`, it discards what it stored beside the log, and replays the log from the beginning.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class Replica:
         forwarder: Forwarder,
         telemetry: Telemetry = OFF,
         credentials: ReloadedCredentials | None = None,
-        foreknown: KnownInvalidations | None = None,
+        known_invalidations: KnownInvalidations | None = None,
     ) -> None:
         self.config = config
         #: This controller's TLS certificates and trust anchors; None without TLS.
@@ -99,10 +99,10 @@ class Replica:
             config.controller.id,
             self.verifier,
             bytes.fromhex(config.trust.root_public_key),
-            foreknown,
+            known_invalidations,
             read_root_chain(config.trust),
         )
-        self._folds_anew = foreknown is not None
+        self._folds_anew = known_invalidations is not None
         self.changes = Changes()
         #: The clock that decides when something has expired for good.
         self.steady_clock = SteadyClock()
@@ -158,7 +158,7 @@ class Replica:
         #: Those duties that also run while this controller may not sign.
         self._patient: list[Duty] = []
         #: Set when this controller may sign again.
-        self._unbarred = asyncio.Event()
+        self._signing_allowed = asyncio.Event()
         self._recent: deque[tuple[event_pb2.Commit, int]] = deque()
         self._recent_bytes = 0
         #: The log's chain hash after the last applied commit.
@@ -195,11 +195,11 @@ class Replica:
         return self._lease is not None and self._lease.valid
 
     @property
-    def barred(self) -> str:
+    def signing_blocked(self) -> str:
         """Why this controller may not sign now; empty when it may."""
         identity = self.config.controller
         origin = Origin(identity.id, self.incarnation)
-        return why_barred(self.state, origin, identity.domain, self.signer.key_id)
+        return blocked_reason(self.state, origin, identity.domain, self.signer.key_id)
 
     def add_duty(self, duty: Duty, *, patient: bool = False) -> None:
         """Registers a duty, such as a reconciler's. It runs while this replica is master, and is cancelled when the
@@ -222,7 +222,7 @@ class Replica:
         With `control_only`, commits without events of the control lane may be left out. Runs that were truncated are
         always left out.
         """
-        standing = self.state.grounds.truncations.standing
+        standing = self.state.validity.truncations.standing
         if self._recent and first_offset >= self._recent[0][0].offset:
             found, size = [], 0
             for commit, bytes_ in islice(
@@ -281,8 +281,8 @@ class Replica:
             self._log_hash = cut.log_hash
             await self.nodes.restore(self.store.summaries())
         await self._replay()
-        if not self.state.grounds.stand:
-            raise RebuildRequired(self.state.grounds.to_foreknow())
+        if not self.state.validity.is_final:
+            raise RebuildRequired(self.state.validity.to_preload())
         check_roots(self.state, self.config)
         self.incarnation = self._choose_incarnation(continuity)
         self.follow_keys()
@@ -350,13 +350,13 @@ class Replica:
         here. Returns `RebuildRequired` if the log must be replayed, else None.
         """
         own = self.state.ended_incarnation() >= self.incarnation
-        if self.state.grounds.outdated or own:
+        if self.state.validity.needs_rebuild or own:
             _log.warning(
                 "what is in effect here counts no more; the log is folded anew",
-                extra={"outdated": self.state.grounds.outdated},
+                extra={"outdated": self.state.validity.needs_rebuild},
             )
-            foreknown = None if self.state.grounds.stand else self.state.grounds.to_foreknow()
-            return RebuildRequired(foreknown, own=own)
+            preload = None if self.state.validity.is_final else self.state.validity.to_preload()
+            return RebuildRequired(preload, own=own)
         self.follow_keys()
         return None
 
@@ -383,8 +383,8 @@ class Replica:
         identity = self.config.controller
         origin = Origin(identity.id, self.incarnation)
         self.signer.follow(self.state, origin, identity.domain)
-        if not self.barred:
-            self._unbarred.set()
+        if not self.signing_blocked:
+            self._signing_allowed.set()
 
     async def _stand_by(self) -> MastershipLease:
         """Follows the log and campaigns until this replica is elected. Returns the lease."""
@@ -451,30 +451,31 @@ class Replica:
             self.telemetry,
             self.steady_clock.parent_ms,
         )
-        barred = self.barred
-        if not barred and not await reappend_all(self.state, self.log, journal):
+        blocked = self.signing_blocked
+        if not blocked and not await reappend_all(self.state, self.log, journal):
             await journal.close()
             return
         self._journal = journal
         _log.info("mastership is held", extra={"fencing_token": journal.fencing_token})
         duties = self._duties
-        if barred:
+        if blocked:
             duties = self._patient
-            self._unbarred.clear()
+            self._signing_allowed.clear()
             _log.error(
-                "nothing can be written: the signing key is not in force", extra={"reason": barred}
+                "nothing can be written: the signing key is not in force",
+                extra={"reason": blocked},
             )
         tasks: list[asyncio.Future[Any]] = [
             asyncio.create_task(kept_up(duty, journal)) for duty in duties
         ]
         lost = asyncio.create_task(lease.lost())
-        unbarred = asyncio.create_task(self._unbarred.wait()) if barred else lost
-        ends: list[asyncio.Future[Any]] = [lost, unbarred, journal.failed]
+        unblocked = asyncio.create_task(self._signing_allowed.wait()) if blocked else lost
+        ends: list[asyncio.Future[Any]] = [lost, unblocked, journal.failed]
         try:
             await asyncio.wait([*tasks, *ends], return_when=asyncio.FIRST_COMPLETED)
             if journal.failed.done():
                 _log.warning("the journal ended", extra={"reason": str(journal.failed.result())})
-            elif not (lost.done() or unbarred.done()):
+            elif not (lost.done() or unblocked.done()):
                 for task in tasks:
                     if task.done():
                         task.result()
@@ -486,7 +487,7 @@ class Replica:
             try:
                 await journal.close()
             finally:  # A replica that is stopped can be cancelled again meanwhile.
-                await end(*tasks, lost, unbarred)
+                await end(*tasks, lost, unblocked)
             _log.log(level, "mastership has ended")
 
     async def _known_head(self) -> Head:

@@ -178,7 +178,7 @@ async def _parsed(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
         yield request
 
 
-class Proving(Protocol):
+class Authenticator(Protocol):
     """Verifies the certificates and tokens of a listener's callers."""
 
     def of_call(self, context: Any) -> Any:
@@ -251,11 +251,11 @@ async def _answer(
     inner: Any,
     request: Any,
     context: grpc.aio.ServicerContext[Any, Any],
-    admission: Admission,
+    permission: PermissionCheck,
 ) -> None:
     """Answers a call with a stream of responses."""
     _check_parsed(request)
-    admission.renew()
+    permission.renew()
     given = _parsed(request) if isinstance(request, AsyncIterator) else request
     responses = inner(given, context)
     if not isinstance(responses, AsyncGenerator):
@@ -264,11 +264,11 @@ async def _answer(
     # Close the generator when the call ends; otherwise it would keep its resources.
     async with contextlib.aclosing(responses):
         async for response in responses:
-            admission.renew()
+            permission.renew()
             await context.write(response)
 
 
-class Admission:
+class PermissionCheck:
     """Checks one call's permission. `gate` is None if roles are not enforced."""
 
     def __init__(
@@ -299,7 +299,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         self,
         audit: RefusalAudit,
         telemetry: Telemetry = OFF,
-        proving: Proving | None = None,
+        authenticator: Authenticator | None = None,
         *,
         gate: Authorizer | None = None,
         reads: CurrentReads | None = None,
@@ -310,7 +310,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         #: None: roles are not enforced.
         self._gate = gate
         #: None without TLS.
-        self._proving = proving
+        self._authenticator = authenticator
         self._telemetry = CallTelemetry(telemetry)
         #: Wrapped handlers by method; a wrapper is the same for every call.
         self._wrapped: dict[str, Any] = {}
@@ -345,9 +345,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             CALLS.count += 1
             with serving():
                 try:
-                    proof = self._judge(context)
+                    proof = self._authenticate(context)
                     _check_parsed(request)
-                    Admission(self._gate, method, request, context).renew()
+                    PermissionCheck(self._gate, method, request, context).renew()
                     if self._reads is not None:
                         await self._reads.begin(method, request, context)
                     if not isinstance(request, AsyncIterator):
@@ -363,25 +363,25 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             with serving():
                 try:
-                    async with self._standing(self._judge(context)):
-                        admission = Admission(self._gate, method, request, context)
+                    async with self._standing(self._authenticate(context)):
+                        permission = PermissionCheck(self._gate, method, request, context)
                         if self._reads is None:
-                            await _answer(inner, request, context, admission)
+                            await _answer(inner, request, context, permission)
                             return
                         async with self._reads.going_on(method):
                             await self._reads.begin(method, request, context)
-                            await _answer(inner, request, context, admission)
+                            await _answer(inner, request, context, permission)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
                     await self._refuse(method, request, context, error)
 
         return call
 
-    def _judge(self, context: Any) -> Proof | None:
+    def _authenticate(self, context: Any) -> Proof | None:
         """Identifies the caller, also for a refusal that may follow. Raises `ClientRefused`."""
-        if self._proving is None:
+        if self._authenticator is None:
             return None
         try:
-            proof: Proof = self._proving.of_call(context)
+            proof: Proof = self._authenticator.of_call(context)
         except ClientRefused as refusal:
             if refusal.bearer is not None:
                 now_serving(refusal.bearer)
@@ -390,9 +390,9 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         return proof
 
     def _standing(self, proof: Proof | None) -> AbstractAsyncContextManager[None]:
-        if self._proving is None or proof is None:
+        if self._authenticator is None or proof is None:
             return contextlib.nullcontext()
-        return self._proving.standing(proof)
+        return self._authenticator.standing(proof)
 
     async def _refuse(
         self,

@@ -64,7 +64,7 @@ DOMAINS_NAMED = 5
 
 #: Reads that compare facts with the policies along a domain's path. All other reads return what was
 #: declared or reported.
-JUDGING: Final = frozenset(
+EVALUATING_METHODS: Final = frozenset(
     {
         "CountNodes",
         "ExplainNode",
@@ -99,7 +99,7 @@ COUNTING: Final = frozenset(
 )
 
 #: Fields of nodes that depend on policies. A read of other fields only does not.
-JUDGED_FIELDS: Final = frozenset(
+EVALUATED_FIELDS: Final = frozenset(
     {"*", "drift", "effective_desired_state", "governing_policy", "supply_chain"}
 )
 
@@ -124,8 +124,8 @@ class CurrentReads:
         age = self._age(method, request, rule.place)
         if age is not None:
             known_ms, cause = age
-            told = ((AS_OF_METADATA, _text(known_ms)), (CAUSE_METADATA, cause.value))
-            await context.send_initial_metadata(told)
+            metadata = ((AS_OF_METADATA, _text(known_ms)), (CAUSE_METADATA, cause.value))
+            await context.send_initial_metadata(metadata)
 
     @contextlib.asynccontextmanager
     async def going_on(self, method: str) -> AsyncIterator[None]:
@@ -149,7 +149,7 @@ class CurrentReads:
             return freshness.known_ms, Cause.LOG
         own_domain = replica.config.controller.domain
         # Responses about many domains give the age of each, if they have a field for it.
-        find = domains_of if _tells_its_age(method) else domains_asked
+        find = domains_of if _has_as_of_time(method) else domains_asked
         domains = find(place, request, replica.state, own_domain)
         cut_off = freshness.cut_off(sorted(domains))
         if not cut_off:
@@ -227,7 +227,7 @@ def _some(domains: list[str]) -> str:
     return ", ".join(domains[:DOMAINS_NAMED]) + (f" and {more} more" if more > 0 else "")
 
 
-def _tells_its_age(method: str) -> bool:
+def _has_as_of_time(method: str) -> bool:
     """Tells whether a method's response has the field `as_of_time`."""
     found = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
     return "as_of_time" in found.output_type.fields_by_name
@@ -235,8 +235,8 @@ def _tells_its_age(method: str) -> bool:
 
 def _text(time_ms: int) -> str:
     """Formats a time in ms as RFC 3339."""
-    told = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    return told.replace("+00:00", "Z")
+    text = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    return text.replace("+00:00", "Z")
 
 
 def _reads(request: Any) -> bool:
@@ -256,7 +256,7 @@ def domains_asked(place: Place, request: Any, state: State, own_domain: str) -> 
 
 def domains_above(method: str, request: Any, asked: set[str], state: State) -> set[str]:
     """Returns the domains above the covered ones whose policies affect the answer."""
-    if not _judges(method, request):
+    if not _evaluates(method, request):
         return set()
     return {above for domain in asked for above in state.authority.path_of(domain) or ()} - asked
 
@@ -270,8 +270,8 @@ def _counts(method: str, request: Any) -> bool:
     return is_summary and method.rpartition("/")[2] in COUNTING
 
 
-def _judges(method: str, request: Any) -> bool:
-    if method.rpartition("/")[2] not in JUDGING:
+def _evaluates(method: str, request: Any) -> bool:
+    if method.rpartition("/")[2] not in EVALUATING_METHODS:
         return False
     if "view" in request.DESCRIPTOR.fields_by_name:
         return bool(request.view == domain_pb2.DOMAIN_VIEW_SUMMARY)
@@ -280,4 +280,4 @@ def _judges(method: str, request: Any) -> bool:
         return True
     chosen_by = f"{getattr(request, 'filter', '')} {getattr(request, 'order_by', '')}"
     paths = [*mask.paths, *(BY_NAME[n].path for n in _NAMES.findall(chosen_by) if n in BY_NAME)]
-    return any(path.partition(".")[0] in JUDGED_FIELDS for path in paths)
+    return any(path.partition(".")[0] in EVALUATED_FIELDS for path in paths)

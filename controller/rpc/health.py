@@ -52,7 +52,7 @@ class HealthStatus:
         #: Full names of the services.
         self.names: list[str] = []
         #: None until the first report.
-        self._told_old: bool | None = None
+        self._reported_stale: bool | None = None
 
     def add_to(self, server: Any) -> None:
         """Adds the health service to a server."""
@@ -66,17 +66,19 @@ class HealthStatus:
     async def begin(self) -> None:
         """Reports the first status. Called when the listener begins to serve."""
         await self._servicer.set(LIVENESS, health_pb2.HealthCheckResponse.SERVING)
-        await self._tell()
+        await self._publish()
 
     async def follow(self) -> None:
         """Keeps the reported status up to date until cancelled."""
         while True:
             await asyncio.sleep(LOOK_INTERVAL_S)
-            if self._told_old is not None and self._told_old != self._currency.is_old:
-                await self._tell()
+            if self._reported_stale is not None and self._reported_stale != self._currency.is_old:
+                await self._publish()
 
-    async def _tell(self) -> None:
-        self._told_old = self._currency.is_old
+    async def _publish(self) -> None:
+        self._reported_stale = self._currency.is_old
         status = health_pb2.HealthCheckResponse
         for name in ("", *self.names):
-            await self._servicer.set(name, status.NOT_SERVING if self._told_old else status.SERVING)
+            await self._servicer.set(
+                name, status.NOT_SERVING if self._reported_stale else status.SERVING
+            )

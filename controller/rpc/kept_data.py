@@ -18,9 +18,9 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
     own, issuer = replica.config.controller.domain, caller.issued_by
     keeper = keeper_of(replica.state, kind, own, issuer) if issuer else ""
     if keeper:
-        words = data_policy_pb2.DataKind.Name(kind).removeprefix("DATA_KIND_").lower()
+        label = data_policy_pb2.DataKind.Name(kind).removeprefix("DATA_KIND_").lower()
         raise DataKept(
-            f"{words} are kept in {keeper} by its data policy, and {caller.principal} belongs to {issuer}: use a "
+            f"{label} are kept in {keeper} by its data policy, and {caller.principal} belongs to {issuer}: use a "
             f"certificate or token of {keeper}",
             principal=caller.principal,
             domain=keeper,

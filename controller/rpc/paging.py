@@ -129,8 +129,8 @@ def query_digest(request: Message, *, scope: bytes = b"") -> str:
     for name in TURNING_FIELDS:
         if name in query.DESCRIPTOR.fields_by_name:
             query.ClearField(name)
-    told = f"{query.DESCRIPTOR.full_name}\0".encode() + scope
-    return hashlib.sha256(told + query.SerializeToString(deterministic=True)).hexdigest()[:16]
+    preimage = f"{query.DESCRIPTOR.full_name}\0".encode() + scope
+    return hashlib.sha256(preimage + query.SerializeToString(deterministic=True)).hexdigest()[:16]
 
 
 def encode_token(query: str, place: object) -> str:

@@ -253,9 +253,9 @@ async def facts_at(
     state = replica.state
     domains = {d for subject in subjects for d in domains_of(state, subject)}
     above = _with_those_above(state, domains)
-    told = subjects[0] if len(subjects) == 1 else f"one of {len(subjects)} nodes"
+    label = subjects[0] if len(subjects) == 1 else f"one of {len(subjects)} nodes"
     keys = _keys_behind(state, subjects, above)
-    return await _facts_of(replica, keys, above, time_ms, told, ahead=ahead)
+    return await _facts_of(replica, keys, above, time_ms, label, ahead=ahead)
 
 
 async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> PastFacts:
@@ -310,11 +310,11 @@ async def _facts_of(
     keys: Iterable[Key],
     domains: Collection[str],
     time_ms: int,
-    told: str,
+    label: str,
     *,
     ahead: bool = False,
 ) -> PastFacts:
-    """Returns some keys, and the authority over some domains, at a past time. `told` names them in an error."""
+    """Returns some keys, and the authority over some domains, at a past time. `label` names them in an error."""
     reader, state = PastReader(replica), replica.state
     held: dict[Key, Siblings] = {}
     try:
@@ -331,9 +331,9 @@ async def _facts_of(
                 held[key] = await _siblings_at(reader, key, time_ms)
         authority = await _authority_at(reader, state, domains, time_ms)
     except OutOfReach as error:
-        raise _too_far(f"{told} was written too often since then to be read back") from error
+        raise _too_far(f"{label} was written too often since then to be read back") from error
     if reader.missing:
-        raise _too_far(f"the log no longer reaches back to what {told} was then")
+        raise _too_far(f"the log no longer reaches back to what {label} was then")
     return PastFacts(state, held, authority, _conflicts_at(reader, state, held, time_ms))
 
 

@@ -114,8 +114,8 @@ def made_id(caller: Caller, request_id: str, digits: int, *more: object) -> str:
     """Returns a hexadecimal id: random, but the same if a request is repeated. `more` tells a request's ids apart."""
     if not request_id:
         return secrets.token_hex(digits // 2)
-    told = "\0".join(map(str, (caller.principal, request_id, *more)))
-    return hashlib.sha256(told.encode()).hexdigest()[:digits]
+    preimage = "\0".join(map(str, (caller.principal, request_id, *more)))
+    return hashlib.sha256(preimage.encode()).hexdigest()[:digits]
 
 
 def parent_of(state: State, domain: str) -> str:

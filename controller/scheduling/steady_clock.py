@@ -12,7 +12,7 @@ from collections.abc import Callable
 #: A jump ahead is accepted once it has lasted this long; most commands that wait for a node wait at least as long.
 #: Until then, a command may be sent that has expired meanwhile. The same can happen on a machine that was suspended,
 #: until its clock is set.
-BELIEVED_AFTER_MS = 300_000
+TRUSTED_AFTER_MS = 300_000
 
 #: Clocks that are kept in sync may be adjusted by this much at once. More is a jump.
 JUMP_MS = 10_000
@@ -57,7 +57,7 @@ class SteadyClock:
             self._jumped_at_ms = None
         elif self._jumped_at_ms is None:
             self._jumped_at_ms = steady_ms
-        if self._jumped_at_ms is None or steady_ms - self._jumped_at_ms >= BELIEVED_AFTER_MS:
+        if self._jumped_at_ms is None or steady_ms - self._jumped_at_ms >= TRUSTED_AFTER_MS:
             self._epoch_ms = shown_ms - steady_ms
         return steady_ms + self._epoch_ms
 

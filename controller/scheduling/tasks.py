@@ -9,7 +9,7 @@ from typing import Any
 
 #: Seconds before a task is cancelled again. A cancellation can be lost if what the task waits for completes at the same
 #: moment (`asyncio.wait_for` before Python 3.12), so one `cancel()` is not enough.
-TELL_AGAIN_S = 0.2
+CANCEL_AGAIN_S = 0.2
 
 
 async def end(*tasks: asyncio.Future[Any]) -> None:
@@ -18,7 +18,7 @@ async def end(*tasks: asyncio.Future[Any]) -> None:
     while left:
         for task in left:
             task.cancel()
-        _, left = await asyncio.wait(left, timeout=TELL_AGAIN_S)
+        _, left = await asyncio.wait(left, timeout=CANCEL_AGAIN_S)
     for task in tasks:
         # This also takes a cancellation out of its task. Its traceback would keep all that the task held, such as a
         # call of gRPC with its socket, until the garbage collector runs.

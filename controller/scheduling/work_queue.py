@@ -52,7 +52,7 @@ class WorkQueue(Generic[K]):
         #: The keys that are repeated: how often already, and the last error.
         self._repeated: dict[K, tuple[int, str]] = {}
         #: The error that was logged last, while it persists.
-        self._last_told = ""
+        self._last_logged = ""
         self._wake = asyncio.Event()
         self._pace = TimeSlices()
         self._spent_s = 0.0
@@ -119,7 +119,7 @@ class WorkQueue(Generic[K]):
     def done(self, key: K, after_s: float | None = None) -> None:
         """Ends the look at a key. It is looked at again in `after_s` seconds, or once it is added again."""
         if self._repeated.pop(key, None) is not None:
-            self._last_told = ""
+            self._last_logged = ""
         if after_s is not None:
             self.add(key, after_s)
 
@@ -132,7 +132,7 @@ class WorkQueue(Generic[K]):
     def failed(self, key: K, error: Exception) -> None:
         """Counts and logs a failure, and has the key looked at again."""
         _, before = self._repeated.get(key, (0, ""))
-        self.retry(key, self._tell(str(key), error, before))
+        self.retry(key, self._log_failure(str(key), error, before))
 
     async def wait(self, pause_s: float = 0.0, longest_s: float | None = None) -> None:
         """Waits for `pause_s`, in which keys can gather, and then until one is due, but for at most `longest_s`.
@@ -170,18 +170,18 @@ class WorkQueue(Generic[K]):
             for key in self._scanned:
                 return key
         except Exception as error:  # noqa: BLE001 see `attempt`
-            self._tell("scan", error)
+            self._log_failure("scan", error)
         self._scanned = None
         return None
 
-    def _tell(self, key: str, error: Exception, before: str = "") -> str:
+    def _log_failure(self, key: str, error: Exception, before: str = "") -> str:
         """Counts a failure, and logs it unless it persists. Returns its text."""
         self._errors(1, self._reconciler)
-        told = f"{type(error).__name__}: {error}"
-        if told not in (before, self._last_told):
-            self._last_told = told
+        text = f"{type(error).__name__}: {error}"
+        if text not in (before, self._last_logged):
+            self._last_logged = text
             facts = {"reconciler": self._reconciler, "key": key, "error": str(error)}
             # The errors of this program explain themselves. Those of Python are faults, whose place is needed.
             is_fault = type(error).__module__ == "builtins"
             _log.warning("reconciling failed", extra=facts, exc_info=error if is_fault else None)
-        return told
+        return text

@@ -264,8 +264,8 @@ class Blobs:
         for owned in chunks:
             kept = sync_pb2.Chunk(**owned._asdict(), missing=True, kept_by=keeper)
             driver.send(sync_pb2.Frame(chunk=kept))
-        words = f"blobs are kept in {keeper} by its data policy: {len(chunks)} requested chunks"
-        await self._note_refusal(driver, "WantChunks", DataKept(words, domain=keeper))
+        detail = f"blobs are kept in {keeper} by its data policy: {len(chunks)} requested chunks"
+        await self._note_refusal(driver, "WantChunks", DataKept(detail, domain=keeper))
 
     def _owe(self, driver: SessionDriver, owned: Owned) -> bool:
         """Records that a parent waits for a chunk, unless it will not come, or too many are waited for."""

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from controller.errors.exceptions import DataKept, JournalError
 from controller.eventlog.errors import LogError, LogUnavailable
-from controller.fleet.connectivity.peer_links import LevelSpan
+from controller.fleet.connectivity.peer_links import InSyncPeriod
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.replica.journal import Committed, Journal
 from controller.replica.owners import Owned
@@ -135,7 +135,7 @@ class SessionDriver:
         #: When the last frame arrived, in monotonic seconds; None if none has arrived yet.
         self.heard_s: float | None = None
         #: The period in which the peer had nothing more to send; None if some of its backlog has not arrived yet.
-        self.level: LevelSpan | None = None
+        self.in_sync_period: InSyncPeriod | None = None
         self._first_heard_s: float | None = None
         #: Set when the session exchanges events.
         self.live = asyncio.Event()
@@ -183,10 +183,10 @@ class SessionDriver:
         return self.session.peer_clock_ms(monotonic_ms())
 
     @property
-    def last_level_wall_ms(self) -> int | None:
+    def last_in_sync_wall_ms(self) -> int | None:
         """When both sides were last in sync, in milliseconds since the epoch; None: not yet."""
-        level_ms = self.session.last_level_ms
-        return None if level_ms is None else wall_ms() - (monotonic_ms() - level_ms)
+        in_sync_ms = self.session.last_in_sync_ms
+        return None if in_sync_ms is None else wall_ms() - (monotonic_ms() - in_sync_ms)
 
     def send(self, frame: sync_pb2.Frame) -> None:
         """Sends a frame that is not part of syncing."""
@@ -219,7 +219,7 @@ class SessionDriver:
                 self._spawn(self._ingest(effect))
             elif isinstance(effect, Acknowledged):
                 self._links.acknowledged(self, effect.domain, effect.positions)
-                self._tell_level()
+                self._announce_in_sync()
             elif isinstance(effect, Compare):
                 self._spawn(self._compare(effect))
             elif isinstance(effect, Passed):
@@ -253,27 +253,29 @@ class SessionDriver:
                 self.last_seen_ms = wall_ms()
                 self.heard_s = time.monotonic()
                 self._carry_out(self.session.received(frame, monotonic_ms(), self._clock()))
-                self._note_level(self.heard_s)
+                self._note_in_sync(self.heard_s)
         except OSError as error:
             message = str(error)
         except DecodeError as error:
             self.close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, f"what came is no frame: {error}")
         self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
 
-    def _note_level(self, now_s: float) -> None:
+    def _note_in_sync(self, now_s: float) -> None:
         if self._first_heard_s is None:
             self._first_heard_s = now_s
-        if self.session.peer_level:
-            self.level = LevelSpan(self.level.since_s if self.level else now_s, now_s)
-        elif self.level is None and now_s - self._first_heard_s >= AUTONOMOUS_AFTER_S:
+        if self.session.peer_in_sync:
+            self.in_sync_period = InSyncPeriod(
+                self.in_sync_period.since_s if self.in_sync_period else now_s, now_s
+            )
+        elif self.in_sync_period is None and now_s - self._first_heard_s >= AUTONOMOUS_AFTER_S:
             # A link that is never idle always has something on its way, so it counts as in sync after this time.
-            self.level = LevelSpan(now_s, now_s)
+            self.in_sync_period = InSyncPeriod(now_s, now_s)
 
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
             self._carry_out(self.session.tick(monotonic_ms(), self._clock()))
-            self._tell_level()
+            self._announce_in_sync()
 
     async def _read(self, reading: LogReading) -> None:
         try:
@@ -287,7 +289,7 @@ class SessionDriver:
             self._fail(f"the log does not give commit {reading.first_offset}")
             return
         self._carry_out(self.session.read(commits, monotonic_ms()))
-        self._tell_level()
+        self._announce_in_sync()
 
     async def _ingest(self, effect: Ingest) -> None:
         """Submits runs to the journal, and acknowledges them once they are durable. A gap ends the session, so that the
@@ -345,7 +347,7 @@ class SessionDriver:
             return
         if in_order:
             self._carry_out(self.session.compared(monotonic_ms(), self._clock()))
-            self._tell_level()
+            self._announce_in_sync()
 
     async def _take_comparing(self, frame: sync_pb2.Frame) -> None:
         try:
@@ -375,10 +377,10 @@ class SessionDriver:
             self._fail("there is room again for what was held; positions are compared anew")
             return
         self._carry_out(self.session.advanced(monotonic_ms(), tree_changed=tree_changed))
-        self._tell_level()
+        self._announce_in_sync()
 
-    def _tell_level(self) -> None:
-        self._carry_out(self.session.level_told(monotonic_ms(), self._clock()))
+    def _announce_in_sync(self) -> None:
+        self._carry_out(self.session.announce_in_sync(monotonic_ms(), self._clock()))
 
     def _fail(self, message: str, retry_after_ms: int = 0) -> None:
         _log.info("sync session ends", extra={"peer": self.session.peer, "reason": message})

@@ -12,7 +12,7 @@ from typing import Any
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
-from controller.fleet.connectivity.peer_links import LevelSpan, known_until_s, with_latest
+from controller.fleet.connectivity.peer_links import InSyncPeriod, known_until_s, with_latest
 from controller.replica.blobs import ValueStore
 from controller.replica.replica import Replica
 from controller.sync.blobs import Blobs
@@ -58,7 +58,7 @@ class PeerView:
     skew_ms: int | None
     last_error: str
     next_attempt_ms: int | None
-    last_level_ms: int | None
+    last_in_sync_ms: int | None
     #: How much of its limits a child has used.
     uses: Sequence[Use] = ()
     #: What waits because a limit is used up: at the child, or here if the peer is the parent.
@@ -69,7 +69,7 @@ class PeerView:
 class _Past:
     last_seen_ms: int | None = None
     last_error: str = ""
-    last_level_ms: int | None = None
+    last_in_sync_ms: int | None = None
     next_attempt_ms: int | None = None
 
 
@@ -92,7 +92,7 @@ class Links:
         #: By peer, when such a session received its last frame before it ended, in monotonic seconds.
         self._heard_s: dict[str, float] = {}
         #: By peer, the periods in which earlier sessions had delivered everything.
-        self._level: dict[str, list[LevelSpan]] = {}
+        self._in_sync_periods: dict[str, list[InSyncPeriod]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         #: Asks the dialer to open a session now. The dialer sets this function.
         self.dial_now: Callable[[], None] = lambda: None
@@ -127,14 +127,16 @@ class Links:
         peer = driver.session.peer
         if self._exchanged.get(peer) is driver.session and driver.heard_s is not None:
             self._heard_s[peer] = driver.heard_s
-        if driver.level is not None:
-            self._level[peer] = with_latest(self._level.get(peer, ()), driver.level)
+        if driver.in_sync_period is not None:
+            self._in_sync_periods[peer] = with_latest(
+                self._in_sync_periods.get(peer, ()), driver.in_sync_period
+            )
         if peer:
             earlier = self._past.get(peer, _Past())
             self._past[peer] = _Past(
                 driver.last_seen_ms or earlier.last_seen_ms,
                 message,
-                driver.last_level_wall_ms or earlier.last_level_ms,
+                driver.last_in_sync_wall_ms or earlier.last_in_sync_ms,
                 next_attempt_ms,
             )
         self._values.ended(driver)
@@ -144,7 +146,7 @@ class Links:
         """Records that the parent could not be reached."""
         earlier = self._past.get(controller, _Past())
         self._past[controller] = _Past(
-            earlier.last_seen_ms, message, earlier.last_level_ms, next_attempt_ms
+            earlier.last_seen_ms, message, earlier.last_in_sync_ms, next_attempt_ms
         )
 
     # Called by sessions.
@@ -230,10 +232,10 @@ class Links:
 
     def latest_clock_ms(self) -> int | None:
         """Returns the latest time of our clock and those of linked peers, or None if no peer has sent its time."""
-        told = [
+        clocks_ms = [
             at for driver in self.syncing().values() if (at := driver.peer_clock_ms) is not None
         ]
-        return max(wall_ms(), *told) if told else None
+        return max(wall_ms(), *clocks_ms) if clocks_ms else None
 
     def heard_s(self, controller: str) -> float | None:
         """Returns when the last frame from a peer arrived, in a session that exchanges or exchanged events, in
@@ -277,7 +279,7 @@ class Links:
             return
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
-        start_level = self._level_ms(replica.config.parent.controller)
+        start_in_sync_ms = self._in_sync_ms(replica.config.parent.controller)
         ask_at = loop.time()
         while (now := loop.time()) < end:
             if self.parent is None and now >= ask_at:
@@ -286,14 +288,14 @@ class Links:
             view = self.peers()[0]
             yield view
             driver = self.parent
-            if driver is not None and driver.session.is_level and driver.session.peer_level:
+            if driver is not None and driver.session.is_in_sync and driver.session.peer_in_sync:
                 return
-            if driver is None and self._level_ms(view.controller) != start_level:
+            if driver is None and self._in_sync_ms(view.controller) != start_in_sync_ms:
                 return
             await asyncio.sleep(PROGRESS_S)
 
-    def _level_ms(self, controller: str) -> int | None:
-        return self._past.get(controller, _Past()).last_level_ms
+    def _in_sync_ms(self, controller: str) -> int | None:
+        return self._past.get(controller, _Past()).last_in_sync_ms
 
     def _view(
         self,
@@ -316,7 +318,7 @@ class Links:
             None,
             past.last_error,
             past.next_attempt_ms,
-            past.last_level_ms,
+            past.last_in_sync_ms,
         )
         if role is PeerRole.CHILD:
             budget, now_ms = self.budgets.of(controller), monotonic_ms()
@@ -335,7 +337,7 @@ class Links:
             last_seen_ms=driver.last_seen_ms or past.last_seen_ms,
             skew_ms=clock_ms - wall_ms() if clock_ms is not None else None,
             next_attempt_ms=None,
-            last_level_ms=driver.last_level_wall_ms or past.last_level_ms,
+            last_in_sync_ms=driver.last_in_sync_wall_ms or past.last_in_sync_ms,
         )
 
     # Forwarding (writes.Forwarder).
@@ -344,28 +346,32 @@ class Links:
         """Returns whether the next hop towards a controller has a session now."""
         return self._next_hop(controller) is not None
 
-    def level_since_s(self, controller: str) -> float | None:
+    def in_sync_since_s(self, controller: str) -> float | None:
         """Returns since when the session with the next hop towards a controller has delivered its initial backlog, in
         monotonic seconds; None if there is no such session.
         """
         driver = self._next_hop(controller)
-        return driver.level.since_s if driver is not None and driver.level is not None else None
+        return (
+            driver.in_sync_period.since_s
+            if driver is not None and driver.in_sync_period is not None
+            else None
+        )
 
-    def known_until_s(self, controller: str, told_after_s: float) -> float | None:
+    def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         """Returns the time up to which this process knows everything that the next hop towards a controller reports
-        within `told_after_s` seconds. The time is in monotonic seconds; None: never in this process.
+        within `report_delay_s` seconds. The time is in monotonic seconds; None: never in this process.
         """
         domain = self._replica.state.authority.domain_served_by(controller)
         spans = [
             span
-            for peer, remembered in self._level.items()
+            for peer, remembered in self._in_sync_periods.items()
             if self._leads_to(peer, domain)
             for span in remembered
         ]
         driver = self._next_hop(controller)
-        if driver is not None and driver.level is not None:
-            spans.append(driver.level)
-        return known_until_s(spans, told_after_s)
+        if driver is not None and driver.in_sync_period is not None:
+            spans.append(driver.in_sync_period)
+        return known_until_s(spans, report_delay_s)
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
         """Forwards a write to another controller (see `Forwards.forward`)."""
@@ -413,7 +419,7 @@ class Links:
 def _go_on(earlier: SessionDriver, driver: SessionDriver) -> None:
     """Lets a session take over the in-sync period of one with the same process: the link was never down."""
     if earlier.session.peer_replica == driver.session.peer_replica:
-        driver.level = earlier.level
+        driver.in_sync_period = earlier.in_sync_period
 
 
 def _by_wall(wait: Wait) -> Wait:

@@ -37,14 +37,14 @@ RETRY_AFTER_MS = (2_000, 10_000)
 MAX_SESSIONS = 1024
 
 
-class ReplayAdmission:
-    """Limits how many children send a backlog at once (see `federation.sync.session.Admission`).
+class ReplayLimiter:
+    """Limits how many children send a backlog at once (see `federation.sync.session.ReplayLimit`).
 
     Each session has its own instance. A newer session of the same child takes over the place of the earlier one. The
     end of the earlier session then frees nothing.
     """
 
-    def __init__(self, replaying: dict[str, ReplayAdmission]) -> None:
+    def __init__(self, replaying: dict[str, ReplayLimiter]) -> None:
         self._replaying = replaying
 
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
@@ -68,7 +68,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
     def __init__(self, replica: Replica, links: Links) -> None:
         self._replica = replica
         self._links = links
-        self._replaying: dict[str, ReplayAdmission] = {}
+        self._replaying: dict[str, ReplayLimiter] = {}
         self._drivers: set[SessionDriver] = set()
 
     async def Connect(  # noqa: N802 the contract's name
@@ -89,7 +89,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 random.randint(*RETRY_AFTER_MS),  # noqa: S311 jitter
             )
             return
-        admission = ReplayAdmission(self._replaying)
+        replay_limit = ReplayLimiter(self._replaying)
         config = self._replica.config
         session = Session(
             self._replica.state,
@@ -102,7 +102,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 peer_role=PeerRole.CHILD,
                 peers=self._possible_peers(),
                 refused=refused_children(config, self._replica.state),
-                admission=admission,
+                replay_limit=replay_limit,
                 budget_of=self._links.budgets.of,
             ),
         )
@@ -118,7 +118,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         self._drivers.add(driver)
         self._links.opened(driver, PeerRole.CHILD)
         frames = (request.frame async for request in request_iterator)
-        running = asyncio.create_task(self._run(driver, frames, admission))
+        running = asyncio.create_task(self._run(driver, frames, replay_limit))
         loop, call = asyncio.get_running_loop(), asyncio.current_task()
 
         def lost(_: Any) -> None:
@@ -157,14 +157,14 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         self,
         driver: SessionDriver,
         frames: AsyncIterator[sync_pb2.Frame],
-        admission: ReplayAdmission,
+        replay_limit: ReplayLimiter,
     ) -> None:
         """Runs the session, then removes everything that was kept for it."""
         try:
             await driver.run(frames)
         finally:
             self._drivers.discard(driver)
-            admission.replayed(driver.session.peer)
+            replay_limit.replayed(driver.session.peer)
             message = driver.closed.message if driver.closed else "the connection was lost"
             self._links.ended(driver, message)
 

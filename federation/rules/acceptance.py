@@ -59,7 +59,7 @@ def adopt_genesis(
     return True
 
 
-def judge_run(
+def check_run(
     stream: StreamId,
     seal: event_pb2.Seal,
     first: Write | None,
@@ -101,7 +101,7 @@ def _parent_of_new(stream: StreamId, first: Write | None) -> str:
     return record.parent if record.domain == stream.domain else ""
 
 
-def judge_event(
+def check_event(
     stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing, table: AuthorityTable
 ) -> str:
     """Returns why an event of a valid run may not take effect, or an empty string if it may.
@@ -110,19 +110,19 @@ def judge_event(
     """
     reason = ""
     if write.aspect in GRANTING_ASPECTS:
-        reason = judge_decision(stream, write, keys, table)
+        reason = check_decision(stream, write, keys, table)
     elif write.aspect == "admission":
-        reason = _judge_admission(stream, write.body(), keys, table)
+        reason = _check_timestamp_cap(stream, write.body(), keys, table)
     elif write.aspect == "key_succession":
-        reason = _judge_succession(stream, write, seal)
+        reason = _check_succession(stream, write, seal)
     elif write.aspect == "root_succession":
-        reason = _judge_root_succession(stream, write.body(), keys, table)
+        reason = _check_root_succession(stream, write.body(), keys, table)
     if not reason and not table.is_known(stream.domain, write.term):
         return "TERM_UNKNOWN"
     return reason
 
 
-def judge_decision(stream: StreamId, write: Write, keys: KeyRing, table: AuthorityTable) -> str:
+def check_decision(stream: StreamId, write: Write, keys: KeyRing, table: AuthorityTable) -> str:
     """Returns why the writer of a fact of `GRANTING_ASPECTS` may not state it, or an empty string if it may."""
     author = stream.origin.controller
     if stream.domain in keys.domains_of(author) and not _speaks_for_root(stream, write, table):
@@ -171,7 +171,7 @@ def _is_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
     )
 
 
-def _judge_succession(stream: StreamId, write: Write, seal: event_pb2.Seal) -> str:
+def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal) -> str:
     """Only the controller itself may name its next key. It must also name the last event signed with the old key."""
     body: facts_pb2.KeySuccession = write.body()
     end = ends_of(body.controller, body.ends).get(stream)
@@ -186,7 +186,7 @@ def _judge_succession(stream: StreamId, write: Write, seal: event_pb2.Seal) -> s
     return "" if honest else "SUCCESSION_INVALID"
 
 
-def _judge_root_succession(
+def _check_root_succession(
     stream: StreamId, body: signing_key_pb2.RootSuccession, keys: KeyRing, table: AuthorityTable
 ) -> str:
     """Any writer may state a change of the root key in the root domain, because both roots sign it."""
@@ -196,7 +196,7 @@ def _judge_root_succession(
     return objection.value if objection is not None else ""
 
 
-def _judge_admission(
+def _check_timestamp_cap(
     stream: StreamId, record: facts_pb2.Admission, keys: KeyRing, table: AuthorityTable
 ) -> str:
     """Only the origin and controllers above it may cap its timestamps: others could win every conflict."""

@@ -44,7 +44,7 @@ class Objection(enum.StrEnum):
     FOREIGN = "ROOT_CHAIN_FOREIGN"
 
 
-_WORDS: Final = {
+_DESCRIPTIONS: Final = {
     Objection.MALFORMED: "a key, a hash or a number in it is none",
     Objection.SIGNATURE_INVALID: "one of the two roots did not sign it",
     Objection.OUT_OF_ORDER: "it does not follow the one before it",
@@ -75,7 +75,7 @@ class RootChainRefused(Exception):
 
     def __init__(self, objection: Objection, number: int = 0) -> None:
         what = f"succession {number} of the root" if number else "the chain of roots"
-        super().__init__(f"{what}: {_WORDS[objection]}")
+        super().__init__(f"{what}: {_DESCRIPTIONS[objection]}")
         self.objection = objection
         self.number = number
 
@@ -140,7 +140,7 @@ def roots_of(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[bytes]:
 class RootChain:
     """The configured root and the known part of its chain.
 
-    `foreknown` is the part of the chain known before any event; it must include the configured root. Raises
+    `configured_chain` is the part of the chain known before any event; it must include the configured root. Raises
     `RootChainRefused`.
     """
 
@@ -148,17 +148,17 @@ class RootChain:
         self,
         verifier: Verifier,
         root_key: bytes,
-        foreknown: Sequence[signing_key_pb2.RootSuccession] = (),
+        configured_chain: Sequence[signing_key_pb2.RootSuccession] = (),
     ) -> None:
-        check_chain(verifier, foreknown)
-        if foreknown and root_key not in roots_of(foreknown):
+        check_chain(verifier, configured_chain)
+        if configured_chain and root_key not in roots_of(configured_chain):
             raise RootChainRefused(Objection.FOREIGN)
         self.root_key = root_key
-        self.foreknown = tuple(foreknown)
+        self.configured_chain = tuple(configured_chain)
         #: Hash of the genesis in force; empty if there is none.
         self.genesis_hash = b""
         self.verifier = verifier
-        self._chain: list[signing_key_pb2.RootSuccession] = list(foreknown)
+        self._chain: list[signing_key_pb2.RootSuccession] = list(configured_chain)
 
     @property
     def successions(self) -> tuple[signing_key_pb2.RootSuccession, ...]:
@@ -171,13 +171,13 @@ class RootChain:
         return self._chain[-1].new_public_key if self._chain else self.root_key
 
     @property
-    def grounds(self) -> str:
+    def fingerprint(self) -> str:
         """Identifies the configured root and chain. Data derived under another configuration must not be reused."""
-        told = [
+        parts = [
             self.root_key.hex(),
-            *(hashlib.sha256(_said(s)).hexdigest() for s in self.foreknown),
+            *(hashlib.sha256(_said(s)).hexdigest() for s in self.configured_chain),
         ]
-        return " ".join(told)
+        return " ".join(parts)
 
     def genesis_is_good(self, genesis: facts_pb2.Genesis) -> bool:
         """Tells whether the configured root vouches for a genesis.

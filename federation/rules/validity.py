@@ -1,8 +1,8 @@
 """Decides whether events that are in effect are still valid, and how far a stream may take effect.
 
 Some facts invalidate events, whether these events arrive before or after the fact. If such a fact is found after its
-events took effect, the state is `outdated`: a rebuild is required. The log is then replayed with the invalidations
-already known (`foreknown`). The result is final once the invalidations known beforehand equal those found in the log
+events took effect, the state is `needs_rebuild`: a rebuild is required. The log is then replayed with the invalidations
+already known (`preloaded`). The result is final once the invalidations known beforehand equal those found in the log
 (see docs/protocol.md).
 """
 
@@ -60,11 +60,11 @@ class Validity:
         #: Streams whose truncation was found late. Their next events do not follow the events held here.
         self.truncated_late: set[StreamId] = set()
         #: Invalidations known before the replay reaches their events.
-        self.foreknown = KnownInvalidations()
+        self.preloaded = KnownInvalidations()
         #: Invalidations found in the log.
-        self.knows = KnownInvalidations()
+        self.discovered = KnownInvalidations()
         #: True if something in effect was invalidated by a fact found later: a rebuild is required.
-        self.outdated = False
+        self.needs_rebuild = False
         self._controller = controller
         self._keys = keys
         self._authority = authority
@@ -72,38 +72,38 @@ class Validity:
 
     # Known invalidations.
 
-    def foreknow(self, foreknown: KnownInvalidations) -> None:
+    def preload(self, invalidations: KnownInvalidations) -> None:
         """Sets the invalidations known beforehand. Call it before anything is applied."""
-        self.foreknown = foreknown
-        self.knows.contradicted.update(foreknown.contradicted)
-        self._put_all(foreknown)
+        self.preloaded = invalidations
+        self.discovered.contradicted.update(invalidations.contradicted)
+        self._put_all(invalidations)
 
-    def restore(self, knows: KnownInvalidations, *, outdated: bool) -> None:
+    def restore(self, discovered: KnownInvalidations, *, needs_rebuild: bool) -> None:
         """Restores the invalidations that were found before the state was stored."""
-        self.knows = knows
-        self.outdated = outdated
-        self._put_all(knows)
+        self.discovered = discovered
+        self.needs_rebuild = needs_rebuild
+        self._put_all(discovered)
 
     def take(self, aspect: str, body: Any) -> None:
         """Applies a fact of `BOUNDING_FACTS` that took effect."""
         raw = body.SerializeToString(deterministic=True)
-        self.knows.add(aspect, raw)
+        self.discovered.add(aspect, raw)
         if aspect == "key_succession":
             self._keys.succeed(body)
-        if raw not in self.foreknown.facts.get(aspect, ()):
+        if raw not in self.preloaded.facts.get(aspect, ()):
             self._put(aspect, body)
-            self.outdated = self.outdated or self._voids(body.controller)
+            self.needs_rebuild = self.needs_rebuild or self._voids(body.controller)
 
     def truncate(self, truncations: Iterable[Truncation]) -> None:
         """Applies truncations: streams continue after an earlier event, or with events in earlier commits."""
         for truncation in truncations:
-            self.knows.truncations.add(truncation)
-            if truncation in self.foreknown.truncations:
+            self.discovered.truncations.add(truncation)
+            if truncation in self.preloaded.truncations:
                 continue
             held = self._streams.get(truncation.stream)
             is_dropped = held is not None and held.received > truncation.last_sequence
             if is_dropped or truncation.adopted_offset is not None:
-                self.outdated = True
+                self.needs_rebuild = True
                 self.truncated_late.add(truncation.stream)
 
     def overlooked(
@@ -148,18 +148,18 @@ class Validity:
         return any(each.origin.controller == self._controller for each in beside)
 
     @property
-    def stand(self) -> bool:
+    def is_final(self) -> bool:
         """Tells whether the state is final at the end of the log: it depends only on what the log holds."""
-        return not self.outdated and self.knows.covers(self.foreknown)
+        return not self.needs_rebuild and self.discovered.covers(self.preloaded)
 
-    def to_foreknow(self) -> KnownInvalidations:
+    def to_preload(self) -> KnownInvalidations:
         """Returns the invalidations to know beforehand in the next replay, if the state is not final.
 
         If the facts changed, contradictions to them are searched again.
         """
-        same = self.knows.facts == self.foreknown.facts
-        contradicted = self.knows.contradicted if same else set()
-        return KnownInvalidations(self.knows.facts, contradicted, self.knows.truncations)
+        same = self.discovered.facts == self.preloaded.facts
+        contradicted = self.discovered.contradicted if same else set()
+        return KnownInvalidations(self.discovered.facts, contradicted, self.discovered.truncations)
 
     # Limits of streams.
 
@@ -182,7 +182,7 @@ class Validity:
         at, end = held.applied + 1, run.seal.sequence
         limit, vouched = self.limit(stream), False
         if limit is not None:
-            reason = self._judge_limit(stream, held, run, limit)
+            reason = self._check_limit(stream, held, run, limit)
             if reason:
                 return Part(reason=reason)
             end = min(end, limit.last)
@@ -199,7 +199,7 @@ class Validity:
         starts = [d.first - 1 for d in self.bounds.decisions(stream) if d.first > at]
         return Part(min([end, *starts]), vouched=vouched)
 
-    def _judge_limit(
+    def _check_limit(
         self, stream: StreamId, held: StreamState, run: ReceivedRun, limit: Limit
     ) -> str:
         """Returns why a stream may not go on: it has reached its limit, or is not the version to which the controller
@@ -211,8 +211,8 @@ class Validity:
             found = held.chain_hash_at(limit.last, limit.chain_hash)
             if found is not None and found != limit.chain_hash:
                 self.bounds.contradict(stream)
-                self.knows.contradicted.add(stream)
-                self.outdated = self.outdated or held.applied > 0
+                self.discovered.contradicted.add(stream)
+                self.needs_rebuild = self.needs_rebuild or held.applied > 0
                 return CHAIN_CONTRADICTED
         return ""
 

@@ -47,7 +47,7 @@ class MergeTarget(Protocol):
     table: Table
     streams: dict[StreamId, StreamState]
     authority: AuthorityTable
-    grounds: Validity
+    validity: Validity
     requests: RememberedRequests
     audits: deque[AuditItem]
     audits_seen: int
@@ -61,7 +61,7 @@ def merge_plain(
     The caller must merge a yielded write before it asks for the next one. A key that several plain writes in a row
     change is reported once.
     """
-    if state.grounds.truncations:
+    if state.validity.truncations:
         yield from writes
         return
     domain, origin, _ = stream

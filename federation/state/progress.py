@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.acceptance import PENDING_REASONS, judge_event, judge_run
+from federation.rules.acceptance import PENDING_REASONS, check_event, check_run
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
@@ -39,7 +39,7 @@ class Progress:
     controller: str
     keys: KeyRing
     authority: AuthorityTable
-    grounds: Validity
+    validity: Validity
     #: Streams that are checked again whenever control facts change.
     blocked: set[StreamId] = field(default_factory=set)
 
@@ -50,7 +50,7 @@ class Progress:
         waiting = state.waiting
         if not waiting:
             return
-        told, state.quarantine_reason = state.quarantine_reason, ""
+        previous_reason, state.quarantine_reason = state.quarantine_reason, ""
         while waiting:
             reason = self._run_into_effect(stream, state, waiting[0], applied, merges)
             state.waiting_reason = reason
@@ -63,7 +63,7 @@ class Progress:
         self.blocked.add(stream)
         if reason not in PENDING_REASONS:
             state.quarantine_reason = reason
-            if reason != told:
+            if reason != previous_reason:
                 applied.quarantined.append((stream, reason))
             if reason in FINAL_REASONS:
                 waiting.clear()
@@ -81,11 +81,11 @@ class Progress:
         last = run.seal.sequence
         before = last - len(run.writes)
         term_of = self.authority.term_of
-        is_bounded = self.grounds.bounds.concern(stream)
+        is_bounded = self.validity.bounds.concern(stream)
         while (done := state.applied - before) < len(run.writes):
             end, vouched = last, False
             if is_bounded:
-                part = self.grounds.next_part(stream, state, run)
+                part = self.validity.next_part(stream, state, run)
                 if part.reason:
                     return part.reason
                 if part.skipped:
@@ -94,13 +94,13 @@ class Progress:
                 end, vouched = part.last, part.vouched
             if vouched:
                 state.note_key("")
-            elif not own and (reason := self._judge(stream, state, run, done)):
+            elif not own and (reason := self._check_signer(stream, state, run, done)):
                 return reason
             writes = filter(None, run.writes[done : end - before])
             for write in merges.plain(stream, writes, applied):
                 state.applied = write[1] - 1
                 if not own and (stream[2] is Lane.CONTROL or write[6] > term_of(stream[0])):
-                    reason = judge_event(stream, write, run.seal, self.keys, self.authority)
+                    reason = check_event(stream, write, run.seal, self.keys, self.authority)
                     if reason:
                         return reason
                 state.applied += 1
@@ -108,9 +108,11 @@ class Progress:
             state.applied = end
         return ""
 
-    def _judge(self, stream: StreamId, state: StreamState, run: ReceivedRun, done: int) -> str:
+    def _check_signer(
+        self, stream: StreamId, state: StreamState, run: ReceivedRun, done: int
+    ) -> str:
         """Checks the key that signed a run, from event `done` of the run on."""
-        reason = judge_run(
+        reason = check_run(
             stream,
             run.seal,
             run.writes[done],

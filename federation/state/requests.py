@@ -122,8 +122,8 @@ def request_digest(method: str, request: Message) -> bytes:
     for name in OTHER_FIELDS:
         if name in content.DESCRIPTOR.fields_by_name:
             content.ClearField(name)
-    told = method.encode() + b"\0" + content.SerializeToString(deterministic=True)
-    return hashlib.blake2b(told, digest_size=REQUEST_DIGEST_BYTES).digest()
+    preimage = method.encode() + b"\0" + content.SerializeToString(deterministic=True)
+    return hashlib.blake2b(preimage, digest_size=REQUEST_DIGEST_BYTES).digest()
 
 
 def _digest(principal: str, request_id: str) -> bytes:

@@ -23,7 +23,7 @@ from federation.events.merge import (
     weight_of,
     winner_of,
 )
-from federation.rules.acceptance import BATCH_DECISION_ASPECTS, adopt_genesis, judge_decision
+from federation.rules.acceptance import BATCH_DECISION_ASPECTS, adopt_genesis, check_decision
 from federation.rules.authority import AuthorityTable
 from federation.rules.bounds import BOUNDING_FACTS, KnownInvalidations, Limit, decided_stream
 from federation.rules.evidence import Evidence
@@ -69,7 +69,7 @@ class State:
         controller: str,
         verifier: Verifier,
         root_key: bytes,
-        foreknown: KnownInvalidations | None = None,
+        known_invalidations: KnownInvalidations | None = None,
         root_chain: Sequence[signing_key_pb2.RootSuccession] = (),
     ) -> None:
         self.controller = controller
@@ -79,7 +79,7 @@ class State:
         self.siblings = self.table.siblings
         self.authority = AuthorityTable()
         self.keys = KeyRing(verifier, root_key, root_chain)
-        self.admissions = TimestampCaps()
+        self.timestamp_caps = TimestampCaps()
         self.conflicts = ConflictLedger()
         self.confirmations = Confirmations()
         #: (domain, subject) of each deleted subject with a value that no deletion had seen. See
@@ -105,14 +105,14 @@ class State:
         #: domain -> timestamp of the authority record with which the unbroken mastership of the current master began.
         self.mastery_began: dict[str, int] = {}
         #: True if a control fact took effect that blocked streams may have waited for.
-        self._judge_again = False
+        self._recheck = False
         #: Decides whether events are still valid, apart from signing keys and authority.
-        self.grounds = Validity(controller, self.keys, self.authority, self.streams)
-        self._progress = Progress(controller, self.keys, self.authority, self.grounds)
+        self.validity = Validity(controller, self.keys, self.authority, self.streams)
+        self._progress = Progress(controller, self.keys, self.authority, self.validity)
         #: Streams that are checked again whenever control facts change.
         self.blocked = self._progress.blocked
-        if foreknown is not None:
-            self.grounds.foreknow(foreknown)
+        if known_invalidations is not None:
+            self.validity.preload(known_invalidations)
 
     # Reading.
 
@@ -138,7 +138,7 @@ class State:
 
     def effective_stamp(self, key: Key, write: Write) -> int:
         """Returns the write's timestamp, limited by the timestamp caps that cover it."""
-        return self.admissions.effective_stamp(key.domain, ASPECTS[write.aspect].lane, write)
+        return self.timestamp_caps.effective_stamp(key.domain, ASPECTS[write.aspect].lane, write)
 
     def received(self, stream: StreamId) -> int:
         """Returns the number of the last event held of a stream, or 0."""
@@ -166,7 +166,7 @@ class State:
 
     def limit(self, stream: StreamId) -> Limit | None:
         """Returns up to which event a stream counts, or None if it has no limit."""
-        return self.grounds.limit(stream)
+        return self.validity.limit(stream)
 
     def ended_incarnation(self) -> int:
         """Returns the highest incarnation under which this controller may no longer write, or 0.
@@ -175,10 +175,10 @@ class State:
         """
         truncated = [
             each.incarnation
-            for each in self.grounds.knows.truncations
+            for each in self.validity.discovered.truncations
             if each.stream.origin.controller == self.controller
         ]
-        return max([self.grounds.bounds.sealed_incarnation(self.controller), *truncated])
+        return max([self.validity.bounds.sealed_incarnation(self.controller), *truncated])
 
     def own_incarnation(self) -> int:
         """Returns the lowest incarnation under which this controller may write, according to its log."""
@@ -230,9 +230,9 @@ class State:
             raise CorruptLog(f"commit {offset} follows {self.next_offset - 1}")
         applied = Applied(offset)
         if commit.clock < self.clock:
-            self.admissions.note_clock_set_back(self.own_streams(), commit.time_ms)
+            self.timestamp_caps.note_clock_set_back(self.own_streams(), commit.time_ms)
         self.clock = commit.clock
-        truncations, truncated_late = self.grounds.truncations, self.grounds.truncated_late
+        truncations, truncated_late = self.validity.truncations, self.validity.truncated_late
         for run, dropped_by in truncations.runs(commit):
             stream = stream_from_message(run.stream)
             if stream in truncated_late:
@@ -249,7 +249,7 @@ class State:
             self._take(stream, run, ready, commit, applied)
         for refused in commit.quarantined:
             stream = stream_from_message(refused.run.stream)
-            decisions = self.grounds.bounds.decisions(stream)
+            decisions = self.validity.bounds.decisions(stream)
             self.evidence.keep(stream, refused, offset, commit.time_ms, decisions)
             applied.quarantined.append((stream, refused.reason))
         if commit.HasField("repair"):
@@ -261,7 +261,7 @@ class State:
     def _repair(self, commit: event_pb2.Commit, applied: Applied) -> None:
         repair = commit.repair
         if repair.truncations:
-            self.grounds.truncate(truncations_of(commit))
+            self.validity.truncate(truncations_of(commit))
             self.reappending.truncated(commit.offset)
             applied.authority_changed = True
         if repair.HasField("reappended"):
@@ -288,11 +288,11 @@ class State:
         last = ready.writes[-1]
         stamp = last[2] if last is not None else run.removed_stamp
         state.index.add(state.received, offset, commit.time_ms, ready.kinds(), stamp)
-        if self.grounds.bounds.concern(stream):
+        if self.validity.bounds.concern(stream):
             ready = ready.kept(run.events, follows)
         state.waiting.append(ready)
         if stream.origin.controller != self.controller:
-            self.admissions.note_ahead(
+            self.timestamp_caps.note_ahead(
                 stream, run.seal.chain_hash, ready.writes, commit.time_ms, commit.clock
             )
             self.dropped.came(stream.domain, ready.writes)
@@ -304,8 +304,8 @@ class State:
         self._progress.advance(stream, state, applied, merges)
         if state.waiting and state.waiting[-1] is ready:
             state.waiting[-1] = ready.kept(run.events, follows)
-        while self._judge_again:
-            self._judge_again = False
+        while self._recheck:
+            self._recheck = False
             for blocked in sorted(self.blocked, key=lambda s: (s.lane, s)):
                 self._progress.advance(blocked, self.streams[blocked], applied, merges)
 
@@ -331,14 +331,14 @@ class State:
             self.confirmations.saw_unconfirmed(stream, key, write)
         aspects = self.table.aspects_to_change(key[0], key[1])
         held = aspects.get(aspect)
-        if self.grounds.truncations and write[0][0] == self.controller:
+        if self.validity.truncations and write[0][0] == self.controller:
             self.reappending.came(key, write)
         if held is None:
             aspects[aspect] = (write,)
         else:
             siblings = merge(held, write)
-            if self.grounds.truncations:
-                for overlooked in self.grounds.overlooked(stream, (*held, write), siblings):
+            if self.validity.truncations:
+                for overlooked in self.validity.overlooked(stream, (*held, write), siblings):
                     self.reappending.overlooked[key] = overlooked
             if siblings is held:
                 self._note_covered(stream, key, write, held, applied)
@@ -420,7 +420,7 @@ class State:
         """
         aspect = write.aspect
         if aspect == "admission":
-            capped = self.admissions.put(stream.domain, write.body())
+            capped = self.timestamp_caps.put(stream.domain, write.body())
             self._rivals_may_turn(capped, applied)
             return
         if aspect == "name_clash":
@@ -442,19 +442,19 @@ class State:
         else:
             return
         applied.authority_changed = True
-        self._judge_again = True
+        self._recheck = True
 
     def _bound(self, stream: StreamId, write: Write) -> None:
         """Applies a fact of `BOUNDING_FACTS`.
 
         A decision that its author was not entitled to make is ignored, even if this controller wrote it.
         """
-        if write.aspect in BATCH_DECISION_ASPECTS and judge_decision(
+        if write.aspect in BATCH_DECISION_ASPECTS and check_decision(
             stream, write, self.keys, self.authority
         ):
             return
         aspect, body = write.aspect, write.body()
-        self.grounds.take(aspect, body)
+        self.validity.take(aspect, body)
         if aspect == "run_decision" and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
             self.evidence.discard(decided_stream(body), body.chain_hash)
 
@@ -488,4 +488,4 @@ class State:
         if authority in self.conflicts.open_keys and capped.lane is Lane.CONTROL:
             self._put_authority(authority, applied)
             applied.authority_changed = True
-            self._judge_again = True
+            self._recheck = True

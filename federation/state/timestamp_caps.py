@@ -23,16 +23,16 @@ from federation.rules.streams import StreamState
 from souverix.internal.v1 import facts_pb2
 
 #: Largest number of runs of one stream that wait for a cap. Later runs are added to the last of these.
-MAX_UNADMITTED_A_STREAM = 1000
+MAX_UNCAPPED_PER_STREAM = 1000
 
 
-def admission_key(domain: str, record: facts_pb2.Admission) -> Key:
+def cap_key(domain: str, record: facts_pb2.Admission) -> Key:
     """Returns the key under which a cap is written."""
     origin = f"{record.controller}.{record.incarnation}.{record.lane}.{record.first_sequence}"
     return Key(domain, f"admissions/{origin}", "admission")
 
 
-def admission_of(
+def cap_of(
     stream: StreamId, ahead: Sequence[int], chain_hash: bytes, received_stamp: int
 ) -> facts_pb2.Admission:
     """Returns the cap for events of a run. `ahead` holds the numbers of the events that are ahead, in order."""
@@ -70,7 +70,7 @@ def caps_ahead(
         first = held.index.first_after(time_ms + MAX_AHEAD_MS)
         if first <= held.received:
             ahead = (first, held.received)
-            yield stream, admission_of(stream, ahead, held.chain_hash, stamp_of(time_ms))
+            yield stream, cap_of(stream, ahead, held.chain_hash, stamp_of(time_ms))
 
 
 class TimestampCaps:
@@ -80,7 +80,7 @@ class TimestampCaps:
         #: Recorded caps: (first event, last event, timestamp).
         self.ranges: dict[StreamId, list[tuple[int, int, int]]] = {}
         #: Caps still to be written. It may not be known yet whether this controller must write them.
-        self.unadmitted: dict[StreamId, list[facts_pb2.Admission]] = {}
+        self.uncapped: dict[StreamId, list[facts_pb2.Admission]] = {}
 
     def put(self, domain: str, record: facts_pb2.Admission) -> StreamId:
         """Adds a recorded cap and returns the stream to which it applies."""
@@ -106,9 +106,9 @@ class TimestampCaps:
         if not ahead:
             return
         received_stamp = max(clock, stamp_of(time_ms))
-        waiting = self.unadmitted.setdefault(stream, [])
-        if len(waiting) < MAX_UNADMITTED_A_STREAM:
-            waiting.append(admission_of(stream, ahead, chain_hash, received_stamp))
+        waiting = self.uncapped.setdefault(stream, [])
+        if len(waiting) < MAX_UNCAPPED_PER_STREAM:
+            waiting.append(cap_of(stream, ahead, chain_hash, received_stamp))
         else:
             waiting[-1].last_sequence = ahead[-1]
             waiting[-1].received_stamp = received_stamp
@@ -122,14 +122,14 @@ class TimestampCaps:
         for stream, held in own.items():
             waiting = [
                 record
-                for record in self.unadmitted.pop(stream, ())
+                for record in self.uncapped.pop(stream, ())
                 if (held.index.time_ms_of(record.last_sequence) or 0) > time_ms
             ]
             if waiting:
-                self.unadmitted[stream] = waiting
+                self.uncapped[stream] = waiting
         for stream, record in caps_ahead(own, time_ms):
-            waiting = self.unadmitted.setdefault(stream, [])
-            if len(waiting) < MAX_UNADMITTED_A_STREAM:
+            waiting = self.uncapped.setdefault(stream, [])
+            if len(waiting) < MAX_UNCAPPED_PER_STREAM:
                 waiting.append(record)
 
     def effective_stamp(self, domain: str, lane: Lane, write: Write) -> int:
@@ -145,7 +145,7 @@ class TimestampCaps:
 
     def _settle(self, stream: StreamId, first: int, last: int, cap: int) -> None:
         """Removes waiting entries that this cap covers with an equal or lower timestamp."""
-        waiting = self.unadmitted.get(stream)
+        waiting = self.uncapped.get(stream)
         if waiting is None:
             return
         left = [
@@ -158,6 +158,6 @@ class TimestampCaps:
             )
         ]
         if left:
-            self.unadmitted[stream] = left
+            self.uncapped[stream] = left
         else:
-            del self.unadmitted[stream]
+            del self.uncapped[stream]

@@ -57,7 +57,7 @@ class CheckpointRecorder:
         self._blocked: frozenset[StreamId] = frozenset()
         self._authority_changed = True
         self._evidence_changed = bool(state.evidence)
-        self._admissions = b""
+        self._timestamp_caps = b""
         self._offsets = 0
         self._records = 0
         self._due: dict[str, tuple[int, int]] = {}
@@ -93,7 +93,7 @@ class CheckpointRecorder:
         }
         self._blocked = frozenset(state.blocked)
         self._authority_changed = self._evidence_changed = False
-        self._admissions = _admissions(state)
+        self._timestamp_caps = _timestamp_caps(state)
         self._offsets = len(state.control_offsets)
         self._records = state.conflicts.records_seen
         self._due = {i: _fill(due) for i, due in state.conflicts.due.items()}
@@ -124,9 +124,9 @@ class CheckpointRecorder:
         if self._evidence_changed:
             parts.put["evidence"] = _evidence(state)
         self._authority_changed = self._evidence_changed = False
-        admissions = _admissions(state)
-        if admissions != self._admissions:
-            self._admissions = parts.put["admissions"] = admissions
+        timestamp_caps = _timestamp_caps(state)
+        if timestamp_caps != self._timestamp_caps:
+            self._timestamp_caps = parts.put["admissions"] = timestamp_caps
         self._put_control_offsets(parts)
         self._put_conflicts(parts)
         if state.confirmations.changes != self._confirmations:
@@ -318,10 +318,10 @@ def _authorities(state: State) -> bytes:
         highest_terms=state.authority.highest_terms,
         grants=state.keys.grants(),
         successions=state.keys.successions(),
-        bounds=_bounds(state.grounds.knows),
-        foreknown=_bounds(state.grounds.foreknown),
+        bounds=_bounds(state.validity.discovered),
+        foreknown=_bounds(state.validity.preloaded),
         # Only the log tells which events must be appended again.
-        outdated=state.grounds.outdated or bool(state.reappending),
+        outdated=state.validity.needs_rebuild or bool(state.reappending),
         root_chain=signing_key_pb2.RootChain(successions=state.keys.roots.successions),
         genesis_hash=state.keys.roots.genesis_hash,
     ).SerializeToString()
@@ -378,8 +378,8 @@ def _confirmations(held: Confirmations) -> bytes:
     ).SerializeToString()
 
 
-def _admissions(state: State) -> bytes:
-    ranges, unadmitted = state.admissions.ranges, state.admissions.unadmitted
+def _timestamp_caps(state: State) -> bytes:
+    ranges, unadmitted = state.timestamp_caps.ranges, state.timestamp_caps.uncapped
     every = snapshot_pb2.AllAdmissions()
     for stream in dict.fromkeys([*ranges, *unadmitted]):
         part = every.streams.add(stream=stream_to_message(stream))

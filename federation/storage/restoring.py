@@ -55,7 +55,7 @@ class _Restoring:
             index.extend([part.last_sequence, part.offset, part.time_ms, part.stamp, *counts])
         for part in self._each("control", snapshot_pb2.ControlOffsetsPart):
             state.control_offsets.extend(part.offsets)
-        self._admissions()
+        self._timestamp_caps()
         self._conflicts()
         self._confirmations()
         for lost in self._each("lost", snapshot_pb2.LostChanges):
@@ -87,8 +87,8 @@ class _Restoring:
                 state.keys.put(grant)
             for succession in part.successions:
                 state.keys.succeed(succession)
-            state.grounds.foreknow(_bounds(part.foreknown))
-            state.grounds.restore(_bounds(part.bounds), outdated=part.outdated)
+            state.validity.preload(_bounds(part.foreknown))
+            state.validity.restore(_bounds(part.bounds), needs_rebuild=part.outdated)
 
     def _streams(self) -> dict[StreamId, int]:
         state = self._state
@@ -126,18 +126,18 @@ class _Restoring:
         waiting = self._state.streams[stream].waiting
         waiting.append(ReceivedRun(run.seal, writes, run.verified, run.follows, tuple(run.events)))
 
-    def _admissions(self) -> None:
-        admissions = self._state.admissions
+    def _timestamp_caps(self) -> None:
+        timestamp_caps = self._state.timestamp_caps
         for every in self._each("admissions", snapshot_pb2.AllAdmissions):
             for part in every.streams:
                 stream = stream_from_message(part.stream)
                 if part.ranges:
-                    admissions.ranges[stream] = [
+                    timestamp_caps.ranges[stream] = [
                         (each.first_sequence, each.last_sequence, each.received_stamp)
                         for each in part.ranges
                     ]
                 if part.unadmitted:
-                    admissions.unadmitted[stream] = list(part.unadmitted)
+                    timestamp_caps.uncapped[stream] = list(part.unadmitted)
 
     def _conflicts(self) -> None:
         conflicts, decoder = self._state.conflicts, self._state.decoder

@@ -35,15 +35,15 @@ def may_shorten(state: State, own_domain: str, stream: StreamId) -> bool:
     All its events must have taken effect, and nothing known so far may limit or replace them. Streams of the domains
     above stay complete: the controllers there would not accept what is left of them (see `federation.writes.receipt`).
     """
-    held, grounds = state.streams.get(stream), state.grounds
+    held, validity = state.streams.get(stream), state.validity
     return (
         held is not None
         and stream.lane in SHORTENED_LANES
         and state.authority.is_within(stream.domain, own_domain)
         and held.applied == held.received
         and not held.skipped
-        and stream not in grounds.truncations
-        and not grounds.bounds.concern(stream)
+        and stream not in validity.truncations
+        and not validity.bounds.concern(stream)
     )
 
 

@@ -137,12 +137,12 @@ class Acknowledgements:
     ) -> list[sync_pb2.Frame]:
         """Returns frames that tell how far streams of the subtree `below` are durable at a higher level."""
         table = self._state.authority
-        told = {
+        announced = {
             stream: sequence
             for stream, sequence in positions.items()
             if table.is_within(stream.domain, below) and self._scope.may_hold(stream.domain)
         }
-        return self._frames(domain, told)
+        return self._frames(domain, announced)
 
     def _frames(self, durable_at: str, positions: Mapping[StreamId, int]) -> list[sync_pb2.Frame]:
         acks = [self._inbox.ack(stream, sequence) for stream, sequence in positions.items()]

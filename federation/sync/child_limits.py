@@ -40,7 +40,7 @@ LANES: Final[Mapping[Limited, frozenset[Lane]]] = {
 }
 DATA_OF: Final = {lane: data for data, lanes in LANES.items() for lane in lanes}
 
-_WORDS: Final = {
+_DESCRIPTIONS: Final = {
     Limited.RECORDS: "control and audit",
     Limited.REPORTS: "state and telemetry",
     Limited.BLOBS: "blobs",
@@ -121,7 +121,9 @@ class ChildBudget:
                 until_ms = now_ms + int(excess / limit * DAY_MS) + 1
                 if data not in waits or until_ms > waits[data].until_ms:
                     unit = "bytes" if in_bytes else "events"
-                    reason = f"the limit of {limit} {unit} a day for {_WORDS[data]} is used up"
+                    reason = (
+                        f"the limit of {limit} {unit} a day for {_DESCRIPTIONS[data]} is used up"
+                    )
                     waits[data] = Wait(data, until_ms, reason)
         self._waiting = set(waits)
         return list(waits.values())

@@ -242,7 +242,7 @@ def compare(
     # The log may grow during the search.
     held = {each.stream: state.received(each.stream) for each in doubtful}
     forks = yield from _find_forks(state, [stream for stream, last in held.items() if last])
-    truncations = state.grounds.truncations
+    truncations = state.validity.truncations
     versions = []
     for position in doubtful:
         if (yield from holds(state, position)):

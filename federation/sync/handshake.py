@@ -46,8 +46,8 @@ def refusal_of(hello: sync_pb2.Hello, settings: Settings) -> Close | None:
         )
     if why := settings.refused.get(hello.controller):
         return Close(sync_pb2.GOODBYE_REASON_UNKNOWN_PEER, why)
-    if settings.admission is not None:
-        retry_after_ms = settings.admission.try_admit(hello.controller, hello.backlog_events)
+    if settings.replay_limit is not None:
+        retry_after_ms = settings.replay_limit.try_admit(hello.controller, hello.backlog_events)
         if retry_after_ms is not None:
             why = "too many peers replay at once"
             return Close(sync_pb2.GOODBYE_REASON_BUSY, why, retry_after_ms)

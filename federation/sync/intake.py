@@ -34,7 +34,7 @@ class Intake:
         self._state = state
         self._scope = scope
         #: What the child was last told to keep.
-        self._told: set[Limited] = set()
+        self._announced: set[Limited] = set()
 
     def opened(self, controller: str) -> None:
         """Applies the limits of this peer from now on."""
@@ -65,7 +65,7 @@ class Intake:
     def credit(self, size: int, now_ms: int) -> sync_pb2.Frame:
         """Returns a frame that returns credit, and says what the child must keep."""
         waits = self._budget.waits(now_ms) if self._budget is not None else []
-        self._told = {wait.data for wait in waits}
+        self._announced = {wait.data for wait in waits}
         return sync_pb2.Frame(
             credit=sync_pb2.Credit(
                 bytes=size,
@@ -85,7 +85,7 @@ class Intake:
         if self._budget is None:
             return []
         waiting = {wait.data for wait in self._budget.waits(now_ms)}
-        return [self.credit(0, now_ms)] if waiting != self._told else []
+        return [self.credit(0, now_ms)] if waiting != self._announced else []
 
 
 def waits_in(credit: sync_pb2.Credit, now_ms: int) -> tuple[Wait, ...]:

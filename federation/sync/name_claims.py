@@ -41,7 +41,7 @@ def receive_on_link(
         return Receipt.DECLINED
     claims = _claims_in(state, stream, run, findings)
     clash = _clash_of(proposal, scope, stream, claims)
-    if clash is not None and state.authority.path_of(scope.link) and not proposal.barred:
+    if clash is not None and state.authority.path_of(scope.link) and not proposal.signing_blocked:
         clash.time.FromMilliseconds(proposal.wall_ms)
         key = clash_key(scope.link, f"domains/{stream.domain}")
         proposal.write(*key, clash, principal=f"controller:{state.controller}")

@@ -23,7 +23,7 @@ class Step(enum.Enum):
     ADMITTED = "admitted"
     COMPARED = "compared"
     POSITIONED = "positioned"
-    LEVEL = "level"
+    IN_SYNC = "level"
     REFUSED = "refused"
     BROKEN = "broken"
     SILENT = "silent"
@@ -89,7 +89,7 @@ TRANSITIONS: Final[Mapping[tuple[Phase, Step], Edge]] = {
     (Phase.POSITIONING, Step.POSITIONED): Edge(
         Phase.SYNCING, "all of the peer's positions came: it is known what it lacks"
     ),
-    (Phase.SYNCING, Step.LEVEL): Edge(
+    (Phase.SYNCING, Step.IN_SYNC): Edge(
         Phase.CLOSED, "both sides are level, and the mode keeps no session open"
     ),
     **{

@@ -72,11 +72,11 @@ class Session:
         self.peer = ""
         self.peer_domain = ""
         self.peer_replica = ""
-        self.peer_level = False
+        self.peer_in_sync = False
         #: What the parent does not accept from this controller now, and why.
         self.waits: tuple[Wait, ...] = ()
         self._clock = PeerClock(SILENT_HEARTBEATS * settings.peer_heartbeat_ms)
-        self.last_level_ms: int | None = None
+        self.last_in_sync_ms: int | None = None
         self._state = state
         self._settings = settings
         #: Which streams travel on this link.
@@ -110,7 +110,7 @@ class Session:
         self._last_sent_ms = 0
         self._last_received_ms = 0
         self._pong_ms = 0
-        self._told_level = False
+        self._announced_in_sync = False
         self._greeted = False
 
     @property
@@ -248,12 +248,12 @@ class Session:
             effects.append(Send(self._heartbeat(clock, now_ms)))
         return self._out(effects, now_ms)
 
-    def level_told(self, now_ms: int, clock: int) -> list[Effect]:
+    def announce_in_sync(self, now_ms: int, clock: int) -> list[Effect]:
         """Tells the peer at once that this side has nothing more to send."""
-        if self.phase is not Phase.SYNCING or self._told_level or not self.is_level:
+        if self.phase is not Phase.SYNCING or self._announced_in_sync or not self.is_in_sync:
             return []
         heartbeat = Send(self._heartbeat(clock, now_ms))
-        return self._out([heartbeat, *self._end_if_level(now_ms)], now_ms)
+        return self._out([heartbeat, *self._end_if_in_sync(now_ms)], now_ms)
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> list[Effect]:
         """Ends the session. The peer may reconnect after `retry_after_ms`."""
@@ -264,7 +264,7 @@ class Session:
     # Status.
 
     @property
-    def is_level(self) -> bool:
+    def is_in_sync(self) -> bool:
         """Tells whether the peer has acknowledged everything that this side holds for it."""
         return (
             self.phase is Phase.SYNCING
@@ -312,10 +312,10 @@ class Session:
         if kind == "heartbeat":
             self._pong_ms = frame.heartbeat.ping_ms
             self._clock.note(frame.heartbeat.clock, now_ms)
-            self.peer_level = frame.heartbeat.level
-            if self.peer_level:
+            self.peer_in_sync = frame.heartbeat.level
+            if self.peer_in_sync:
                 self._replay_ended()
-            return self._end_if_level(now_ms)
+            return self._end_if_in_sync(now_ms)
         return [Passed(frame)]
 
     def _hello(self, clock: int) -> Send:
@@ -372,7 +372,7 @@ class Session:
         return [Live(), held, *telemetry, *self._pump(now_ms)]
 
     def _on_runs(self, runs: sync_pb2.Runs, now_ms: int) -> list[Effect]:
-        self.peer_level = False
+        self.peer_in_sync = False
         taken = self._inbox.take(runs)
         if not taken:
             raise PeerError("a frame of runs holds none")
@@ -428,7 +428,7 @@ class Session:
                 break
             frame, size = taken
             credit.sent(size)
-            self._told_level = False
+            self._announced_in_sync = False
             effects.append(Send(frame))
         if self._reading is None and credit.may_send:
             self._reading = self._outbox.next_reading()
@@ -437,23 +437,23 @@ class Session:
         return effects
 
     def _replay_ended(self) -> None:
-        if self._settings.admission is not None:
-            self._settings.admission.replayed(self.peer)
+        if self._settings.replay_limit is not None:
+            self._settings.replay_limit.replayed(self.peer)
 
-    def _end_if_level(self, now_ms: int) -> list[Effect]:
-        if not (self.is_level and self.peer_level):
+    def _end_if_in_sync(self, now_ms: int) -> list[Effect]:
+        if not (self.is_in_sync and self.peer_in_sync):
             return []
-        self.last_level_ms = now_ms
+        self.last_in_sync_ms = now_ms
         if self._settings.keep_open:
             return []
         close = Close(sync_pb2.GOODBYE_REASON_LEVEL, "both sides are level")
-        return self._end(Step.LEVEL, close)
+        return self._end(Step.IN_SYNC, close)
 
     def _heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:
-        self._told_level = self.is_level
+        self._announced_in_sync = self.is_in_sync
         return sync_pb2.Frame(
             heartbeat=sync_pb2.Heartbeat(
-                clock=clock, ping_ms=now_ms, pong_ms=self._pong_ms, level=self._told_level
+                clock=clock, ping_ms=now_ms, pong_ms=self._pong_ms, level=self._announced_in_sync
             )
         )
 

@@ -20,7 +20,7 @@ class PeerRole(enum.Enum):
     CHILD = "child"
 
 
-class Admission(Protocol):
+class ReplayLimit(Protocol):
     """Limits how many peers replay their backlog at the same time."""
 
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
@@ -52,7 +52,7 @@ class Settings:
     #: Number of events that the other side probably lacks. The dialled side uses it to limit replays.
     backlog_events: int = 0
     #: None on the side that dials.
-    admission: Admission | None = None
+    replay_limit: ReplayLimit | None = None
     #: Returns what a child may still send, by the id of its controller. None on the side that dials.
     budget_of: Callable[[str], ChildBudget] | None = None
     #: True if the driver stores blobs. Telemetry is then acknowledged only once its blobs are here.

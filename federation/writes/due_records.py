@@ -9,7 +9,7 @@ from federation.events.identifiers import Key, StreamId
 from federation.state.conflicts import DueConflict
 from federation.state.dropped_events import ASPECT
 from federation.state.state import State
-from federation.state.timestamp_caps import admission_key, caps_ahead, stands_above
+from federation.state.timestamp_caps import cap_key, caps_ahead, stands_above
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
@@ -67,7 +67,7 @@ def drops_due(state: State, own_domain: str) -> Iterator[tuple[Key, facts_pb2.Dr
             yield key, record
 
 
-def admissions_due(
+def timestamp_caps_due(
     state: State, own_domain: str, latest_ms: int | None = None
 ) -> list[tuple[Key, facts_pb2.Admission]]:
     """Returns the caps that the controller of `own_domain` must still write.
@@ -87,11 +87,11 @@ def admissions_due(
 
     due = [
         (stream, record)
-        for stream, waiting in state.admissions.unadmitted.items()
+        for stream, waiting in state.timestamp_caps.uncapped.items()
         for record in waiting
         if is_due(stream, record)
     ]
     if latest_ms is not None and state.clock > stamp_of(latest_ms + MAX_AHEAD_MS):
         # Nothing was written since the clock was set back.
         due += caps_ahead(state.own_streams(), latest_ms)
-    return [(admission_key(stream.domain, record), record) for stream, record in due]
+    return [(cap_key(stream.domain, record), record) for stream, record in due]

@@ -228,7 +228,7 @@ def _carry(
         last_write_wins=not demoted and write.last_write_wins,
         report=report if event.report_source else None,
         # A timestamp cap applies only to streams of the old domain. So use the capped timestamp here.
-        stamp=proposal.state.admissions.effective_stamp(
+        stamp=proposal.state.timestamp_caps.effective_stamp(
             old_key.domain, ASPECTS[old_key.aspect].lane, write
         ),
         moved_from=event_pb2.MovedFrom(

@@ -33,11 +33,11 @@ from federation.rules.acceptance import GRANTING_ASPECTS
 from federation.rules.streams import ReceivedRun, own_stream
 from federation.state.deletions import seen_values
 from federation.state.state import State
-from federation.state.timestamp_caps import admission_key, admission_of, stands_above
+from federation.state.timestamp_caps import cap_key, cap_of, stands_above
 from federation.writes.domains import KnownStrategies
-from federation.writes.receipt import Head, Receipt, judge
+from federation.writes.receipt import Head, Receipt, check_received_run
 from federation.writes.run_verification import RunVerification
-from federation.writes.signing_blocked import key_not_in_force, why_barred
+from federation.writes.signing_blocked import blocked_reason, key_not_in_force
 from souverix.internal.v1 import event_pb2, facts_pb2
 
 #: Largest event, in bytes. An event, its run and its commit must fit into one etcd request.
@@ -129,7 +129,9 @@ class Proposal:
         #: Repairs the log after it was set back (see `federation.writes.repair`).
         self.repair = event_pb2.LogRepair()
         #: Why this controller may write nothing now; empty if it may write.
-        self.barred = why_barred(state, identity.origin, identity.domain, signer.key_id)
+        self.signing_blocked = blocked_reason(
+            state, identity.origin, identity.domain, signer.key_id
+        )
         #: Terms that begin with authority records of this commit. Later writes of the commit have seen them.
         self._terms: dict[str, Term] = {}
         self._strategies = KnownStrategies(state)
@@ -210,8 +212,8 @@ class Proposal:
         Raises `KeyNotInForce` if this controller may sign nothing now, `WrongState` if the signing key changes with
         this commit, and `InvalidWrite` if the event is larger than `MAX_EVENT_BYTES`.
         """
-        if self.barred:
-            raise key_not_in_force(self.barred)
+        if self.signing_blocked:
+            raise key_not_in_force(self.signing_blocked)
         if self._changes_key:
             raise WrongState(
                 "the signing key changes with this commit, and nothing may follow in it; retry"
@@ -354,8 +356,8 @@ class Proposal:
         old stream. With `follows_its_own`, it includes the events that were appended again before it instead. For this,
         all events must be appended again before anything else is written. Raises `KeyNotInForce`.
         """
-        if self.barred:
-            raise key_not_in_force(self.barred)
+        if self.signing_blocked:
+            raise key_not_in_force(self.signing_blocked)
         key = as_key((stream.domain, lost.subject, lost.aspect))
         own = own_stream(stream.domain, self._origin, lost.aspect)
         held = self.siblings(key) if lost.aspect != "audit" else ()
@@ -422,7 +424,7 @@ class Proposal:
         """
         stream = stream_from_message(run.stream)
         before, head = self._heads.get(stream), self.head_of(stream)
-        receipt, run, reason, writes, verified = judge(
+        receipt, run, reason, writes, verified = check_received_run(
             peer, self._origin, stream, run, head, self.state, findings
         )
         if receipt is Receipt.QUARANTINED:
@@ -450,16 +452,16 @@ class Proposal:
         if not self._clock.is_from_future(highest, self._clock_ms):
             self._clock.observe(highest, self._clock_ms)
             return
-        if not self._stands_above(stream) or self.barred or self._changes_key:
+        if not self._stands_above(stream) or self.signing_blocked or self._changes_key:
             return
         ahead = [
             w.sequence
             for w in writes
             if w is not None and self._clock.is_from_future(w.stamp, self._clock_ms)
         ]
-        record = admission_of(stream, ahead, run.seal.chain_hash, self._clock.tick(self._clock_ms))
+        record = cap_of(stream, ahead, run.seal.chain_hash, self._clock.tick(self._clock_ms))
         principal = f"controller:{self.identity.controller}"
-        self.write(*admission_key(stream.domain, record), record, principal=principal)
+        self.write(*cap_key(stream.domain, record), record, principal=principal)
 
     @property
     def _changes_key(self) -> bool:

@@ -66,7 +66,7 @@ class Head(NamedTuple):
     chain_hash: bytes
 
 
-class Judgement(NamedTuple):
+class RunDecision(NamedTuple):
     """The decision on one run."""
 
     receipt: Receipt
@@ -79,7 +79,7 @@ class Judgement(NamedTuple):
     verified: bool = False
 
 
-def judge(
+def check_received_run(
     peer: str,
     writer: Origin,
     stream: StreamId,
@@ -87,7 +87,7 @@ def judge(
     head: Head,
     state: State,
     findings: RunVerification | None,
-) -> Judgement:
+) -> RunDecision:
     """Checks event numbers, hash chain and seal of a run that the controller `peer` sent.
 
     `head` is the stream's position here. Streams that `writer` itself wrote are taken back only for earlier
@@ -96,40 +96,40 @@ def judge(
     """
     check_shape(stream, run)
     if run.seal.sequence <= head.received:
-        return _judge_repeated(peer, stream, run, head, state)
+        return _check_repeated(peer, stream, run, head, state)
     if run.first_sequence > head.received + 1:
-        return Judgement(Receipt.GAP, run)
+        return RunDecision(Receipt.GAP, run)
     own = stream.origin.controller == writer.controller
     keys = state.keys
     if own and stream.origin.incarnation >= writer.incarnation:
-        return _judge_other_version(peer, stream, run, state, OWN_STREAM_AHEAD)
+        return _check_other_version(peer, stream, run, state, OWN_STREAM_AHEAD)
     run = beyond(run, head.received)
     if findings is None or findings.run is not run or findings.follows != head.chain_hash:
         findings = examine(stream, run, head.chain_hash, keys, state.decoder)
     if not findings.is_whole and not _may_remove(peer, stream, state):
         # Until the domain's place in the tree is known, nobody can say who is in charge of it.
         is_known = state.authority.path_of(stream.domain) is not None
-        return Judgement(Receipt.QUARANTINED if is_known else Receipt.GAP, run, EVENTS_REMOVED)
+        return RunDecision(Receipt.QUARANTINED if is_known else Receipt.GAP, run, EVENTS_REMOVED)
     if not findings.chain_is_good:
-        return _judge_other_version(peer, stream, run, state, CHAIN_MISMATCH)
+        return _check_other_version(peer, stream, run, state, CHAIN_MISMATCH)
     verified = keys.knows(stream.origin.controller, run.seal.key_id)
     if verified and not findings.seal_is_good and not keys.seal_is_good(stream, run.seal):
-        return Judgement(Receipt.QUARANTINED, run, "SEAL_INVALID")
+        return RunDecision(Receipt.QUARANTINED, run, "SEAL_INVALID")
     if not verified and own:
         # The own events come back after the log was set back. The grant of their key is still on its way.
-        return Judgement(Receipt.KEY_AWAITED, run)
+        return RunDecision(Receipt.KEY_AWAITED, run)
     if not verified and _is_beyond(peer, stream.origin.controller, writer, state):
-        return Judgement(Receipt.QUARANTINED, run, "KEY_UNKNOWN")
+        return RunDecision(Receipt.QUARANTINED, run, "KEY_UNKNOWN")
     if findings.writes is None:
-        return Judgement(Receipt.QUARANTINED, run, "UNDECODABLE")
+        return RunDecision(Receipt.QUARANTINED, run, "UNDECODABLE")
     ended = _why_ended(stream, run, state)
     if ended:
-        return Judgement(Receipt.QUARANTINED, run, ended)
+        return RunDecision(Receipt.QUARANTINED, run, ended)
     if stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_HELD_BYTES:
-        return Judgement(Receipt.NO_ROOM, run)
+        return RunDecision(Receipt.NO_ROOM, run)
     if stream not in state.streams and not _has_room(stream, state, verified=verified):
-        return Judgement(Receipt.NO_ROOM, run)
-    return Judgement(Receipt.TAKEN, run, "", findings.writes, verified)
+        return RunDecision(Receipt.NO_ROOM, run)
+    return RunDecision(Receipt.TAKEN, run, "", findings.writes, verified)
 
 
 def _has_room(stream: StreamId, state: State, *, verified: bool) -> bool:
@@ -140,26 +140,26 @@ def _has_room(stream: StreamId, state: State, *, verified: bool) -> bool:
     return verified and all(each.origin.controller != writer for each in state.blocked)
 
 
-def _judge_repeated(
+def _check_repeated(
     peer: str, stream: StreamId, run: event_pb2.Run, head: Head, state: State
-) -> Judgement:
+) -> RunDecision:
     """Judges a run whose event numbers are already held. It can still be another version, newer than the one held."""
     is_last = run.seal.sequence == head.received
     if is_last and run.seal.chain_hash == head.chain_hash:
-        return Judgement(Receipt.REPEATED, run)
-    if state.grounds.truncations.follow(stream, peer):
-        return Judgement(Receipt.GAP, run)
+        return RunDecision(Receipt.REPEATED, run)
+    if state.validity.truncations.follow(stream, peer):
+        return RunDecision(Receipt.GAP, run)
     if (
         is_last
-        and _judge_other_version(peer, stream, run, state, CHAIN_MISMATCH).receipt is Receipt.GAP
+        and _check_other_version(peer, stream, run, state, CHAIN_MISMATCH).receipt is Receipt.GAP
     ):
-        return Judgement(Receipt.GAP, run)
-    return Judgement(Receipt.REPEATED, run)
+        return RunDecision(Receipt.GAP, run)
+    return RunDecision(Receipt.REPEATED, run)
 
 
-def _judge_other_version(
+def _check_other_version(
     peer: str, stream: StreamId, run: event_pb2.Run, state: State, reason: str
-) -> Judgement:
+) -> RunDecision:
     """Judges a run that does not follow the events held here.
 
     If the stream's writer signed it, a log was set back. The next comparison of positions will show that. The key may
@@ -175,7 +175,7 @@ def _judge_other_version(
         )
         # A controller whose log was set back to the beginning does not know its own domain either.
         is_genuine = not own or is_above or writer in (state.controller, peer)
-    return Judgement(Receipt.GAP if is_genuine else Receipt.QUARANTINED, run, reason)
+    return RunDecision(Receipt.GAP if is_genuine else Receipt.QUARANTINED, run, reason)
 
 
 def _may_remove(peer: str, stream: StreamId, state: State) -> bool:
@@ -220,7 +220,7 @@ def _why_ended(stream: StreamId, run: event_pb2.Run, state: State) -> str:
     why = keys.standing(stream, stream.domain, first, last, key_id, table)
     if why not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
-    decided = state.grounds.bounds.decisions(stream)
+    decided = state.validity.bounds.decisions(stream)
     return "" if any(d.first <= first and last <= d.last for d in decided) else why
 
 

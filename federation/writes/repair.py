@@ -82,7 +82,7 @@ def _reappend_one(proposal: Proposal, commit: event_pb2.Commit) -> int | None:
     """Drafts the due events of one commit. Returns how many are done, or None if all are."""
     state = proposal.state
     by, done_before = state.reappending.by, state.reappending.events_done(commit.offset)
-    truncations, number = state.grounds.truncations, 0
+    truncations, number = state.validity.truncations, 0
     for run, dropped_by in truncations.runs(commit):
         stream = stream_from_message(run.stream)
         if dropped_by != by or stream.origin.controller != state.controller:

@@ -28,13 +28,13 @@ _ADVICE = {
 }
 
 
-def why_barred(state: State, origin: Origin, domain: str, key_id: str) -> str:
+def blocked_reason(state: State, origin: Origin, domain: str, key_id: str) -> str:
     """Returns why an origin may not sign with a key, or an empty string if it may.
 
     `domain` is the domain that the origin serves. As long as no grant to the controller is known, it may sign with any
     key that its own log has not ended.
     """
-    if state.grounds.bounds.sealed_incarnation(origin.controller) >= origin.incarnation:
+    if state.validity.bounds.sealed_incarnation(origin.controller) >= origin.incarnation:
         return STREAM_SEALED
     keys = state.keys
     if not keys.domains_of(origin.controller):

@@ -47,7 +47,7 @@ def exit_code_of(error: CtlError) -> ExitCode:
     return _EXIT_CODES.get(kind, own)
 
 
-def told(error: Exception) -> CtlError | None:
+def as_ctl_error(error: Exception) -> CtlError | None:
     """Converts an error about files, keys and certificates into one of this program, with advice and an exit code.
 
     Returns None for an error that no operator can cause.

@@ -50,9 +50,9 @@ def run(arguments: Sequence[str]) -> int:
         return ExitCode.FAILED
     except Exception as error:
         # The known errors are not named here, because their modules load slowly. All others are raised again.
-        from souverix.cli.errors import exit_code_of, told
+        from souverix.cli.errors import as_ctl_error, exit_code_of
 
-        known = told(error)
+        known = as_ctl_error(error)
         if known is None:
             raise
         _output(color).error(known)

@@ -313,11 +313,11 @@ class AsyncClient:
 
     def _note_age(self, address: str, metadata: Any) -> None:
         """Tells the user, once for each address, if an answer may be old."""
-        told = dict(metadata or ())
-        as_of = told.get("souverix-as-of")
+        fields = dict(metadata or ())
+        as_of = fields.get("souverix-as-of")
         if as_of is not None and address not in self._old:
             self._old.add(address)
-            cause = _CAUSES.get(told.get("souverix-as-of-cause", ""), "a link is down")
+            cause = _CAUSES.get(fields.get("souverix-as-of-cause", ""), "a link is down")
             self._note(
                 f"some of this may be old: {address} knows the state only up to {as_of}, because {cause}; `current`"
                 " refuses such answers"

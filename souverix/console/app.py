@@ -118,7 +118,7 @@ class Renderer:
             "percent": words.percent,
             "word": words.word,
             "word_of": words.word_of,
-            "action_words": commands.words_of,
+            "format_action": commands.format_action,
             "answer": commands.answer_of,
             "span": words.span,
         }

@@ -160,11 +160,11 @@ class Provider:
         """Returns the provider's addresses. They are asked for once."""
         if self._endpoints is None:
             url = f"{self._issuer.rstrip('/')}/.well-known/openid-configuration"
-            told = _read_json(await self._ask("GET", url))
-            if told.get("issuer") != self._issuer:
-                raise SignInFailed(f"the provider calls itself {told.get('issuer')!r:.200}")
+            document = _read_json(await self._ask("GET", url))
+            if document.get("issuer") != self._issuer:
+                raise SignInFailed(f"the provider calls itself {document.get('issuer')!r:.200}")
             names = ("authorization_endpoint", "token_endpoint", "jwks_uri")
-            self._endpoints = _Endpoints(*(str(told.get(name, "")) for name in names))
+            self._endpoints = _Endpoints(*(str(document.get(name, "")) for name in names))
         return self._endpoints
 
     async def _ask(self, method: str, url: str, **request: Any) -> bytes:

@@ -33,7 +33,7 @@ class Misbehaviour(Enum):
 class Scenario:
     """Which shares of a fleet have which faults. Times are in seconds, drawn uniformly from the ranges."""
 
-    told: str
+    text: str
     cut_share: float = 0.0
     cut_every_s: tuple[float, float] = (30.0, 120.0)
     cut_for_s: tuple[float, float] = (5.0, 40.0)
@@ -91,7 +91,7 @@ class FaultProfile:
 def faults_of(scenario: Scenario, seed: int, node: str) -> FaultProfile:
     """The faults of a node; equal arguments give equal faults."""
     # A seeded generator makes fleets repeatable. Nothing here is secret.
-    chance = random.Random(f"{seed}/{scenario.told}/{node}")  # noqa: S311
+    chance = random.Random(f"{seed}/{scenario.text}/{node}")  # noqa: S311
     is_cut, is_slow, is_unruly = (chance.random() for _ in range(3))
     every_s = chance.uniform(*scenario.cut_every_s)
     for_s = min(chance.uniform(*scenario.cut_for_s), every_s / 2)

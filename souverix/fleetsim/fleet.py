@@ -56,7 +56,7 @@ class FleetSettings:
     relays: int
     state_dir: Path | None
     registers: bool
-    tell: Callable[[str], None]
+    echo: Callable[[str], None]
     #: Directory with a relay's certificate, which all streams use. With `relays`: it has one such directory per relay
     #: id.
     tls: Path | None = None
@@ -177,16 +177,16 @@ class Fleet:
     async def _live(self, stop: asyncio.Event) -> None:
         spread_s = max(START_SPREAD_S, len(self._nodes) / STARTS_PER_S)
         chance = SystemRandom().random
-        telling = asyncio.create_task(self._tell_progress(stop))
+        printer = asyncio.create_task(self._print_progress(stop))
         following = asyncio.create_task(self._follow(stop))
         try:
             async with asyncio.TaskGroup() as tasks:
                 for node in self._nodes.values():
                     tasks.create_task(_start_later(node.agent, stop, spread_s * chance()))
         finally:
-            for task in (telling, following):
+            for task in (printer, following):
                 task.cancel()
-            await asyncio.gather(telling, following, return_exceptions=True)
+            await asyncio.gather(printer, following, return_exceptions=True)
 
     def _age_s(self) -> float:
         return self._now_s() - self._began_s
@@ -253,18 +253,18 @@ class Fleet:
 
     # Progress.
 
-    async def _tell_progress(self, stop: asyncio.Event) -> None:
+    async def _print_progress(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
             before, since_s = self._tally.heartbeats, self._now_s()
             await first_set(stop, timeout_s=PROGRESS_S)
             lasted_s = max(self._now_s() - since_s, 1e-3)
-            self._settings.tell(self._progress((self._tally.heartbeats - before) / lasted_s))
+            self._settings.echo(self._progress((self._tally.heartbeats - before) / lasted_s))
 
     def _progress(self, heartbeats_per_s: float) -> str:
         tally = self._tally
         age_s = self._age_s()
         cut_off = sum(node.faults.cut_until_s(age_s) is not None for node in self._nodes.values())
-        words = [
+        parts = [
             datetime.now(UTC).strftime("%H:%M:%S"),
             f"linked {tally.linked}/{len(self._nodes)}",
             f"{heartbeats_per_s:,.0f} heartbeats/s",
@@ -277,8 +277,8 @@ class Fleet:
             "misdeeds": tally.misdeeds,
             "sent away": tally.sent_away,
         }
-        words += [f"{told} {count}" for told, count in more.items() if count]
-        return "  ".join(words)
+        parts += [f"{label} {count}" for label, count in more.items() if count]
+        return "  ".join(parts)
 
 
 def relay_names(nodes: Sequence[str], relays: int) -> list[str]:

@@ -128,7 +128,7 @@ def main(
             relays=relays or 0,
             state_dir=Path(settings.state_dir) if settings.state_dir else None,
             registers=registers,
-            tell=click.echo,
+            echo=click.echo,
             tls=settings.tls.certificate.parent if settings.tls else None,
             authority=authority,
         )

@@ -180,7 +180,7 @@ class Agent:
             tasks.create_task(self._connection.run(stop))
             tasks.create_task(self._commands.run(stop))
             tasks.create_task(self._applier.run(stop))
-            tasks.create_task(self._components.run(stop, self._report_change, self._tell_update))
+            tasks.create_task(self._components.run(stop, self._report_change, self._report_update))
             tasks.create_task(self._attestations.run(stop))
             tasks.create_task(self._reporter.run(stop, self._settings.report_interval_s))
             if self._settings.event_socket:
@@ -202,7 +202,7 @@ class Agent:
     def _report_change(self) -> None:
         self._unless_refused(self.report)
 
-    def _tell_update(self, component: str, update: Update) -> None:
+    def _report_update(self, component: str, update: Update) -> None:
         is_good = update.state is State.SUCCEEDED
         values = {
             "component": component,
@@ -229,8 +229,8 @@ class Agent:
                     self._unless_refused(self._identity.count_refused_frame)
                 if effect.stood:
                     self._reporter.events.absence_began(effect.detail)
-                tell = self._log.warning if effect.stood or is_refused else self._log.info
-                tell(
+                log = self._log.warning if effect.stood or is_refused else self._log.info
+                log(
                     "link_left" if effect.stood else "dial_failed",
                     controller=effect.address,
                     cause=effect.trigger.value,
@@ -333,9 +333,9 @@ class Agent:
 
     def _proof(self, send: link.SendProof) -> nodelink_pb2.AgentProof:
         identity = self._identity
-        words = (send.controller, self._settings.node, identity.source, self._run)
-        voucher = voucher_message(*words, identity.public_key, send.nonce)
-        message = proof_message(*words, send.nonce)
+        fields = (send.controller, self._settings.node, identity.source, self._run)
+        voucher = voucher_message(*fields, identity.public_key, send.nonce)
+        message = proof_message(*fields, send.nonce)
         proof = nodelink_pb2.AgentProof(encryption_key=self._encryption_key())
         if self._credentials is not None:
             proof.voucher.CopyFrom(vouch_by(self._credentials(), voucher))

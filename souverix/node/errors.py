@@ -66,7 +66,7 @@ class EventRefused(AgentError):
     """An event of a program is invalid, or there are too many. It was not stored; others are not affected."""
 
 
-class EventNotTold(AgentError):
+class EventNotAccepted(AgentError):
     """The agent did not accept an event, or did not answer."""
 
 
@@ -93,7 +93,7 @@ def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -
         AddressUnavailable,
         StateUnavailable,
         JoiningUnavailable,
-        EventNotTold,
+        EventNotAccepted,
     ) as failures:
         # Several tasks may fail together, each in a group of its own.
         cause = failures

@@ -25,9 +25,9 @@ class EventLines(logging.Formatter):
         time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         fields = dict(getattr(record, "fields", {}))
         fields |= log_fields()
-        words = [time.replace("+00:00", "Z"), record.levelname.lower(), record.getMessage()]
-        words += [f"{key}={_value(value)}" for key, value in fields.items()]
-        return " ".join(words)
+        parts = [time.replace("+00:00", "Z"), record.levelname.lower(), record.getMessage()]
+        parts += [f"{key}={_value(value)}" for key, value in fields.items()]
+        return " ".join(parts)
 
 
 class EventLog(logging.LoggerAdapter[logging.Logger]):

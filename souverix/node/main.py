@@ -34,7 +34,7 @@ from souverix.node.settings import (
 )
 from souverix.node.status import lines, problem_in, read_status
 from souverix.node.version import AGENT_VERSION
-from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, tell_event
+from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, send_event
 from souverix.trust.files import IDENTITY_FILE, TrustFiles
 
 
@@ -295,7 +295,7 @@ def observe(socket: str, event_type: str, **fields: Any) -> None:
     \b
       souverix-node observe backup_failed "no space left on /srv" --program backup --severity error --value size_gb=3
     """
-    tell_event(socket, type=event_type, **fields)
+    send_event(socket, type=event_type, **fields)
 
 
 @main.command()
@@ -356,8 +356,8 @@ def enroll(
             f"{directory / IDENTITY_FILE} is there: this machine has a certificate. Add --replace to enroll anew, "
             "or renew an expired one by souverix-node recover"
         )
-    secret, told = _token(token, token_file)
-    pinned = pinned_roots(directory, root_fingerprint or ("" if roots else told), roots)
+    secret, token_pins = _token(token, token_file)
+    pinned = pinned_roots(directory, root_fingerprint or ("" if roots else token_pins), roots)
     asyncio.run(enroll_into(directory, settings.enrollment, secret, settings.node, pinned, wait_s))
 
 

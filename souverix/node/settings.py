@@ -199,6 +199,6 @@ def load_settings(
     return settings
 
 
-def split_addresses(_context: object, _option: object, words: Sequence[str]) -> tuple[str, ...]:
+def split_addresses(_context: object, _option: object, values: Sequence[str]) -> tuple[str, ...]:
     """Splits the addresses in an option of the command line, which are repeated or joined by commas."""
-    return tuple(part.strip() for word in words for part in word.split(",") if part.strip())
+    return tuple(part.strip() for word in values for part in word.split(",") if part.strip())

@@ -58,7 +58,7 @@ def _is_locked(file: Path) -> bool:
     """Whether a process holds the lock. Trying to get it could keep an agent from starting."""
     inode = str(file.stat().st_ino)
     locks = (line.split() for line in Path("/proc/locks").read_text().splitlines())
-    return any("FLOCK" in words and words[-3].split(":")[-1] == inode for words in locks)
+    return any("FLOCK" in fields and fields[-3].split(":")[-1] == inode for fields in locks)
 
 
 def lines(status: Status) -> list[str]:

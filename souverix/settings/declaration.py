@@ -116,8 +116,8 @@ def _checked(hint: Any, value: Any, place: str, default: object = MISSING) -> An
     elif AS_WRITTEN in rules and isinstance(value, int):
         value = json.dumps(value)
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-        words = one_of(*kind).wanted if issubclass(kind, StrEnum) else "a table"
-        broken = [TYPE_NAMES.get(kind, words)]
+        expected = one_of(*kind).wanted if issubclass(kind, StrEnum) else "a table"
+        broken = [TYPE_NAMES.get(kind, expected)]
     else:
         broken = [rule.wanted for rule in rules if not rule.accepts(value)]
     if broken:

@@ -19,7 +19,7 @@ from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.files import Credentials
 from souverix.trust.keys import is_tls_key
-from souverix.trust.tokens import TokenKeys, TokenRules, judge_token
+from souverix.trust.tokens import TokenKeys, TokenRules, verify_token
 
 #: Longest life of a token. It cannot be revoked alone, only together with the certificate.
 MAX_LIFE: Final = timedelta(hours=1)
@@ -56,7 +56,7 @@ def certificate_in(token: str) -> bytes | None:
         return None
 
 
-def judge_signed(token: str, certificate: bytes, domain: str, now: datetime) -> datetime:
+def verify_signed(token: str, certificate: bytes, domain: str, now: datetime) -> datetime:
     """Checks that the owner of a certificate signed a token for a domain, and returns until when it is accepted.
 
     Raises `TokenRefused`, `CertificateRefused`. Whether the certificate is trusted is for the caller to check.
@@ -74,4 +74,4 @@ def judge_signed(token: str, certificate: bytes, domain: str, now: datetime) -> 
         clock_skew=CLOCK_SKEW,
         max_life=MAX_LIFE,
     )
-    return judge_token(token, TokenKeys({(_OWNER, _ALGORITHM): key}), rules, now).not_after
+    return verify_token(token, TokenKeys({(_OWNER, _ALGORITHM): key}), rules, now).not_after

@@ -53,7 +53,7 @@ MAX_GROUPS: Final = 256
 
 #: Most characters that an error message quotes from a token or key, and from an error of the library.
 MAX_QUOTED: Final = 80
-MAX_TOLD: Final = 256
+MAX_ERROR_CHARS: Final = 256
 
 #: Latest time that can be formatted. Later times in claims are invalid.
 _LAST_S: Final = datetime(9999, 12, 31, tzinfo=UTC).timestamp()
@@ -201,7 +201,7 @@ def parse_keys(data: bytes) -> TokenKeys:
     return TokenKeys(keys, tuple(passed_over))
 
 
-def judge_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) -> Person:
+def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) -> Person:
     """Verifies a token and returns the person that it names. Raises `TokenRefused`."""
     if len(token) > MAX_TOKEN_BYTES:
         raise TokenRefused(
@@ -283,7 +283,9 @@ def _refused(error: jwt.PyJWTError, rules: TokenRules) -> TokenRefused:
             )
         case jwt.InvalidAlgorithmError():
             return TokenRefused(TokenReason.ALGORITHM, "the token's algorithm is not its key's")
-    return TokenRefused(TokenReason.MALFORMED, f"no token that can be judged: {error}"[:MAX_TOLD])
+    return TokenRefused(
+        TokenReason.MALFORMED, f"no token that can be judged: {error}"[:MAX_ERROR_CHARS]
+    )
 
 
 def _named(claims: Mapping[str, Any], rules: TokenRules) -> str:
@@ -304,9 +306,9 @@ def _named(claims: Mapping[str, Any], rules: TokenRules) -> str:
 
 def _groups(claims: Mapping[str, Any], rules: TokenRules) -> tuple[str, ...]:
     """The person's groups. Groups that no role binding can name are left out, because they grant nothing."""
-    told = claims.get(rules.groups_claim) if rules.groups_claim else None
+    claim = claims.get(rules.groups_claim) if rules.groups_claim else None
     # Providers may write a single group as a string, and no groups as null.
-    listed = told if isinstance(told, list) else [told]
+    listed = claim if isinstance(claim, list) else [claim]
     if len(listed) > MAX_GROUPS:
         raise TokenRefused(
             TokenReason.TOO_MANY_GROUPS,

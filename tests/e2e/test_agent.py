@@ -29,7 +29,7 @@ from controller.eventlog.encoding import Chain
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.internal.v1 import event_pb2
-from souverix.node.work.event_socket import tell_event
+from souverix.node.work.event_socket import send_event
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
 from tests import forked_programs
 from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
@@ -232,7 +232,7 @@ def test_events_told_while_cut_off_arrive_in_order_and_a_flood_is_bounded(fleet:
     fleet.link.cut()
     assert fleet.observe("first", "backup").returncode == 0
     for number in range(60):
-        tell_event(str(fleet.event_socket), program="noisy", type=f"flood-{number}")
+        send_event(str(fleet.event_socket), program="noisy", type=f"flood-{number}")
     refused = fleet.observe("too-much", "noisy")
     assert refused.returncode == 1
     assert "too many events of noisy" in refused.stderr

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from souverix.node.work.event_socket import tell_event
+from souverix.node.work.event_socket import send_event
 from souverix.trust.identity import Kind
 from souverix.v1 import (
     access_pb2,
@@ -179,7 +179,7 @@ def test_logs_and_state_directories_keep_their_outcome(
         assert before["zone"]["policies"][0]["spec"]["version"] == "by-the-zone"
         for domain in DOMAINS:
             upgrade.stop(domain)
-        tell_event(socket, type="before_the_upgrade", program="test")
+        send_event(socket, type="before_the_upgrade", program="test")
         agent.stop()
         status = ("souverix.node.main", "status", "--json", "--state-dir", str(state_dir))
         [agent_before] = json.loads(upgrade.earlier(*status))

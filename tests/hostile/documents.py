@@ -20,7 +20,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply.documents import BadDocument
 from controller.features.supply.sbom import read_sbom
-from controller.features.supply.verdict import Judgement, judge
+from controller.features.supply.verdict import Verification, verify_artifact
 from controller.fleet.supply.trust import Trust, read_signer
 from souverix.trust.authority import Authority, new_request, new_root, requested_key
 from souverix.trust.certificates import parse_der, parse_pem, to_der, to_pem, verify_chain
@@ -82,7 +82,7 @@ class _Evidence(InProcess):
         envelope.sign(signer or self._signer)
         return json.dumps(envelope.to_dict()).encode()
 
-    def _judged(self, envelopes: Sequence[bytes], sbom: bytes) -> Judgement:
+    def _judged(self, envelopes: Sequence[bytes], sbom: bytes) -> Verification:
         digest = sha256_digest(self._sbom)
         spec = artifact_pb2.ArtifactSpec(
             kind=supply_chain_pb2.ARTIFACT_KIND_CONTAINER_IMAGE,
@@ -92,9 +92,9 @@ class _Evidence(InProcess):
             envelopes=[artifact_pb2.SignedEnvelope(document=each) for each in envelopes],
             sbom=observation_pb2.BlobRef(digest=digest, size_bytes=len(self._sbom)),
         )
-        return judge(spec, self._trust, sbom, NOW_MS)
+        return verify_artifact(spec, self._trust, sbom, NOW_MS)
 
-    def _outcome(self, found: Judgement) -> str:
+    def _outcome(self, found: Verification) -> str:
         if found.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
             return "ACCEPTED"
         bad = [f.reason for f in found.findings if not f.holds and f.evidence != "policy"]

@@ -1,7 +1,7 @@
 """Hostile frames of agents and relays, with random faults. They are checked by the controller's functions, without a
 stream.
 
-`mutations(count, seed)` yields cases. `judge(case)` returns the result of one. Equal seeds give equal cases.
+`mutations(count, seed)` yields cases. `evaluate(case)` returns the result of one. Equal seeds give equal cases.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def mutations(count: int, seed: int) -> Iterator[Case]:
         yield Case(number, kind, name, frame, original)
 
 
-def judge(case: Case) -> str:
+def evaluate(case: Case) -> str:
     """Returns why the controller's checks refuse a frame, or "ACCEPTED". Never raises."""
     try:
         if case.kind == "deposit":

@@ -93,7 +93,7 @@ def _course(session: Session, requests: Sequence[nodelink_pb2.ConnectRequest]) -
     if not links.is_proof(hello, requests[1].proof):
         session.move(Step.NOT_WELCOME)
         return "PROOF_FAILED"
-    session.move(Step.PROVED_BEHIND if waiting(hello, 0) else Step.PROVED_LEVEL)
+    session.move(Step.PROVED_BEHIND if waiting(hello, 0) else Step.PROVED_IN_SYNC)
     session.move(Step.TURN_CAME)
     return _backlog(session, hello, requests[2:])
 
@@ -205,7 +205,7 @@ class _Deposits(InProcess):
             return False
 
     def take(self, data: bytes) -> str:
-        return links.judge(links.Case(0, "deposit", "", data, self.originals[0]))
+        return links.evaluate(links.Case(0, "deposit", "", data, self.originals[0]))
 
     def is_genuine(self, original: bytes) -> bool:
         return self.take(original) == "ACCEPTED"

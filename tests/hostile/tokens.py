@@ -15,7 +15,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, generate_private_key
 
 from souverix.trust.errors import TokenRefused
-from souverix.trust.tokens import TokenRules, judge_token, parse_keys
+from souverix.trust.tokens import TokenRules, parse_keys, verify_token
 from tests.hostile.here import InProcess, made
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
@@ -109,7 +109,7 @@ class _PeoplesTokens(InProcess):
 
     def take(self, data: bytes) -> str:
         try:
-            judge_token(data.decode("latin-1"), self._keys, _RULES, NOW)
+            verify_token(data.decode("latin-1"), self._keys, _RULES, NOW)
         except TokenRefused as error:
             return error.reason.value
         return "ACCEPTED"

@@ -71,8 +71,10 @@ def _digests_give_rights() -> AbstractContextManager[Any]:
 def _refusals_name_domains() -> AbstractContextManager[Any]:
     denial = Authorizer.denial
 
-    def naming(gate: Any, action: str, role: Role, bearing: Any, domains: Any, stated: Any) -> Any:
-        return denial(gate, action, role, bearing, domains, domains)
+    def naming(
+        gate: Any, action: str, role: Role, principal: Any, domains: Any, stated: Any
+    ) -> Any:
+        return denial(gate, action, role, principal, domains, domains)
 
     return patch.object(Authorizer, "denial", naming)
 

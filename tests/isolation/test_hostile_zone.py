@@ -28,7 +28,7 @@ from hypothesis import HealthCheck, Phase, currently_in_test_context, note, sett
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
-from controller.auth.bindings import Bearing
+from controller.auth.bindings import Principal
 from controller.auth.roles import Role
 from controller.rpc.calls import READING
 from souverix.v1 import rollout_pb2
@@ -289,7 +289,7 @@ class HostileZone(RuleBasedStateMachine):
         for at in CALLED:
             grants = self._fleet.tree[at].replica.gate.grants()
             for who in (*ROLES, "friend"):
-                held = grants.of(Bearing(f"user:{who}"))
+                held = grants.of(Principal(f"user:{who}"))
                 highest = self._highest.get(who, Role.DOMAIN_ADMIN)
                 assert all(each.role <= highest for each in held), f"{who}'s rights have grown"
                 # Zone A does not know the domains of zone B, so it may have its own with their names.
@@ -297,7 +297,7 @@ class HostileZone(RuleBasedStateMachine):
                     ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)
                 )
                 for domain in foreign:
-                    assert not grants.covers(Bearing(f"user:{who}"), Role.VIEWER, domain)
+                    assert not grants.covers(Principal(f"user:{who}"), Role.VIEWER, domain)
 
     def _check_rules_from_above(self) -> None:
         def ask(method: str, **fields: Any) -> Any:

@@ -219,7 +219,7 @@ class Backups:
                 self.seen.setdefault(event, set()).update(
                     _event(stream.domain, s) for s in replaced
                 )
-                if state.grounds.truncations:
+                if state.validity.truncations:
                     self.since_repair.add(event)
                 overlay[key] = (*(s for s in held if s not in replaced), write)
 

@@ -12,11 +12,11 @@ from federation.state.state import Applied
 from federation.sync.name_claims import give_up, giving_up_due
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.due_records import (
-    admissions_due,
     confirm,
     confirmations_due,
     conflicts_due,
     drops_due,
+    timestamp_caps_due,
 )
 from federation.writes.lost_changes import lost_changes_due, show_lost_changes
 from federation.writes.node_chains import clashes_due, record_clashes
@@ -42,7 +42,7 @@ def perform(replica: Replica, applied: Applied | None) -> None:
         me = replica.controller.name
         if releases_due(state, me) or claims_due(state, me):
             replica.submit(write_transfers, _ignore)
-    if admissions_due(state, replica.controller.domain):
+    if timestamp_caps_due(state, replica.controller.domain):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
     if state.reappending.overlooked:
         replica.submit(reappend_overlooked, _ignore)
@@ -63,7 +63,7 @@ def perform(replica: Replica, applied: Applied | None) -> None:
 
 def look_at_clocks(replica: Replica) -> None:
     """Limits timestamps from the future, as far as they can be detected now."""
-    if replica.is_master and admissions_due(
+    if replica.is_master and timestamp_caps_due(
         replica.state, replica.controller.domain, _latest_ms(replica)
     ):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
@@ -136,9 +136,9 @@ def write_transfers(proposal: Proposal) -> None:
 
 
 def write_caps(proposal: Proposal, latest_ms: int | None) -> None:
-    """Caps timestamps of clocks that were ahead; `latest_ms` as in `admissions_due`."""
+    """Caps timestamps of clocks that were ahead; `latest_ms` as in `timestamp_caps_due`."""
     me = proposal.identity
-    for key, record in admissions_due(proposal.state, me.domain, latest_ms):
+    for key, record in timestamp_caps_due(proposal.state, me.domain, latest_ms):
         proposal.write(*key, record, principal=f"controller:{me.controller}")
 
 

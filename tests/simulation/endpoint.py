@@ -86,7 +86,7 @@ class Endpoint:
                 peers=peers,
                 keep_open=keep_open,
                 batch_events=batch_events,
-                admission=Crowd(replica),
+                replay_limit=Crowd(replica),
                 budget_of=replica.controller.budget_of if role is PeerRole.CHILD else None,
             ),
         )
@@ -126,13 +126,13 @@ class Endpoint:
         if self.open:
             now_ms, clock = self._now(), self._clock()
             self._perform(self.session.tick(now_ms, clock))
-            self._perform(self.session.level_told(now_ms, clock))
+            self._perform(self.session.announce_in_sync(now_ms, clock))
 
     def advanced(self, *, tree_changed: bool) -> None:
         """The log has new events."""
         if self.open:
             self._perform(self.session.advanced(self._now(), tree_changed=tree_changed))
-            self._tell_level()
+            self._announce_in_sync()
 
     def durable_above(self, domain: str, positions: Mapping[StreamId, int]) -> None:
         """A level above the parent acknowledged events."""
@@ -216,7 +216,7 @@ class Endpoint:
     def _read_late(self, effect: LogReading) -> None:
         if self.open:
             self._perform(self._read_now(effect))
-            self._tell_level()
+            self._announce_in_sync()
 
     def _read_now(self, effect: LogReading) -> Iterable[Effect]:
         commits = self.replica.commits(effect.first_offset, self.replica.controller.read_commits)
@@ -316,7 +316,7 @@ class Endpoint:
             self._perform([Send(sync_pb2.Frame(truncate=demand))])
         else:
             self._perform(self.session.compared(self._now(), self._clock()))
-            self._tell_level()
+            self._announce_in_sync()
 
     def _read_commit(self, offset: int) -> event_pb2.Commit:
         return self.replica.commits(offset, 1)[0]
@@ -360,9 +360,9 @@ class Endpoint:
                 "I15", f"{self.replica.name} and {self.session.peer}: {effect.message}"
             )
 
-    def _tell_level(self) -> None:
+    def _announce_in_sync(self) -> None:
         if self.open and not self.replica.controller.keep_open:
-            self._perform(self.session.level_told(self._now(), self._clock()))
+            self._perform(self.session.announce_in_sync(self._now(), self._clock()))
 
     def _end(self) -> None:
         if self.open:

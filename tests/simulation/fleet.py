@@ -13,7 +13,7 @@ from federation.sync.backoff import Backoff
 from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Built, Proposal
-from federation.writes.signing_blocked import why_barred
+from federation.writes.signing_blocked import blocked_reason
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import authority_pb2, child_limit_pb2, domain_pb2
 from tests.simulation import duties
@@ -114,7 +114,7 @@ class Controller:
         """Returns the newest key that is valid according to the log."""
         for signer in reversed(self.signers):
             known = state.keys.knows(self.name, signer.key_id)
-            if known and not why_barred(state, self.origin(state), self.domain, signer.key_id):
+            if known and not blocked_reason(state, self.origin(state), self.domain, signer.key_id):
                 return signer
         return self.signers[0]
 

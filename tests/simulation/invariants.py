@@ -183,7 +183,9 @@ def _view(state: State) -> View:
     for key, siblings in state.table.items():
         winner = state.winner(key)
         assert winner is not None
-        effective = state.admissions.effective_stamp(key.domain, ASPECTS[key.aspect].lane, winner)
+        effective = state.timestamp_caps.effective_stamp(
+            key.domain, ASPECTS[key.aspect].lane, winner
+        )
         if len(siblings) == 1:
             view[key.domain][key] = (siblings[0].raw, winner.dot, effective)
         else:
@@ -406,7 +408,7 @@ def _check_clocks(fleet: Fleet, states: dict[str, State]) -> None:
                 continue
             stream = StreamId(key.domain, write.origin, lane)
             bound = fleet.history.bound_at_root(stream, write.sequence)
-            effective = root.admissions.effective_stamp(key.domain, lane, write)
+            effective = root.timestamp_caps.effective_stamp(key.domain, lane, write)
             if bound is not None and effective > bound:
                 _fail(
                     "I7",
@@ -459,10 +461,10 @@ def _check_replay(fleet: Fleet, states: dict[str, State]) -> None:
         for data in controller.log.data:
             commit = controller.parse(data)
             fresh.apply(commit.offset, commit)
-        if fresh.grounds.stand:
+        if fresh.validity.is_final:
             break
         fresh = ObservedState(
-            controller.name, VERIFIER, ROOT.public_key, fleet.history, fresh.grounds.to_foreknow()
+            controller.name, VERIFIER, ROOT.public_key, fleet.history, fresh.validity.to_preload()
         )
     live = states[controller.name]
     if _view(fresh) != _view(live) or fresh.authority.records != live.authority.records:

@@ -24,9 +24,9 @@ class ObservedState(State):
         verifier: Verifier,
         root_key: bytes,
         history: History,
-        foreknown: KnownInvalidations | None = None,
+        known_invalidations: KnownInvalidations | None = None,
     ) -> None:
-        super().__init__(controller, verifier, root_key, foreknown)
+        super().__init__(controller, verifier, root_key, known_invalidations)
         self._history = history
         self._effects: dict[StreamId, int] = {}
         self._removed: set[tuple[StreamId, int]] = set()

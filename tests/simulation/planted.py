@@ -173,14 +173,14 @@ def _never_set_back(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _ignore_admissions(original: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda admissions, domain, lane, write: write.stamp
+    return lambda timestamp_caps, domain, lane, write: write.stamp
 
 
 def _refuse_other_versions(original: Callable[..., Any]) -> Callable[..., Any]:
-    def judge(peer: str, stream: Any, run: Any, state: State, reason: str) -> Any:
+    def evaluate(peer: str, stream: Any, run: Any, state: State, reason: str) -> Any:
         return original(peer, stream, run, state, reason)._replace(receipt=Receipt.QUARANTINED)
 
-    return judge
+    return evaluate
 
 
 def _forget_given_places(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -253,8 +253,8 @@ PLANTED: dict[str, PlantedBug] = {
     "full-log-answers": PlantedBug("I3", Replica, "_no_room", _answer_without_room),
     "log-without-fsync": PlantedBug("I3", Replica, "crash", _crash_losing_last_commit),
     "current-values-removed": PlantedBug("I3", Superseded, "_look_at", _remove_current_values),
-    "grants-unchecked": PlantedBug("I4", progress_module, "judge_run", _always("")),
-    "terms-unchecked": PlantedBug("I4", progress_module, "judge_event", _always("")),
+    "grants-unchecked": PlantedBug("I4", progress_module, "check_run", _always("")),
+    "terms-unchecked": PlantedBug("I4", progress_module, "check_event", _always("")),
     "term-not-raised": PlantedBug(
         "I5", transfers_module, "next_record", _transfer_under_the_same_term
     ),
@@ -276,7 +276,7 @@ PLANTED: dict[str, PlantedBug] = {
     "sealed-goes-on": PlantedBug("I10", Bounds, "limit", _always(None)),
     "void-stands": PlantedBug("I10", Validity, "_voids", _always(False)),
     "versions-refused": PlantedBug(
-        "I15", receipt_module, "_judge_other_version", _refuse_other_versions
+        "I15", receipt_module, "_check_other_version", _refuse_other_versions
     ),
     "detours-open": PlantedBug(
         "I11", receipt_module, "_is_beyond", _always(False), "versions-refused"

@@ -89,13 +89,13 @@ class Replica:
         self._asked: list[tuple[Decide, Answer]] = []
         self._stalled: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
 
-    def _fresh_state(self, foreknown: KnownInvalidations | None = None) -> ObservedState:
+    def _fresh_state(self, known_invalidations: KnownInvalidations | None = None) -> ObservedState:
         return ObservedState(
             self.controller.name,
             VERIFIER,
             ROOT.public_key,
             self.controller.fleet.history,
-            foreknown,
+            known_invalidations,
         )
 
     # Life cycle of the process.
@@ -193,9 +193,9 @@ class Replica:
     def _settle(self) -> None:
         """Rebuilds the state from the log until it no longer changes."""
         for _ in range(MAX_FOLDS):
-            if self.state.grounds.stand:
+            if self.state.validity.is_final:
                 return
-            self.state = self._fresh_state(self.state.grounds.to_foreknow())
+            self.state = self._fresh_state(self.state.validity.to_preload())
             self._catch_up()
         raise InvariantViolated("I1", f"{self.name} does not come to a state that stands")
 
@@ -226,7 +226,7 @@ class Replica:
 
     def commits(self, first: int, count: int) -> list[event_pb2.Commit]:
         """Returns the commits in the log."""
-        standing = self.state.grounds.truncations.standing
+        standing = self.state.validity.truncations.standing
         return [standing(commit) for commit in self.controller.log.commits[first : first + count]]
 
     @property
@@ -375,7 +375,7 @@ class Replica:
         self.in_flight = None
         before = self.controller.origin(self.state)
         applied = self.state.apply(built.commit.offset, built.commit, built.prepared)
-        if self.state.grounds.outdated or self.controller.origin(self.state) != before:
+        if self.state.validity.needs_rebuild or self.controller.origin(self.state) != before:
             for answer, _ in gathered:
                 answer(None, NotMaster())
             self._begin_anew()

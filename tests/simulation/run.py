@@ -146,6 +146,6 @@ def come_to_rest(world: World, fleet: Fleet) -> None:
 
 def _is_quiet(fleet: Fleet) -> bool:
     return all(
-        controller.is_linked and all(e.session.is_level for e in controller.level_ends())
+        controller.is_linked and all(e.session.is_in_sync for e in controller.level_ends())
         for controller in fleet.controllers[1:]
     ) and not any(r.is_busy for c in fleet.controllers for r in c.replicas)

@@ -174,7 +174,7 @@ class Year:
         for commit in controller.log.commits:
             for run in commit.runs:
                 stream = stream_from_message(run.stream)
-                if stream in state.grounds.truncations:
+                if stream in state.validity.truncations:
                     continue
                 for write in decoder.decode_run(stream, run, run.events[:]):
                     if write is None or write.aspect not in REPORTED_ASPECTS:

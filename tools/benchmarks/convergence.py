@@ -79,14 +79,14 @@ async def _one_run(federation: LocalFederation, run: int) -> list[float]:
     ids = node_ids(NODES)
     requests = [declaration(ids[n % NODES], f"2.{run}.{n}") for n in range(EVENTS)]
     seen_s: dict[str, float] = {}
-    level = asyncio.Event()
+    in_sync = asyncio.Event()
     async with (
         grpc.aio.insecure_channel(federation.address(ZONE)) as zone,
         grpc.aio.insecure_channel(federation.address(ROOT)) as root,
     ):
-        watching = asyncio.create_task(_watch(root, seen_s, level))
+        watching = asyncio.create_task(_watch(root, seen_s, in_sync))
         try:
-            await asyncio.wait_for(level.wait(), ARRIVAL_TIMEOUT_S)
+            await asyncio.wait_for(in_sync.wait(), ARRIVAL_TIMEOUT_S)
             call: Call = zone.unary_unary(SET_DESIRED_STATE)
             loop = asyncio.get_running_loop()
             first_s = loop.time()
@@ -112,7 +112,7 @@ async def _one_run(federation: LocalFederation, run: int) -> list[float]:
     return [(seen_s[version] - at_s) * 1000 for version, at_s in began_s.items()]
 
 
-async def _watch(root: grpc.aio.Channel, seen_s: dict[str, float], level: asyncio.Event) -> None:
+async def _watch(root: grpc.aio.Channel, seen_s: dict[str, float], in_sync: asyncio.Event) -> None:
     """Records when each version is first visible, after all nodes are known."""
     request = node_pb2.WatchNodesRequest(domain=ZONE, include_subtree=True)
     found = 0
@@ -121,4 +121,4 @@ async def _watch(root: grpc.aio.Channel, seen_s: dict[str, float], level: asynci
             seen_s.setdefault(step.changed.desired_state.target_version, time.perf_counter())
             found += 1
         if found >= NODES:
-            level.set()
+            in_sync.set()

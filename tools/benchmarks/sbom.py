@@ -180,11 +180,11 @@ def _ask(
 ) -> tuple[int, int, list[str]]:
     """Returns the number of nodes in the query, the number of affected nodes, and the first page."""
     found = store.find(question.package, read_range(question.text, question.package))
-    judged = nodes.judge(found, {f"zone-{zone}" for zone in question.zones})
-    rows = nodes.next_rows(judged.affected, "", PAGE)
+    result = nodes.evaluate(found, {f"zone-{zone}" for zone in question.zones})
+    rows = nodes.next_rows(result.affected, "", PAGE)
     return (
-        int(np.count_nonzero(judged.asked)),
-        int(np.count_nonzero(judged.affected)),
+        int(np.count_nonzero(result.asked)),
+        int(np.count_nonzero(result.affected)),
         [columns.ids.id_of(int(row)) for row in rows],
     )
 
@@ -242,7 +242,7 @@ def _ask_plain(db: sqlite3.Connection, question: Question) -> tuple[int, int, li
     versions = db.execute(
         "SELECT id, version FROM component WHERE purl = ?", (question.package.purl(),)
     ).fetchall()
-    wanted = [id_ for id_, version in versions if range_.judge(version) is InRange.YES]
+    wanted = [id_ for id_, version in versions if range_.evaluate(version) is InRange.YES]
     marks, zones = ",".join("?" * len(wanted)), ",".join("?" * len(question.zones))
     query = f"FROM holding JOIN node ON node.id = node WHERE component IN ({marks}) AND zone IN ({zones})"
     values = (*wanted, *question.zones)

@@ -203,8 +203,8 @@ class Connection:
                     self._member = await self._connect()
                 return self._member
         except TimeoutError as error:
-            told = "; ".join(f"{address}: {said}" for address, said in self._failures.items())
-            raise EtcdUnavailable(f"no etcd member answers ({told or 'none in time'})") from error
+            text = "; ".join(f"{address}: {said}" for address, said in self._failures.items())
+            raise EtcdUnavailable(f"no etcd member answers ({text or 'none in time'})") from error
 
     def distrust(self, member: Member) -> None:
         """Use another member from now on, because this one did not answer."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from controller.auth.bindings import ROLE_BINDING, Bearing
+from controller.auth.bindings import ROLE_BINDING, Principal
 from controller.auth.caller import Caller
 from controller.auth.client_identity import TokenIdentity, current_proof
 from controller.auth.methods import METHODS
@@ -73,13 +73,13 @@ class AccessChecks(Part):
                 f"{request.method[:160]!r} is none; write it as souverix.v1.NodeService/UpdateNode",
             )
         domain = check_id(request.domain or self._own_domain, "domain")
-        bearing = self._gate.bearing_of(caller)
+        principal = self._gate.principal_of(caller)
         if request.principal and request.principal != caller.principal:
             if not is_member(request.principal):
                 raise InvalidField("principal", "is not one such as user:bob")
             self._check_may_ask(caller, domain)
-            bearing = Bearing(request.principal)
-        denial = self._gate.denial(method, rule.role, bearing, {domain}, {domain})
+            principal = Principal(request.principal)
+        denial = self._gate.denial(method, rule.role, principal, {domain}, {domain})
         return access_pb2.CheckAccessResponse(
             allowed=denial is None or not self._gate.enforced,
             role=_in_message(rule.role),
@@ -91,7 +91,7 @@ class AccessChecks(Part):
     ) -> access_pb2.WhoAmIResponse:
         """Tells who the caller is."""
         proof = current_proof()
-        grants = self._gate.grants().of(self._gate.bearing_of(caller))
+        grants = self._gate.grants().of(self._gate.principal_of(caller))
         return access_pb2.WhoAmIResponse(
             principal=caller.principal,
             issued_by=caller.issued_by,
@@ -108,9 +108,9 @@ class AccessChecks(Part):
         )
 
     def _check_may_ask(self, caller: Caller, domain: str) -> None:
-        bearing = self._gate.bearing_of(caller)
+        principal = self._gate.principal_of(caller)
         if self._gate.enforced and not self._gate.grants().covers(
-            bearing, Role.DOMAIN_ADMIN, domain
+            principal, Role.DOMAIN_ADMIN, domain
         ):
             raise AccessDenied(
                 f"what others may do in domain {domain} is told to its domain-admins",

@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 LOOK_S = 1.0
 
 #: Seconds between two warnings that a certificate expires soon.
-TELL_S = 3600.0
+WARN_INTERVAL_S = 3600.0
 
 
 class CertificateReloader:
@@ -35,14 +35,14 @@ class CertificateReloader:
         self._bearers = bearers
         self._changes = changes
         self._addresses = addresses
-        self._told_problem = ""
-        self._told_expiry_s = 0.0
+        self._logged_problem = ""
+        self._expiry_warned_s = 0.0
 
     async def run(self) -> None:
         """Checks the files and follows commits until cancelled."""
         with self._changes.listen(self._bearers.note):
             while True:
-                self._tell_expiry()
+                self._warn_of_expiry()
                 await asyncio.sleep(LOOK_S)
                 if self._look():
                     for address in self._addresses:
@@ -52,13 +52,13 @@ class CertificateReloader:
         try:
             renewed = self._held.reload()
         except TrustError as error:
-            if str(error) != self._told_problem:
-                self._told_problem = str(error)
+            if str(error) != self._logged_problem:
+                self._logged_problem = str(error)
                 _log.error("certificates cannot be read again", extra={"error": str(error)})
             return False
-        self._told_problem = ""
+        self._logged_problem = ""
         if renewed:
-            self._told_expiry_s = 0.0
+            self._expiry_warned_s = 0.0
             # The trusted authorities may have changed too.
             self._bearers.recheck()
         return renewed
@@ -67,24 +67,27 @@ class CertificateReloader:
         """Logs whether an address serves the new certificate. gRPC gives no error if it keeps the old one."""
         wanted = fingerprint(self._held.current.leaf)
         try:
-            shown = fingerprint(await asyncio.to_thread(served_certificate, address))
+            presented = fingerprint(await asyncio.to_thread(served_certificate, address))
         except (OSError, TrustError) as error:
             _log.warning("the certificate shown is not known", extra={"error": str(error)})
             return
-        if shown == wanted:
-            _log.info("certificate renewed", extra={"fingerprint": shown})
+        if presented == wanted:
+            _log.info("certificate renewed", extra={"fingerprint": presented})
         else:
             _log.error(
                 "the listener shows another certificate than its files hold",
-                extra={"fingerprint": shown, "expected": wanted},
+                extra={"fingerprint": presented, "expected": wanted},
             )
 
-    def _tell_expiry(self) -> None:
+    def _warn_of_expiry(self) -> None:
         leaf = self._held.current.leaf
         now_s = time.monotonic()
-        if datetime.now(UTC) < renewal_time(leaf) or now_s - self._told_expiry_s < TELL_S:
+        if (
+            datetime.now(UTC) < renewal_time(leaf)
+            or now_s - self._expiry_warned_s < WARN_INTERVAL_S
+        ):
             return
-        self._told_expiry_s = now_s
+        self._expiry_warned_s = now_s
         _log.warning(
             "the certificate is due for renewal",
             extra={"valid_until": leaf.not_valid_after_utc.isoformat()},

@@ -80,12 +80,12 @@ class Announcements:
             elif group is None or item.severity > group.severity:
                 yield News.BEGAN, item.id
 
-    def tell(
-        self, told: Sequence[tuple[News, attention_pb2.AttentionItem, str]], now_ms: int
+    def enqueue(
+        self, messages: Sequence[tuple[News, attention_pb2.AttentionItem, str]], now_ms: int
     ) -> None:
         """Adds messages, each with its id. Without room for the beginning of an item, that is due again later."""
         size = self.record().ByteSize()
-        for news, item, message_id in told:
+        for news, item, message_id in messages:
             if news is News.BEGAN and size > _room_for(item):
                 continue
             if news is News.ENDED:

@@ -130,7 +130,7 @@ class AuditExport:
     async def _deliver(self, frames: bytes) -> None:
         """Sends a batch until the receiver has it."""
         self._waiting_since_s = time.monotonic()
-        failures, told = 0, ""
+        failures, logged_error = 0, ""
         try:
             while True:
                 try:
@@ -139,14 +139,14 @@ class AuditExport:
                     break
                 except OSError as error:
                     problem = f"{type(error).__name__}: {error}"
-                if problem != told:
-                    told = problem
+                if problem != logged_error:
+                    logged_error = problem
                     _log.warning("audit entries wait for their receiver", extra={"error": problem})
                 await asyncio.sleep(BACKOFF.delay_ms(failures, random.random()) / 1000)  # noqa: S311 jitter
                 failures += 1
         finally:
             self._waiting_since_s = None
-        if told:
+        if logged_error:
             _log.warning("the receiver of audit entries is back")
 
     def _show_identity(self) -> None:

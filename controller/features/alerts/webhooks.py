@@ -120,7 +120,7 @@ class Webhook:
         record = KeptRecord(self._replica.log, journal, self.name)
         held = receivers_pb2.WebhookRecord.FromString(await record.load())
         announced = self._announced = Announcements(held, self._settings.delay_s)
-        failures, next_s, told = 0, 0.0, ""
+        failures, next_s, logged_error = 0, 0.0, ""
         async with httpx.AsyncClient(verify=self._trusted, timeout=TIMEOUT_S) as http:
             while True:
                 if self._note_news():
@@ -130,14 +130,14 @@ class Webhook:
                     continue
                 problem = await self._send_some(http)
                 await record.store(announced.record().SerializeToString())
-                if problem and problem != told:
+                if problem and problem != logged_error:
                     _log.warning(
                         "a webhook waits for its receiver",
                         extra={"to": self.name, "error": problem},
                     )
-                elif told and not problem:
+                elif logged_error and not problem:
                     _log.warning("the receiver of a webhook is back", extra={"to": self.name})
-                told = problem
+                logged_error = problem
                 failures = failures + 1 if problem else 0
                 if problem:
                     pause_ms = BACKOFF.delay_ms(failures - 1, random.random())  # noqa: S311 jitter
@@ -148,18 +148,18 @@ class Webhook:
     def _note_news(self) -> bool:
         """Adds messages for what has changed. Returns whether there may be any."""
         queue, announced, now_ms = self._feed.queue, self._announced, wall_clock_ms()
-        told = []
+        messages = []
         for news, id_ in announced.due(
             self._items(now_ms), queue, time.monotonic(), complete=self._feed.complete
         ):
             message = announced.open.get(id_)
             if news is not News.ENDED and (item := queue.get(id_)) is not None:
-                shown = self._reader.look_at(item, now_ms, self._replica.state)
-                message = next(self._reader.messages([shown]))
+                scored = self._reader.look_at(item, now_ms, self._replica.state)
+                message = next(self._reader.messages([scored]))
             if message is not None:
-                told.append((news, message, f"msg_{uuid.uuid4().hex}"))
-        announced.tell(told, now_ms)
-        return bool(told)
+                messages.append((news, message, f"msg_{uuid.uuid4().hex}"))
+        announced.enqueue(messages, now_ms)
+        return bool(messages)
 
     def _items(self, now_ms: int) -> Iterator[Item]:
         """Yields the items that the receiver wants to know of, and that nobody has acknowledged or snoozed."""
@@ -167,8 +167,8 @@ class Webhook:
         freshness = freshness_of(self._replica)
         for item in self._feed.queue.items():
             if item.severity >= least and item.kind in self._kinds and is_known(item, freshness):
-                shown = self._reader.look_at(item, now_ms, self._replica.state)
-                if shown.state is MarkState.OPEN:
+                scored = self._reader.look_at(item, now_ms, self._replica.state)
+                if scored.state is MarkState.OPEN:
                     yield item
 
     # Sending.

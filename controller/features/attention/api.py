@@ -134,8 +134,8 @@ class AttentionService(Part):
         return item
 
     def _message(self, item: Item, facts: Facts | None = None) -> attention_pb2.AttentionItem:
-        shown = self._reader.look_at(item, wall_clock_ms(), facts or self._replica.state)
-        return next(self._reader.messages([shown], facts))
+        scored = self._reader.look_at(item, wall_clock_ms(), facts or self._replica.state)
+        return next(self._reader.messages([scored], facts))
 
 
 def _present_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:

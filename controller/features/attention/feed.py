@@ -19,24 +19,24 @@ from controller.eventlog.disk import space_at
 from controller.features.attention.candidates import attesting, run_out, suspects
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.sources import FactSources
-from controller.fleet.attention.conditions import Condition, Judgement, Kind
+from controller.fleet.attention.conditions import CheckResult, Condition, Kind
 from controller.fleet.attention.controllers import (
     BacklogSignal,
     HeldCertificate,
     LimitSignal,
     PeerSignals,
     RoomSignal,
-    judge_backlog,
-    judge_backups,
-    judge_certificates,
-    judge_knock,
-    judge_limits,
-    judge_peer,
-    judge_room,
-    judge_root,
-    judge_streams,
+    check_backlog,
+    check_backups,
+    check_certificates,
+    check_disk_space,
+    check_limits,
+    check_peer,
+    check_revoked_caller,
+    check_root,
+    check_streams,
 )
-from controller.fleet.attention.names import judge_children
+from controller.fleet.attention.names import check_children
 from controller.fleet.attention.rules import Limits, Weights
 from controller.fleet.facts import home_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -88,8 +88,8 @@ class AttentionFeed:
         #: Sources of conditions, and the names of `_others`.
         self._sources: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._others = {
-            "links": self._judge_links,
-            "certificates": self._judge_certificates,
+            "links": self._check_links,
+            "certificates": self._check_certificates,
             "columns": self._begin_with_columns,
         }
         #: When sources must be evaluated although nothing is written, in milliseconds since the epoch.
@@ -199,18 +199,18 @@ class AttentionFeed:
                 if source in self._others:
                     self._put(source, self._others[source](now_ms))
                 else:
-                    self._put(*self._facts.judge(source))
+                    self._put(*self._facts.evaluate(source))
                 self._sources.done(source)
         self.queue.refresh()
         if self.queue.revision != before:
             self._notify()
 
-    def _put(self, source: str, judged: Judgement) -> None:
-        if judged.look_again_ms is None:
+    def _put(self, source: str, result: CheckResult) -> None:
+        if result.look_again_ms is None:
             self._again.drop(source)
         else:
-            self._again.put(source, judged.look_again_ms)
-        self.queue.put(source, [c for c in judged.conditions if self.kind_matters(c.kind)])
+            self._again.put(source, result.look_again_ms)
+        self.queue.put(source, [c for c in result.conditions if self.kind_matters(c.kind)])
 
     def _notify(self) -> None:
         self._changed.set()
@@ -219,29 +219,29 @@ class AttentionFeed:
     def _describe(self, subject: str) -> Sequence[Condition]:
         found: list[Condition] = []
         with self._sources.attempt(subject):
-            found += self._facts.judge(subject)[1].conditions
+            found += self._facts.evaluate(subject)[1].conditions
         return found
 
     # Sources other than facts.
 
-    def _begin_with_columns(self, now_ms: int) -> Judgement:
+    def _begin_with_columns(self, now_ms: int) -> CheckResult:
         """Scans for candidates, once all nodes have been read into the columns."""
         nodes = self._replica.nodes
         pending = nodes.pending()
         if pending is None:
             self._sources.add("columns", PAUSE_S)
-            return Judgement()
+            return CheckResult()
         self._ran_out_ms = now_ms
         self._sources.scan(lambda: chain(pending, suspects(nodes.columns, self._limits, now_ms)))
         for domain in self._state.authority.records:
             self._scan_below(domain, self._gated)
-        return Judgement()
+        return CheckResult()
 
-    def _judge_certificates(self, now_ms: int) -> Judgement:
+    def _check_certificates(self, now_ms: int) -> CheckResult:
         self._sources.add("certificates", CERTIFICATES_S)
-        return Judgement(tuple(judge_certificates(self._certificates(), self._limits, now_ms)))
+        return CheckResult(tuple(check_certificates(self._certificates(), self._limits, now_ms)))
 
-    def _judge_links(self, now_ms: int) -> Judgement:
+    def _check_links(self, now_ms: int) -> CheckResult:
         """Evaluates links, streams and attestations. A standby has no links, so it reports none."""
         self._sources.add("links", SWEEP_S)
         if self._ran_out_ms:
@@ -252,19 +252,19 @@ class AttentionFeed:
         found: list[Condition] = []
         if self._replica.is_master:
             for peer in self._peer_signals():
-                found += judge_peer(peer, domain, limits, now_ms)
+                found += check_peer(peer, domain, limits, now_ms)
             for limited in self._limit_signals():
-                found += judge_limits(limited, domain, now_ms)
-            found += (judge_backlog(each, limits) for each in self._backlogs(now_ms))
-        found += judge_streams(state, domain, limits, now_ms)
-        found += judge_root(state, state.controller, domain, now_ms)
-        found += judge_children(refused_children(self._replica.config, state), domain, now_ms)
+                found += check_limits(limited, domain, now_ms)
+            found += (check_backlog(each, limits) for each in self._backlogs(now_ms))
+        found += check_streams(state, domain, limits, now_ms)
+        found += check_root(state, state.controller, domain, now_ms)
+        found += check_children(refused_children(self._replica.config, state), domain, now_ms)
         found += self._room(now_ms)
         backups = self._replica.backups
         if backups is not None:
-            found += judge_backups(state.controller, domain, backups, now_ms)
-        found += (judge_knock(each, domain) for each in self._replica.knocks.recent())
-        return Judgement(tuple(found))
+            found += check_backups(state.controller, domain, backups, now_ms)
+        found += (check_revoked_caller(each, domain) for each in self._replica.knocks.recent())
+        return CheckResult(tuple(found))
 
     def _peer_signals(self) -> Iterator[PeerSignals]:
         for view in self._peers():
@@ -288,15 +288,15 @@ class AttentionFeed:
             signal = RoomSignal(
                 disk.free_bytes, disk.total_bytes, disk.refusal(), log_refusal, log_share
             )
-            yield from judge_room(identity.id, identity.domain, signal, now_ms)
+            yield from check_disk_space(identity.id, identity.domain, signal, now_ms)
 
     def _backlogs(self, now_ms: int) -> Iterator[BacklogSignal]:
         now_s = time.monotonic()
-        for node, reports, level_s in self._replica.connectivity.backlogs(
+        for node, reports, in_sync_s in self._replica.connectivity.backlogs(
             self._limits.node_backlog
         ):
             home = home_of(self._state, f"nodes/{node}")
             if home is not None:
-                age_ms = int((now_s - level_s) * 1000) if level_s is not None else 0
-                level_ms = (now_ms - age_ms) // 1000 * 1000
-                yield BacklogSignal(node, home.domain, reports, level_ms)
+                age_ms = int((now_s - in_sync_s) * 1000) if in_sync_s is not None else 0
+                in_sync_ms = (now_ms - age_ms) // 1000 * 1000
+                yield BacklogSignal(node, home.domain, reports, in_sync_ms)

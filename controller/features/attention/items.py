@@ -37,7 +37,7 @@ TOP_PER_DOMAIN = 100
 TOP_OF_ALL = 1000
 
 
-class Shown(NamedTuple):
+class ScoredItem(NamedTuple):
     """An item with its current score, state and mark."""
 
     item: Item
@@ -72,9 +72,9 @@ class ItemFilter:
             return False
         return self._scope.holds(item.domain)
 
-    def holds(self, shown: Shown) -> bool:
+    def holds(self, scored: ScoredItem) -> bool:
         """Tells whether an item matches by its current state and score."""
-        return shown.state in self._states and shown.score.value >= self._min_score
+        return scored.state in self._states and scored.score.value >= self._min_score
 
 
 class ItemReader:
@@ -92,27 +92,27 @@ class ItemReader:
         self._facts = facts
         self._freshness = freshness
 
-    def select(self, wanted: ItemFilter, now_ms: int) -> tuple[list[Shown], int]:
+    def select(self, wanted: ItemFilter, now_ms: int) -> tuple[list[ScoredItem], int]:
         """Returns the matching items, highest score first and limited in number, and how many were left out."""
         freshness = self._freshness()
-        by_domain: dict[str, list[Shown]] = defaultdict(list)
+        by_domain: dict[str, list[ScoredItem]] = defaultdict(list)
         found = 0
         for item in self._queue.items():
             if is_known(item, freshness) and wanted.may_hold(item):
-                shown = self.look_at(item, now_ms, self._facts)
-                if wanted.holds(shown):
-                    by_domain[item.domain].append(shown)
+                scored = self.look_at(item, now_ms, self._facts)
+                if wanted.holds(scored):
+                    by_domain[item.domain].append(scored)
                     found += 1
         by_score = attrgetter("order")
         tops = (
-            shown
+            scored
             for of_domain in by_domain.values()
-            for shown in nsmallest(TOP_PER_DOMAIN, of_domain, key=by_score)
+            for scored in nsmallest(TOP_PER_DOMAIN, of_domain, key=by_score)
         )
         selected = nsmallest(TOP_OF_ALL, tops, key=by_score)
         return selected, found - len(selected)
 
-    def look_at(self, item: Item, now_ms: int, facts: Facts) -> Shown:
+    def look_at(self, item: Item, now_ms: int, facts: Facts) -> ScoredItem:
         """Returns an item with its current score, state and mark."""
         mark = facts.winner(mark_key(item))
         path = committed(facts).authority.path_of(item.domain) or (item.domain,)
@@ -125,14 +125,14 @@ class ItemReader:
             item.extent,
             path,
         )
-        return Shown(item, score, state_of(mark.body() if mark else None, item, now_ms), mark)
+        return ScoredItem(item, score, state_of(mark.body() if mark else None, item, now_ms), mark)
 
     def messages(
-        self, shown: Iterable[Shown], facts: Facts | None = None
+        self, scored: Iterable[ScoredItem], facts: Facts | None = None
     ) -> Iterator[attention_pb2.AttentionItem]:
         """Converts items to messages. The marks are those in `facts`, or those of this reader."""
         freshness = self._freshness()
-        for each in shown:
+        for each in scored:
             yield _message_of(facts or self._facts, each, freshness)
 
 
@@ -143,8 +143,10 @@ def is_known(item: Item, freshness: Freshness) -> bool:
     return item.kind not in CONNECTIVITY or freshness.unreachable_since_ms(item.domain) is None
 
 
-def _message_of(facts: Facts, shown: Shown, freshness: Freshness) -> attention_pb2.AttentionItem:
-    item, score = shown.item, shown.score
+def _message_of(
+    facts: Facts, scored: ScoredItem, freshness: Freshness
+) -> attention_pb2.AttentionItem:
+    item, score = scored.item, scored.score
     message = attention_pb2.AttentionItem(
         name=item_name(item.id),
         id=item.id,
@@ -154,20 +156,20 @@ def _message_of(facts: Facts, shown: Shown, freshness: Freshness) -> attention_p
         severity=int(item.severity),  # type: ignore[arg-type]
         score=score.value,
         score_parts=attention_pb2.ScoreParts(**score._asdict()),
-        cause=item.words,
+        cause=item.message,
         since=timestamp(item.since_ms),
         next_step=item.next_step,
         node_count=item.nodes,
         examples=item.examples,
-        state=int(shown.state),  # type: ignore[arg-type]
+        state=int(scored.state),  # type: ignore[arg-type]
         etag=item_etag(facts, item),
         as_of_time=optional_timestamp(freshness.as_of_ms(item.domain)),
         unreachable_since_time=optional_timestamp(freshness.unreachable_since_ms(item.domain)),
     )
-    if shown.mark is not None and counts(shown.mark.body(), item):
-        message.mark.CopyFrom(shown.mark.body())
-        message.mark_principal = shown.mark.principal
-        message.mark_time.CopyFrom(effective_time(committed(facts), mark_key(item), shown.mark))
+    if scored.mark is not None and counts(scored.mark.body(), item):
+        message.mark.CopyFrom(scored.mark.body())
+        message.mark_principal = scored.mark.principal
+        message.mark_time.CopyFrom(effective_time(committed(facts), mark_key(item), scored.mark))
     return message
 
 

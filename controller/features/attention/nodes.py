@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from controller.fleet.attention.conditions import Condition, Judgement, Kind, Severity
+from controller.fleet.attention.conditions import CheckResult, Condition, Kind, Severity
 from controller.fleet.attention.rules import Limits
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import duration_words, some_of
+from controller.fleet.facts import format_duration, some_of
 from controller.fleet.lifecycle.stages import MAINTENANCE, Stage
 from souverix.v1 import node_pb2, observation_pb2
 
@@ -75,7 +75,7 @@ class AttestationSignal:
 
     failed: bool
     since_ms: int
-    words: str
+    message: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class NodeSignals:
     mode: Mode = Mode.UNKNOWN
     mode_since_ms: int = 0
     #: Why it has this mode.
-    mode_words: str = ""
+    mode_reason: str = ""
     #: Number of reports that waited at the node when it entered the mode.
     backlog: int = 0
     #: Times of recent mode changes, in order.
@@ -117,7 +117,7 @@ class NodeSignals:
     claimed_twice_ms: int | None = None
     #: When an agent was refused that claimed to be this node's, and why. None: no such incident is open.
     refused_ms: int | None = None
-    refused_words: str = ""
+    refusal_reason: str = ""
     #: None: all of its reports were recorded as they came.
     dropped: observation_pb2.DroppedReports | None = None
     #: None: the node is verified, nothing is expected of it, or its domain does not ask for attention on failure.
@@ -128,28 +128,28 @@ class NodeSignals:
     wants_unverified: str = ""
 
 
-def judge_node(node: NodeSignals, limits: Limits, now_ms: int) -> Judgement:
+def check_node(node: NodeSignals, limits: Limits, now_ms: int) -> CheckResult:
     """Returns the problems of a node."""
-    judge = _Judge(node, limits, now_ms)
-    judge.lifecycle()
+    evaluator = _NodeEvaluator(node, limits, now_ms)
+    evaluator.lifecycle()
     if node.stage not in NOT_IN_SERVICE:
-        judge.connectivity()
+        evaluator.connectivity()
         if node.stage is not Stage.QUARANTINED:
-            judge.health()
-            judge.drift()
-            judge.update()
-        judge.supply_chain()
-        judge.waiver()
-        judge.clock()
-    judge.identity()
-    judge.reports()
-    judge.attestation()
-    return Judgement(
-        tuple(judge.found), min((at for at in judge.later if at > now_ms), default=None)
+            evaluator.health()
+            evaluator.drift()
+            evaluator.update()
+        evaluator.supply_chain()
+        evaluator.waiver()
+        evaluator.clock()
+    evaluator.identity()
+    evaluator.reports()
+    evaluator.attestation()
+    return CheckResult(
+        tuple(evaluator.found), min((at for at in evaluator.later if at > now_ms), default=None)
     )
 
 
-class _Judge:
+class _NodeEvaluator:
     """Collects the problems of one node. `later` holds the times at which others may begin."""
 
     def __init__(self, node: NodeSignals, limits: Limits, now_ms: int) -> None:
@@ -164,7 +164,7 @@ class _Judge:
         self,
         kind: Kind,
         since_ms: int,
-        words: str,
+        message: str,
         command: str = "",
         severity: Severity = Severity.MEDIUM,
         extent: float = 1.0,
@@ -172,7 +172,7 @@ class _Judge:
         """Adds a problem. `command` is the next step; without it, this is to look at the node."""
         node, step = self._node, f"souverixctl {command or f'describe node {self._id}'}"
         self.found.append(
-            Condition(kind, node.domain, node.subject, severity, since_ms, words, step, extent, 1)
+            Condition(kind, node.domain, node.subject, severity, since_ms, message, step, extent, 1)
         )
 
     def _lasts_too_long(self, since_ms: int, longest_s: float) -> bool:
@@ -183,71 +183,73 @@ class _Judge:
     def lifecycle(self) -> None:
         node, limits, since_ms = self._node, self._limits, self._node.stage_since_ms
         if node.stage is Stage.QUARANTINED:
-            words = f"in quarantine: {node.stage_reason or 'no reason was given'}"
-            words += f"; to leave it: {node.exit_condition}" if node.exit_condition else ""
+            message = f"in quarantine: {node.stage_reason or 'no reason was given'}"
+            message += f"; to leave it: {node.exit_condition}" if node.exit_condition else ""
             step = f"lifecycle {self._id} release-from-quarantine --reason TEXT"
-            self._add(Kind.NODE_QUARANTINED, since_ms, words, step, Severity.HIGH)
+            self._add(Kind.NODE_QUARANTINED, since_ms, message, step, Severity.HIGH)
         elif node.stage in MAINTENANCE and node.stage_end_ms is not None:
             if self._lasts_too_long(node.stage_end_ms, 0):
-                words = "its maintenance is over by its time, and its controller has not ended it"
+                message = "its maintenance is over by its time, and its controller has not ended it"
                 step = f"lifecycle {self._id} leave-maintenance"
-                self._add(Kind.MAINTENANCE_OVERDUE, node.stage_end_ms, words, step)
+                self._add(Kind.MAINTENANCE_OVERDUE, node.stage_end_ms, message, step)
         elif node.stage is Stage.UPDATE:
             longest_s = limits.update_stuck_after_s
             if self._lasts_too_long(since_ms, longest_s):
                 self._add(
                     Kind.UPDATE_STUCK,
                     since_ms,
-                    f"updating for longer than {duration_words(longest_s)}",
+                    f"updating for longer than {format_duration(longest_s)}",
                 )
         elif node.stage in _DECOMMISSIONING and node.wipe_not_confirmed:
-            words = f"wipe not confirmed, after an emergency: {node.stage_reason}"
-            self._add(Kind.WIPE_NOT_CONFIRMED, since_ms, words, severity=Severity.HIGH)
+            message = f"wipe not confirmed, after an emergency: {node.stage_reason}"
+            self._add(Kind.WIPE_NOT_CONFIRMED, since_ms, message, severity=Severity.HIGH)
         elif node.stage in _DECOMMISSIONING:
             longest_s = limits.decommission_stuck_after_s
             if self._lasts_too_long(since_ms, longest_s):
-                words = f"leaving service for longer than {duration_words(longest_s)}"
+                message = f"leaving service for longer than {format_duration(longest_s)}"
                 step = f"history {self._id} --lifecycle"
-                self._add(Kind.DECOMMISSION_STUCK, since_ms, words, step, Severity.LOW)
+                self._add(Kind.DECOMMISSION_STUCK, since_ms, message, step, Severity.LOW)
 
     def connectivity(self) -> None:
         node, limits, since_ms = self._node, self._limits, self._node.mode_since_ms
         history = f"history {self._id} --connectivity"
-        why = f"{node.mode_words or 'no reason was recorded'}{self._waiting}"
+        why = f"{node.mode_reason or 'no reason was recorded'}{self._waiting}"
         if node.mode is Mode.AUTONOMOUS:
-            words = f"cut off, working on by itself: {why}"
-            self._add(Kind.NODE_AUTONOMOUS, since_ms, words, history)
+            message = f"cut off, working on by itself: {why}"
+            self._add(Kind.NODE_AUTONOMOUS, since_ms, message, history)
         elif node.mode is Mode.DISCONNECTED:
-            words = f"disconnected: {why}"
-            self._add(Kind.NODE_DISCONNECTED, since_ms, words, history, Severity.HIGH)
+            message = f"disconnected: {why}"
+            self._add(Kind.NODE_DISCONNECTED, since_ms, message, history, Severity.HIGH)
         elif node.mode in (Mode.RETURNING, Mode.REPLAYING):
             longest_s = limits.return_stuck_after_s
             if self._lasts_too_long(since_ms, longest_s):
-                words = (
-                    f"{node.mode.name} for longer than {duration_words(longest_s)}{self._waiting}"
+                message = (
+                    f"{node.mode.name} for longer than {format_duration(longest_s)}{self._waiting}"
                 )
                 extent = float(max(1, node.backlog))
-                self._add(Kind.NODE_RETURN_STUCK, since_ms, words, extent=extent)
+                self._add(Kind.NODE_RETURN_STUCK, since_ms, message, extent=extent)
         window_ms = _ms(limits.flap_window_s)
         lately = [at for at in node.mode_changes_ms if self._now_ms - window_ms < at]
         if len(lately) >= limits.flaps:
             self.later.append(lately[-limits.flaps] + window_ms)
-            often = f"{limits.flaps} times or more within {duration_words(limits.flap_window_s)}"
-            words = f"its connectivity has changed {often}"
-            self._add(Kind.NODE_FLAPPING, lately[0], words, history)
+            often = f"{limits.flaps} times or more within {format_duration(limits.flap_window_s)}"
+            message = f"its connectivity has changed {often}"
+            self._add(Kind.NODE_FLAPPING, lately[0], message, history)
 
     def health(self) -> None:
         node = self._node
         by_lifecycle = node.stage is Stage.DEGRADED
         if not (node.degraded or node.failed or by_lifecycle):
             return
-        told = node.health_reason if node.degraded or node.failed else node.stage_reason
-        words = f"health {'FAILED' if node.failed else 'DEGRADED'}: {told or 'no reason was given'}"
+        detail = node.health_reason if node.degraded or node.failed else node.stage_reason
+        message = (
+            f"health {'FAILED' if node.failed else 'DEGRADED'}: {detail or 'no reason was given'}"
+        )
         since_ms = node.report_ms if node.report_ms is not None else node.stage_since_ms
         if by_lifecycle:
             since_ms = min(since_ms, node.stage_since_ms)
         severity = Severity.HIGH if node.failed else Severity.MEDIUM
-        self._add(Kind.NODE_UNHEALTHY, since_ms, words, severity=severity)
+        self._add(Kind.NODE_UNHEALTHY, since_ms, message, severity=severity)
 
     def drift(self) -> None:
         drift = self._node.drift
@@ -256,22 +258,22 @@ class _Judge:
         if drift is None:
             return
         fields = some_of(drift.fields, NAMED_FIELDS)
-        words = f"differs from what is desired in {fields}; drift score {drift.score:g}"
+        message = f"differs from what is desired in {fields}; drift score {drift.score:g}"
         # With the prefix "nodes/", because a bare name is first looked up among the domains.
         step = f"drift {self._node.subject}"
         extent = max(1.0, drift.score / drift.worst_weight) if drift.worst_weight else 1.0
-        self._add(Kind.NODE_DRIFT, drift.since_ms, words, step, drift.severity, extent)
+        self._add(Kind.NODE_DRIFT, drift.since_ms, message, step, drift.severity, extent)
 
     def update(self) -> None:
         update = self._node.update
         if update is None:
             return
         what = f"version {update.version}" if update.version else "the new configuration"
-        words = f"{update.component} {UNSUCCESSFUL_UPDATES[update.state].format(what)}"
-        words += f": {update.reason}" if update.reason else ""
+        message = f"{update.component} {UNSUCCESSFUL_UPDATES[update.state].format(what)}"
+        message += f": {update.reason}" if update.reason else ""
         is_stuck = update.state == node_pb2.UPDATE_STATE_STUCK
         severity = Severity.HIGH if is_stuck else Severity.MEDIUM
-        self._add(Kind.UPDATE_FAILED, update.since_ms, words, severity=severity)
+        self._add(Kind.UPDATE_FAILED, update.since_ms, message, severity=severity)
 
     def waiver(self) -> None:
         waiver, notice_s = self._node.waiver, self._limits.waiver_notice_s
@@ -280,21 +282,21 @@ class _Judge:
         notice_ms = waiver.expire_ms - _ms(notice_s)
         self.later += [notice_ms, waiver.expire_ms]
         if notice_ms <= self._now_ms < waiver.expire_ms:
-            words = (
-                f"the waiver of {waiver.field} ({waiver.reason}) ends within {duration_words(notice_s)}, "
+            message = (
+                f"the waiver of {waiver.field} ({waiver.reason}) ends within {format_duration(notice_s)}, "
                 "and the drift it accepts stands"
             )
             step = f"drift waive {self._id} {waiver.field} --reason TEXT --for 30d"
-            self._add(Kind.WAIVER_EXPIRING, notice_ms, words, step, Severity.LOW)
+            self._add(Kind.WAIVER_EXPIRING, notice_ms, message, step, Severity.LOW)
 
     def supply_chain(self) -> None:
         """An unverified version that runs is more severe than one that is only declared."""
         runs, wants = self._node.runs_unverified, self._node.wants_unverified
-        told = [f"runs: {runs}"] * bool(runs) + [f"is to run: {wants}"] * bool(wants)
-        if told:
+        detail = [f"runs: {runs}"] * bool(runs) + [f"is to run: {wants}"] * bool(wants)
+        if detail:
             severity = Severity.HIGH if runs else Severity.MEDIUM
-            words, step = f"what it {'; '.join(told)}", "artifact list"
-            self._add(Kind.SUPPLY_CHAIN_VIOLATION, self._now_ms, words, step, severity)
+            message, step = f"what it {'; '.join(detail)}", "artifact list"
+            self._add(Kind.SUPPLY_CHAIN_VIOLATION, self._now_ms, message, step, severity)
 
     def clock(self) -> None:
         node, limits = self._node, self._limits
@@ -302,18 +304,18 @@ class _Judge:
             return
         ahead_s = (node.node_clock_ms - node.report_ms) / 1000
         if not -limits.node_clock_behind_s <= ahead_s <= limits.node_clock_ahead_s:
-            words = f"its clock is far {'ahead of' if ahead_s > 0 else 'behind'} its controller's"
+            message = f"its clock is far {'ahead of' if ahead_s > 0 else 'behind'} its controller's"
             step = f"get observations {self._id}"
-            self._add(Kind.NODE_CLOCK_OFF, node.report_ms, words, step, Severity.LOW)
+            self._add(Kind.NODE_CLOCK_OFF, node.report_ms, message, step, Severity.LOW)
 
     def identity(self) -> None:
         node, severity = self._node, Severity.HIGH
         if node.claimed_twice_ms is not None:
-            words = "two domains claim it: controllers that were cut off from each other have both moved it"
-            self._add(Kind.NODE_CLAIMED_TWICE, node.claimed_twice_ms, words, severity=severity)
+            message = "two domains claim it: controllers that were cut off from each other have both moved it"
+            self._add(Kind.NODE_CLAIMED_TWICE, node.claimed_twice_ms, message, severity=severity)
         if node.refused_ms is not None:
-            words = f"an agent that spoke for it was refused: {node.refused_words}"
-            self._add(Kind.NODE_AGENT_REFUSED, node.refused_ms, words, severity=severity)
+            message = f"an agent that spoke for it was refused: {node.refusal_reason}"
+            self._add(Kind.NODE_AGENT_REFUSED, node.refused_ms, message, severity=severity)
 
     def reports(self) -> None:
         dropped = self._node.dropped
@@ -326,9 +328,9 @@ class _Judge:
             "dropped as too large": dropped.invalid,
             "recorded without their invalid values": dropped.repaired,
         }
-        told = ", ".join(f"{count} {what}" for what, count in counts.items() if count)
-        words = f"its agent sends too many or invalid reports: {told}"
-        self._add(Kind.NODE_REPORTS_DROPPED, dropped.first_time.ToMilliseconds(), words)
+        detail = ", ".join(f"{count} {what}" for what, count in counts.items() if count)
+        message = f"its agent sends too many or invalid reports: {detail}"
+        self._add(Kind.NODE_REPORTS_DROPPED, dropped.first_time.ToMilliseconds(), message)
 
     def attestation(self) -> None:
         """Failures count during maintenance, too, because somebody who works on a node may have changed it."""
@@ -336,13 +338,13 @@ class _Judge:
         if signal is None or node.stage is Stage.RETIRED:
             return
         if signal.failed:
-            words = f"its measurements contradict what is expected: {signal.words}"
+            message = f"its measurements contradict what is expected: {signal.message}"
             step = f"attestation show {self._id}"
-            self._add(Kind.ATTESTATION_FAILED, signal.since_ms, words, step, Severity.HIGH)
+            self._add(Kind.ATTESTATION_FAILED, signal.since_ms, message, step, Severity.HIGH)
         elif node.stage not in NOT_IN_SERVICE:
-            words = f"it must attest, and is not verified: {signal.words}"
+            message = f"it must attest, and is not verified: {signal.message}"
             step = f"attestation attest {self._id} --wait"
-            self._add(Kind.ATTESTATION_MISSING, signal.since_ms, words, step)
+            self._add(Kind.ATTESTATION_MISSING, signal.since_ms, message, step)
 
 
 def _ms(seconds: float) -> int:

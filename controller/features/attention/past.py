@@ -34,7 +34,7 @@ async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) ->
         return [write for write in transitions if wall_ms_of(write.stamp) <= time_ms]
 
     def describe(source: str) -> Sequence[Condition]:
-        return sources.judge(source)[1].conditions
+        return sources.evaluate(source)[1].conditions
 
     sources = FactSources(facts, history, rules, replica.config.controller.domain)
     sources.begin(time_ms)
@@ -44,8 +44,8 @@ async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) ->
     )
     everything = chain(dict.fromkeys(nodes), sources.everything(), sources.of_authority())
     for number, source in enumerate(everything, 1):
-        name, judged = sources.judge(source)
-        queue.put(name, [each for each in judged.conditions if weights.kinds[each.kind] > 0])
+        name, result = sources.evaluate(source)
+        queue.put(name, [each for each in result.conditions if weights.kinds[each.kind] > 0])
         if number % SOURCES_A_SLICE == 0:
             await asyncio.sleep(0)
     queue.refresh()

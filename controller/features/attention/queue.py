@@ -37,7 +37,7 @@ STALE_ENTRIES = 64
 NODES = "nodes/"
 
 #: Text for a group, by kind, after the number of its members.
-GROUP_WORDS = {
+GROUP_MESSAGES = {
     Kind.NODE_DRIFT: "nodes of {domain} drift",
     Kind.NODE_UNHEALTHY: "nodes of {domain} are unhealthy",
     Kind.NODE_AUTONOMOUS: "nodes of {domain} are cut off and work on by themselves",
@@ -170,11 +170,11 @@ class _Bucket:
         """The highest severity."""
         return next(s for s in reversed(Severity) if self._severities[s])
 
-    def forget_words(self, kind: Kind, domain: str) -> None:
+    def forget_messages(self, kind: Kind, domain: str) -> None:
         """Drops texts to save memory. They are computed again when there are few members again."""
         if self.worded:
             for subject, member in self.members.items():
-                if _can_be_told_again(Cause(kind, domain, subject)):
+                if _can_rebuild(Cause(kind, domain, subject)):
                     self.members[subject] = member._replace(condition=None)
         self.worded = False
 
@@ -232,7 +232,7 @@ class AttentionQueue:
             bucket = self._bucket(condition.cause)
             if condition.kind in UNDATED:
                 condition = _as_first_seen(condition, bucket)
-            kept = condition if bucket.worded or not _can_be_told_again(condition.cause) else None
+            kept = condition if bucket.worded or not _can_rebuild(condition.cause) else None
             bucket.put(condition.subject, _Member(condition.severity, condition.since_ms, kept))
         if causes:
             self._of_source[source] = causes
@@ -323,23 +323,23 @@ class AttentionQueue:
     def _items_of(self, place: tuple[Kind, str]) -> Iterator[Item]:
         bucket = self._buckets[place]
         if len(bucket.members) > self._group_above:
-            bucket.forget_words(*place)
+            bucket.forget_messages(*place)
             yield _group(place, bucket)
             return
         bucket.worded = True
         for subject, member in bucket.members.items():
-            condition = member.condition or self._told_again(Cause(*place, subject), member)
+            condition = member.condition or self._rebuild_condition(Cause(*place, subject), member)
             if condition is not None:
                 bucket.members[subject] = member._replace(condition=condition)
                 yield _single(condition)
 
-    def _told_again(self, cause: Cause, member: _Member) -> Condition | None:
+    def _rebuild_condition(self, cause: Cause, member: _Member) -> Condition | None:
         """Returns the full condition, or None if it no longer exists. `put` reports that change separately."""
-        told = next((c for c in self._describe(cause.subject) if c.cause == cause), None)
-        return replace(told, since_ms=member.since_ms) if told is not None else None
+        condition = next((c for c in self._describe(cause.subject) if c.cause == cause), None)
+        return replace(condition, since_ms=member.since_ms) if condition is not None else None
 
 
-def _can_be_told_again(cause: Cause) -> bool:
+def _can_rebuild(cause: Cause) -> bool:
     # The source of a clash is its fact, not the node.
     is_of_node = cause.subject.startswith(NODES) and cause.kind is not Kind.NAME_CLASH
     return is_of_node and cause.kind in FROM_FACTS
@@ -368,7 +368,7 @@ def _group(place: tuple[Kind, str], bucket: _Bucket) -> Item:
         *cause,
         bucket.severity,
         since_ms,
-        f"{count} {GROUP_WORDS[kind].format(domain=domain)}, the first since {since}",
+        f"{count} {GROUP_MESSAGES[kind].format(domain=domain)}, the first since {since}",
         GROUP_STEPS.get(kind, ANY_GROUP_STEP).format(domain=domain),
         nodes=count,
         id=item_id(cause),

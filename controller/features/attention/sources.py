@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, NamedTuple
 
-from controller.features.attention.nodes import judge_node
+from controller.features.attention.nodes import check_node
 from controller.features.attention.twin_signals import History, TwinSignals
-from controller.fleet.attention.conditions import Condition, Judgement, Kind, Severity
-from controller.fleet.attention.controllers import judge_drops, judge_hop, judge_set_back
-from controller.fleet.attention.names import judge_clash
+from controller.fleet.attention.conditions import CheckResult, Condition, Kind, Severity
+from controller.fleet.attention.controllers import check_drops, check_hop, check_set_back
+from controller.fleet.attention.names import check_clash
 from controller.fleet.attention.rules import Limits
 from controller.fleet.enrollment.enrollments import ASPECT, Record
 from controller.fleet.enrollment.stages import Stage, stage_at
@@ -41,11 +41,11 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, command_pb2, rollout_pb2
 
 
-def judge_enrollment(facts: Facts, domain: str, subject: str, now_ms: int) -> Judgement:
+def check_enrollment(facts: Facts, domain: str, subject: str, now_ms: int) -> CheckResult:
     """Judges whether an enrollment waits for a decision. It ends when the enrollment expires."""
     record: Record | None = body_of(facts, Key(domain, subject, ASPECT))
     if record is None or stage_at(record, now_ms) is not Stage.PENDING:
-        return Judgement()
+        return CheckResult()
     node = subject.partition("/")[2]
     condition = Condition(
         Kind.ENROLLMENT_PENDING,
@@ -57,7 +57,7 @@ def judge_enrollment(facts: Facts, domain: str, subject: str, now_ms: int) -> Ju
         f"souverixctl enrollment show {domain}/{node}",
         nodes=1,
     )
-    return Judgement((condition,), record.expire_time.ToMilliseconds())
+    return CheckResult((condition,), record.expire_time.ToMilliseconds())
 
 
 #: Severity of a conflict by aspect. These aspects decide more than one value: where a node lives, or what governs many
@@ -71,47 +71,47 @@ CONFLICT_SEVERITIES: Final = {
 }
 
 
-def judge_conflict(facts: Facts, key: Key) -> Judgement:
+def check_conflict(facts: Facts, key: Key) -> CheckResult:
     """Judges whether a key has a conflict. Only recorded conflicts count: others have no id to refer to yet."""
     conflicts = conflicts_in(facts)
     conflict_id = conflicts.open_keys.get(key)
     recorded = conflicts.recorded.get(conflict_id) if conflict_id is not None else None
     if conflict_id is None or recorded is None:
-        return Judgement()
+        return CheckResult()
     writers = sorted({write.origin.controller for write in facts.siblings(key)})
     kind, severity = Kind.CONFLICT_OPEN, CONFLICT_SEVERITIES.get(key.aspect, Severity.LOW)
     step = f"souverixctl conflicts show {conflict_id}"
-    words = (
+    message = (
         f"{' and '.join(writers)} wrote {key.aspect} of {key.subject} without seeing each other; "
         "one value is in force"
     )
     if key.aspect == "existence":
         outcome = "it exists" if exists(facts, key.domain, key.subject) else "it is deleted"
-        words = f"{key.subject} was deleted, and changed or created at the same time; {outcome}"
+        message = f"{key.subject} was deleted, and changed or created at the same time; {outcome}"
     elif key.aspect == "authority":
         kind, severity = Kind.AUTHORITY_MISMATCH, Severity.CRITICAL
         masters = sorted({write.body().master_of_record for write in facts.siblings(key)})
         winner = facts.winner(key)
         ruling = winner.body().master_of_record if winner is not None else ""
-        words = f"{' and '.join(masters)} were each declared master-of-record; {ruling} rules"
+        message = f"{' and '.join(masters)} were each declared master-of-record; {ruling} rules"
         step = f"souverixctl describe domain {key.domain}"
     since_ms, subject = wall_ms_of(recorded[1].stamp), f"conflicts/{conflict_id}"
     nodes = int(key.subject.startswith("nodes/"))
-    condition = Condition(kind, key.domain, subject, severity, since_ms, words, step, nodes=nodes)
-    return Judgement((condition,))
+    condition = Condition(kind, key.domain, subject, severity, since_ms, message, step, nodes=nodes)
+    return CheckResult((condition,))
 
 
-def judge_transfer(facts: Facts, domain: str, limits: Limits, now_ms: int) -> Judgement:
+def check_transfer(facts: Facts, domain: str, limits: Limits, now_ms: int) -> CheckResult:
     """Judges whether a planned transfer of a domain's authority is stuck."""
     record = authority_in(facts).records.get(domain)
     key = Key(domain, f"domains/{domain}", "authority")
     write = facts.winner(key)
     if record is None or write is None or not record.next_master:
-        return Judgement()
+        return CheckResult()
     since_ms = effective_ms(facts, key, write)
     due_ms = since_ms + int(limits.transfer_pending_after_s * 1000)
     if now_ms < due_ms:
-        return Judgement(look_again_ms=due_ms)
+        return CheckResult(look_again_ms=due_ms)
     condition = Condition(
         Kind.AUTHORITY_TRANSFER_PENDING,
         domain,
@@ -121,19 +121,19 @@ def judge_transfer(facts: Facts, domain: str, limits: Limits, now_ms: int) -> Ju
         f"{record.master_of_record} has not handed over to {record.next_master}; meanwhile nobody writes",
         f"souverixctl authority transfer {domain} --to {record.next_master} --force --reason TEXT",
     )
-    return Judgement((condition,))
+    return CheckResult((condition,))
 
 
-def judge_late_write(domain: str, write: Write, limits: Limits, now_ms: int) -> Judgement:
+def check_late_write(domain: str, write: Write, limits: Limits, now_ms: int) -> CheckResult:
     """Judges an audit entry about a superseded master that went on writing. Only time ends the item."""
     record: audit_pb2.AuditRecord = write.body()
     since_ms = wall_ms_of(write.stamp)
     end_ms = since_ms + int(limits.outcome_shown_for_s * 1000)
     controller = record.details["controller"]
     if record.action != SUPERSEDED_WRITE or not controller or now_ms >= end_ms:
-        return Judgement()
+        return CheckResult()
     if now_ms < since_ms:  # The clock of its writer is ahead, or this is about a past time.
-        return Judgement(look_again_ms=since_ms)
+        return CheckResult(look_again_ms=since_ms)
     at = record.details["domain"] or domain
     condition = Condition(
         Kind.AUTHORITY_MISMATCH,
@@ -144,19 +144,19 @@ def judge_late_write(domain: str, write: Write, limits: Limits, now_ms: int) -> 
         f"{controller} wrote under a term that was over, last {record.details['last']}: it took itself for the master",
         f"souverixctl describe domain {at}",
     )
-    return Judgement((condition,), end_ms)
+    return CheckResult((condition,), end_ms)
 
 
-def judge_rollout(facts: Facts, domain: str, subject: str) -> Judgement:
+def check_rollout(facts: Facts, domain: str, subject: str) -> CheckResult:
     """Judges whether a rollout waits for a person, or for nodes that are away. A person who pauses it without a reason
     needs no reminder.
     """
     run: facts_pb2.RolloutRun | None = body_of(facts, Key(domain, subject, "rollout_run"))
     if run is None or not exists(facts, domain, subject) or not run.reason:
-        return Judgement()
+        return CheckResult()
     is_going_on = any(wave.ready or wave.updating or wave.soaking for wave in run.waves)
     if run.state == rollout_pb2.ROLLOUT_STATE_RUNNING and is_going_on:
-        return Judgement()
+        return CheckResult()
     name = f"{domain}/{subject.partition('/')[2]}"
     condition = Condition(
         Kind.ROLLOUT_HELD,
@@ -167,7 +167,7 @@ def judge_rollout(facts: Facts, domain: str, subject: str) -> Judgement:
         f"the rollout does not continue: {run.reason}",
         f"souverixctl rollout status {name}",
     )
-    return Judgement((condition,))
+    return CheckResult((condition,))
 
 
 #: Severity by final state. An unknown outcome is the worst, because nobody knows what the node did.
@@ -219,15 +219,15 @@ class CommandOutcomes:
         outcome.first_ms = min(outcome.first_ms, ended_ms)
         outcome.last_ms = max(outcome.last_ms, ended_ms)
 
-    def judge(self, at: CommandAt, limits: Limits, now_ms: int) -> Judgement:
+    def evaluate(self, at: CommandAt, limits: Limits, now_ms: int) -> CheckResult:
         """Judges a command. The item disappears after a fixed time, because nothing else ends it."""
         outcome = self._bad.get(at)
         if outcome is None:
-            return Judgement()
+            return CheckResult()
         end_ms = outcome.last_ms + int(limits.outcome_shown_for_s * 1000)
         if now_ms >= end_ms or not outcome.nodes:
             del self._bad[at]
-            return Judgement()
+            return CheckResult()
         counts = Counter(outcome.nodes.values())
         states = ", ".join(
             f"{command_pb2.DeliveryState.Name(state).removeprefix('DELIVERY_STATE_')} at {counts[state]}"
@@ -243,7 +243,7 @@ class CommandOutcomes:
             f"souverixctl describe command {at.command_id}",
             nodes=len(outcome.nodes),
         )
-        return Judgement((condition,), end_ms)
+        return CheckResult((condition,), end_ms)
 
 
 #: Aspects of a node that cause no condition.
@@ -346,7 +346,7 @@ class FactSources:
 
     # Evaluating sources.
 
-    def judge(self, source: str) -> tuple[str, Judgement]:
+    def evaluate(self, source: str) -> tuple[str, CheckResult]:
         """Evaluates a source. Returns the source whose conditions this changes: for a delivery, this is its command."""
         kind, _, name = source.partition("/")
         domain, _, subject = name.partition("/")
@@ -354,32 +354,32 @@ class FactSources:
         match kind:
             case "nodes":
                 signals = self._twins.signals(source)
-                judged = judge_node(signals, limits, now_ms) if signals else Judgement()
+                result = check_node(signals, limits, now_ms) if signals else CheckResult()
             case "delivery":
                 at = self._note_delivery(Key(domain, subject, kind))
                 source = f"command/{at.domain}/{at.command_id}"
-                judged = self._outcomes.judge(at, limits, now_ms)
+                result = self._outcomes.evaluate(at, limits, now_ms)
             case "command":
-                judged = self._outcomes.judge(CommandAt(domain, subject), limits, now_ms)
+                result = self._outcomes.evaluate(CommandAt(domain, subject), limits, now_ms)
             case "conflict":
-                judged = self._judge_conflict(Key(*name.split("\0")))
+                result = self._check_conflict(Key(*name.split("\0")))
             case "enrollment":
-                judged = judge_enrollment(facts, domain, subject, now_ms)
+                result = check_enrollment(facts, domain, subject, now_ms)
             case "rollout":
-                judged = judge_rollout(facts, domain, subject)
+                result = check_rollout(facts, domain, subject)
             case "clash":
-                judged = judge_clash(facts, self._own_domain, domain, subject)
+                result = check_clash(facts, self._own_domain, domain, subject)
             case "transfer":
-                judged = judge_transfer(facts, domain, limits, now_ms)
+                result = check_transfer(facts, domain, limits, now_ms)
             case "hop":
-                judged = judge_hop(facts, self._own_domain, domain, now_ms)
+                result = check_hop(facts, self._own_domain, domain, now_ms)
             case "log":
-                judged = judge_set_back(facts, domain, limits, now_ms)
+                result = check_set_back(facts, domain, limits, now_ms)
             case "drops":
-                judged = judge_drops(facts, Key(domain, subject, "dropped_events"), now_ms)
+                result = check_drops(facts, Key(domain, subject, "dropped_events"), now_ms)
             case _:
-                judged = self._judge_late_writes(source)
-        return source, judged
+                result = self._check_late_writes(source)
+        return source, result
 
     def _note_delivery(self, key: Key) -> CommandAt:
         _, command_id, node = key.subject.split("/", 2)
@@ -389,21 +389,21 @@ class FactSources:
             self._outcomes.take_note(at, node, write.body(), wall_ms_of(write.stamp))
         return at
 
-    def _judge_late_writes(self, source: str) -> Judgement:
+    def _check_late_writes(self, source: str) -> CheckResult:
         item = self._late.get(source)
         if item is None:
-            return Judgement()
-        judged = judge_late_write(item.stream.domain, item.write, self._limits, self._now_ms)
-        if not judged.conditions:
+            return CheckResult()
+        result = check_late_write(item.stream.domain, item.write, self._limits, self._now_ms)
+        if not result.conditions:
             del self._late[source]
-        return judged
+        return result
 
-    def _judge_conflict(self, key: Key) -> Judgement:
+    def _check_conflict(self, key: Key) -> CheckResult:
         if key in conflicts_in(self._facts).open_keys:
             self._shown_conflicts.add(key)
         else:
             self._shown_conflicts.discard(key)
-        return judge_conflict(self._facts, key)
+        return check_conflict(self._facts, key)
 
 
 def _conflict(key: Key) -> str:

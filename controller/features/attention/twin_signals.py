@@ -21,7 +21,7 @@ from controller.features.attention.nodes import (
 )
 from controller.fleet.attention.conditions import Severity
 from controller.fleet.attestation.policy import expected_in
-from controller.fleet.attestation.record import failure_words, state_at, state_in
+from controller.fleet.attestation.record import format_findings, state_at, state_in
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import Facts, body_of, domains_of, effective_ms, optional_ms, stated_ms
@@ -94,17 +94,17 @@ class TwinSignals:
         )
         drift = self._analyzer.drift_of(at)
         health = report.runtime.health
-        refused_words = ""
+        refusal_reason = ""
         if refused_ms and not incident.HasField("resolve_time"):
             kind = reconnect_pb2.IncidentKind.Name(incident.kind).removeprefix("INCIDENT_KIND_")
-            refused_words = f"{kind}, {incident.evidence}"
+            refusal_reason = f"{kind}, {incident.evidence}"
         runs, wants = self._unverified(domain, subject, report.reported_version)
         return NodeSignals(
             subject=subject,
             domain=domain,
             mode=Mode(link.mode) if link.mode in _MODES else Mode.UNKNOWN,
             mode_since_ms=mode_since_ms,
-            mode_words=", ".join(filter(None, (link.reason, link.evidence))),
+            mode_reason=", ".join(filter(None, (link.reason, link.evidence))),
             backlog=link.backlog_messages,
             mode_changes_ms=self._mode_changes(at) if mode_since_ms > self._flaps_from_ms else (),
             stage=stage_of(lifecycle),
@@ -122,8 +122,8 @@ class TwinSignals:
             drift_until_ms=drift.valid_until_ms if drift.valid_until_ms < sys.maxsize else None,
             waiver=_next_to_end(drift),
             update=_failed_update(report, drift),
-            refused_ms=refused_ms if refused_words else None,
-            refused_words=refused_words,
+            refused_ms=refused_ms if refusal_reason else None,
+            refusal_reason=refusal_reason,
             dropped=body_of(self._facts, Key(domain, subject, "dropped_reports")),
             claimed_twice_ms=self._claimed_twice_ms(subject) if at.home.disputed else None,
             attestation=self._attestation(domain, subject),
@@ -155,7 +155,7 @@ class TwinSignals:
         def first(versions: Iterable[tuple[str, str]]) -> str:
             """Describes the first version that no verified artifact covers. Each comes with its component."""
             standings = (gate.standing(domain, v, each or component) for v, each in versions if v)
-            return next((each.words for each in standings if not each.is_verified), "")
+            return next((each.message for each in standings if not each.is_verified), "")
 
         return first([(reported, "")]), first([*sorted(held_back), *desired])
 
@@ -172,8 +172,8 @@ class TwinSignals:
         if state is Integrity.VERIFIED:
             return None
         since = recorded.transition_time if state is state_in(recorded) else recorded.expire_time
-        words = failure_words(recorded) if state is Integrity.FAILED else state.name
-        return AttestationSignal(state is Integrity.FAILED, since.ToMilliseconds(), words)
+        message = format_findings(recorded) if state is Integrity.FAILED else state.name
+        return AttestationSignal(state is Integrity.FAILED, since.ToMilliseconds(), message)
 
     def _mode_changes(self, at: NodeAt) -> Sequence[int]:
         key = Key(at.home.domain, at.subject, "link_state")
@@ -192,7 +192,7 @@ class TwinSignals:
             Severity(max(severity, Severity.LOW)),
             drift.score,
             WEIGHTS.get(severity, 0.0),
-            tuple(map(_words_of, worst_first)),
+            tuple(map(_format_drift, worst_first)),
             self._drift_since_ms(at, drift, report),
         )
 
@@ -242,7 +242,7 @@ def _values_outside(drift: NodeDrift) -> list[drift_pb2.ValueDrift]:
     return [each.what for each in drift.objects if isinstance(each.what, drift_pb2.ValueDrift)]
 
 
-def _words_of(each: DriftObject) -> str:
+def _format_drift(each: DriftObject) -> str:
     """Names a field that differs. A limit is not declared in the node's desired state, so the text says what it is."""
     if not isinstance(each.what, drift_pb2.ValueDrift):
         return each.field

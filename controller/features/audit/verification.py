@@ -96,7 +96,7 @@ class Verification:
             self.log_hash = None
         if commit.offset != offset:
             self.blame(f"commit {offset} says that it is commit {commit.offset}")
-        for run in self._state.grounds.truncations.standing(commit).runs:
+        for run in self._state.validity.truncations.standing(commit).runs:
             try:
                 stream = stream_from_message(run.stream)
             except InvalidWrite as error:

@@ -69,7 +69,7 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
     souverix-controller restore global.tar --config /etc/souverix/global.toml
     souverix-controller restore global.tar.encrypted --key-file backup-key.pem --config /etc/souverix/global.toml
     """
-    with _told(), file.open("rb") as opened:
+    with _exit_on_error(), file.open("rb") as opened:
         reader = BackupReader(opened, _read_key(key_file))
         click.echo(summary(reader.manifest))
         with _progress("verifying", file) as progress:
@@ -86,10 +86,10 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
         config = load_config(path)
         with _progress("restoring", file) as progress:
             restored = asyncio.run(restore(reader, config, progress))
-    _tell(restored, config, path)
+    _print_restored(restored, config, path)
 
 
-def _tell(restored: Restored, config: ControllerConfig, path: Path) -> None:
+def _print_restored(restored: Restored, config: ControllerConfig, path: Path) -> None:
     if restored.later_commits:
         click.echo(
             f"the log was there already, with {restored.later_commits} later commits: it is not changed, and what was "
@@ -129,7 +129,7 @@ def drill_command(file: Path, key_file: BinaryIO | None, directory: Path) -> Non
     souverix-controller restore-drill global.tar --in /var/tmp
     """
     os.nice(10)
-    with _told(), file.open("rb") as opened:
+    with _exit_on_error(), file.open("rb") as opened:
         reader = BackupReader(opened, _read_key(key_file))
         with _progress("restoring on trial", file) as progress:
             asyncio.run(rehearse(reader, directory, progress))
@@ -141,7 +141,7 @@ def _read_key(file: BinaryIO | None) -> EncryptionKey | None:
 
 
 @contextmanager
-def _told() -> Iterator[None]:
+def _exit_on_error() -> Iterator[None]:
     """Ends the program with a line about an error that an operator can correct."""
     try:
         yield

@@ -13,7 +13,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE
 from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION
-from controller.fleet.twin.change_rules import freezes_above, judge_levels, levels_above
+from controller.fleet.twin.change_rules import check_levels, freezes_above, levels_above
 from controller.readmodel.filter import compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.v1 import command_pb2
@@ -41,7 +41,7 @@ def forecast(at: Snapshot, facts: Facts, command: CommandForNodes) -> command_pb
         ready &= may_be_updated(at, rows, levels_above(facts, domain))
     elif command.needs_permission:
         freezes = freezes_above(facts, domain, command.override_domain)
-        ready &= not judge_levels(freezes, at.now_ms).reasons
+        ready &= not check_levels(freezes, at.now_ms).reasons
     return command_pb2.TargetForecast(
         domain=domain,
         ready_count=int(ready.sum()),

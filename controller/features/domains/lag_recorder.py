@@ -45,7 +45,7 @@ class LagRecorder:
 
     async def run(self, journal: Journal) -> None:
         """Measures until cancelled."""
-        begin_s, told = time.monotonic(), ""
+        begin_s, logged_error = time.monotonic(), ""
         connected: set[str] = set()
         with contextlib.suppress(OSError):
             self._in_sync_s = await asyncio.to_thread(self.history.open, time.time())
@@ -54,9 +54,9 @@ class LagRecorder:
                 is_settled = time.monotonic() - begin_s >= CONNECTS_WITHIN_S
                 self.latest = dict(self._measure(connected, is_settled=is_settled))
                 problem = await asyncio.to_thread(self.history.add_if_possible, self.latest)
-                if problem and problem != told:
+                if problem and problem != logged_error:
                     _log.warning("the replication lag was not stored", extra={"error": problem})
-                told = problem
+                logged_error = problem
                 await asyncio.sleep(LOOK_INTERVAL_S)
         finally:
             self.latest = {}

@@ -57,7 +57,7 @@ class NodeCountRecorder:
 
     async def run(self, journal: Journal) -> None:
         """Measures until cancelled."""
-        told, looked_hour = "", 0
+        logged_error, looked_hour = "", 0
         with contextlib.suppress(OSError):
             await asyncio.to_thread(self._history.remove_old, time.time())
         try:
@@ -65,9 +65,9 @@ class NodeCountRecorder:
                 hour = int(time.time()) // 3600
                 measured = await self._measure(hour)
                 problem = await asyncio.to_thread(self._history.add_if_possible, measured)
-                if problem and problem != told:
+                if problem and problem != logged_error:
                     _log.warning("numbers of nodes were not stored", extra={"error": problem})
-                told = problem
+                logged_error = problem
                 if hour != looked_hour:
                     self.usual = await asyncio.to_thread(self._usual_of, list(measured), hour)
                     looked_hour = hour

@@ -81,10 +81,10 @@ class JoinService(Part):
         self, request: join_pb2.GetTrustAnchorsRequest, caller: Caller
     ) -> join_pb2.GetTrustAnchorsResponse:
         """Returns the certificate chain and the roots, which are public."""
-        shown = self._bearers.held.current
+        presented = self._bearers.held.current
         return join_pb2.GetTrustAnchorsResponse(
-            certificates=[to_der(c) for c in shown.certificates if c not in shown.roots],
-            roots=[to_der(c) for c in shown.roots],
+            certificates=[to_der(c) for c in presented.certificates if c not in presented.roots],
+            roots=[to_der(c) for c in presented.roots],
         )
 
     async def enroll(
@@ -92,10 +92,10 @@ class JoinService(Part):
     ) -> join_pb2.EnrollResponse:
         """Enrolls a machine, or puts it into the queue for approval."""
         with self._attempt(caller):
-            shown = tokens.read(request.token)
+            presented = tokens.read(request.token)
             node = check_id(request.node, "node")
             key = key_in(request.request)
-            newcomer = Newcomer(node, shown, public_key_hash(key), caller.source)
+            newcomer = Newcomer(node, presented, public_key_hash(key), caller.source)
             journal = self._replica.journal()
             committed = await journal.submit(partial(self._admit, newcomer=newcomer, key=key))
             outcome = committed.value
@@ -126,7 +126,7 @@ class JoinService(Part):
             self._nonces.check(request.nonce, wall_clock_ms())
             self._nonces.use(request.nonce, wall_clock_ms())
             try:
-                bearer = self._bearers.of_shown(request.certificate, self._issuer.recovery)
+                bearer = self._bearers.of_presented(request.certificate, self._issuer.recovery)
             except ClientRefused as error:
                 if error.reason != Reason.EXPIRED.value:
                     raise
@@ -167,7 +167,7 @@ class JoinService(Part):
 
         def certificate(kind: Kind) -> bytes:
             leaf = self._issuer.issue(key, kind, newcomer.node)
-            self._bearers.of_shown(
+            self._bearers.of_presented(
                 to_der(leaf)
             )  # Check the new certificate now, so that no machine gets one that is refused later.
             return to_der(leaf)

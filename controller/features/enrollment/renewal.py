@@ -91,7 +91,7 @@ class Renewals:
         self._check_not_superseded(bearer)
         self._check_pace(identity.principal)
         leaf = self._issuer.issue(key, identity.kind, identity.name, present)
-        self._bearers.of_shown(to_der(leaf))
+        self._bearers.of_presented(to_der(leaf))
         record = audit_pb2.AuditRecord(
             principal=identity.principal,
             action=action,
@@ -156,7 +156,7 @@ class RenewalService(Part):
                 "(souverixctl pki issue --replace), or configure [authority]",
                 {"domain": self._own_domain},
             )
-        bearer = self._bearers.of_shown(request.certificate)
+        bearer = self._bearers.of_presented(request.certificate)
         _check_bringer(bearer, current_client())
         certificate = parse_der(request.certificate)
         due = renewal_time(certificate, RENEWABLE_AT)

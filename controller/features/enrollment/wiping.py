@@ -108,7 +108,7 @@ class Wipes(Part):
         """Returns the node to which a revoked certificate belongs. Its domain must be decided here."""
         try:
             # The node may have been away for long.
-            bearer = self._bearers.of_shown(certificate, MAX_RECOVERY)
+            bearer = self._bearers.of_presented(certificate, MAX_RECOVERY)
         except ClientRefused as refusal:
             if refusal.reason != Reason.REVOKED.value or refusal.bearer is None:
                 raise

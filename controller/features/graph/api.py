@@ -108,7 +108,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         """Adds the health of an edge."""
         edge = declared_edge(facts, resource.domain, subject)
         # Who may read the edge may know its health, also if one of its ends has moved out of its domain.
-        condition = self._reads(sees_all).judge.condition_of(edge) if edge is not None else None
+        condition = self._reads(sees_all).evaluator.condition_of(edge) if edge is not None else None
         if condition is not None:
             fill_health(resource.health, condition)
 
@@ -207,8 +207,8 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
 def made_id(spec: graph_pb2.RelationshipSpec) -> str:
     """Returns the id of an edge that was declared without one. It depends only on the ends and the type."""
     start, end = ends_of(spec)
-    told = f"{start}\0{end}\0{spec.type}".encode()
-    return f"r-{hashlib.sha256(told).hexdigest()[:MADE_ID_DIGITS]}"
+    preimage = f"{start}\0{end}\0{spec.type}".encode()
+    return f"r-{hashlib.sha256(preimage).hexdigest()[:MADE_ID_DIGITS]}"
 
 
 def _holder(facts: Facts, spec: graph_pb2.RelationshipSpec) -> str:

@@ -56,7 +56,7 @@ WITH_HEALTH = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL, EdgeType.BY
 
 
 @dataclass(frozen=True, slots=True)
-class EdgeJudge:
+class EdgeEvaluator:
     """Computes the health of edges for one answer."""
 
     facts: Facts

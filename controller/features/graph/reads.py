@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from controller.auth.authorizer import Sees
-from controller.features.graph.health import EdgeJudge, fill_health
+from controller.features.graph.health import EdgeEvaluator, fill_health
 from controller.features.graph.surroundings import DeclaredEdges, Surroundings
 from controller.features.graph.traversal import (
     MAX_VERTICES,
@@ -75,7 +75,7 @@ class GraphReads:
         self._facts = facts
         self._freshness = freshness
         self._surroundings = Surroundings(facts, declared, sees)
-        self.judge = EdgeJudge(facts, self._surroundings, freshness, catching_up)
+        self.evaluator = EdgeEvaluator(facts, self._surroundings, freshness, catching_up)
 
     def surroundings_of(self, request: Any) -> graph_pb2.GetGraphResponse:
         """Implements `GraphService.GetGraph`."""
@@ -261,7 +261,7 @@ class GraphReads:
         message.to = edge.end
         message.type = graph_pb2.EdgeType.Name(edge.type)  # type: ignore[assignment]
         message.relationship = edge.relationship
-        condition = self.judge.condition_of(edge)
+        condition = self.evaluator.condition_of(edge)
         if condition is not None:
             fill_health(message.health, condition)
 

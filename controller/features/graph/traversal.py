@@ -40,14 +40,14 @@ def around(
     everything that is reached only through them. Each edge is returned once, also in a cycle.
     """
     found = Around([root], [0], [[]], places={root: 0})
-    told: set[Edge] = set()
+    emitted: set[Edge] = set()
     layer = [root]
     for distance in range(1, depth + 1):
         fresh: dict[str, None] = {}
         met: list[Edge] = []
         for vertex in layer:
             for edge in edges_of(vertex):
-                if edge in told:
+                if edge in emitted:
                     continue
                 other = edge.other(vertex)
                 if other not in found.places and other not in fresh:
@@ -57,7 +57,7 @@ def around(
                         found.truncated = True
                         continue
                     fresh[other] = None
-                told.add(edge)
+                emitted.add(edge)
                 met.append(edge)
         layer = sorted(fresh)
         for vertex in layer:

@@ -95,7 +95,7 @@ def _changes(before: Look, after: Look) -> Iterator[graph_pb2.WatchGraphResponse
 
 def _digest(look: Look) -> str:
     """Returns a digest of everything that was shown, in its order."""
-    told = hashlib.sha256(b"1" if look.bookmark.truncated else b"0")
+    hasher = hashlib.sha256(b"1" if look.bookmark.truncated else b"0")
     for message in (*look.vertices.values(), *look.edges.values()):
-        told.update(message.SerializeToString(deterministic=True))
-    return told.hexdigest()[:32]
+        hasher.update(message.SerializeToString(deterministic=True))
+    return hasher.hexdigest()[:32]

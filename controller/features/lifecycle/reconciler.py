@@ -32,7 +32,7 @@ from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 
 #: The aspects of a node that count as evidence.
-TELLING_ASPECTS = ("lifecycle", "link_state", "actual_state")
+TRIGGER_ASPECTS = ("lifecycle", "link_state", "actual_state")
 
 
 class _Lasting(NamedTuple):
@@ -69,7 +69,7 @@ class LifecycleReconciler(Reconciler[str]):
             self._follow_domains()
         self.queue.add_all(
             subject
-            for domain, subject, _ in applied.of(*TELLING_ASPECTS)
+            for domain, subject, _ in applied.of(*TRIGGER_ASPECTS)
             if domain in self._domains and subject.startswith("nodes/")
         )
 

@@ -146,11 +146,11 @@ class _Explainer:
         winner = self._state.winner(key)
         if winner is None:
             return
-        yield self._explanation(role, key, winner, note or _told(winner))
+        yield self._explanation(role, key, winner, note or _reason_of(winner))
         for sibling in self._state.siblings(key):
             if sibling.dot != winner.dot:
-                told = _why_lost(self._state.rank(key, winner), self._state.rank(key, sibling))
-                yield self._explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, told)
+                reason = _why_lost(self._state.rank(key, winner), self._state.rank(key, sibling))
+                yield self._explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason)
 
     def _earlier(self, key: Key) -> _Chain:
         """Yields the earlier modes, phases or attestation states, newest first."""
@@ -158,7 +158,7 @@ class _Explainer:
         for write in reversed(self._replica.histories.of(key.subject, key.aspect)):
             if write.dot not in standing:
                 earlier = history_pb2.EXPLANATION_ROLE_EARLIER
-                yield self._explanation(earlier, key, write, _told(write))
+                yield self._explanation(earlier, key, write, _reason_of(write))
 
     def _levels(self, rest: str) -> _Chain:
         """Yields every level that declares the field: first the decider, then the others from the node upwards."""
@@ -244,7 +244,7 @@ def _why_lost(winner: Precedence, loser: Precedence) -> str:
     return f"a concurrent value wins: {WIN_EXPLANATIONS[why_wins(winner, loser)]}"
 
 
-def _told(write: Write) -> str:
+def _reason_of(write: Write) -> str:
     """Returns the reason in an event, with its evidence if there is any."""
     body = write.body()
     return ": ".join(filter(None, (getattr(body, name, "") for name in ("reason", "evidence"))))

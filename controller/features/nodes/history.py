@@ -143,7 +143,7 @@ def _newest(state: State, subject: str, aspects: frozenset[str]) -> list[Place]:
 def _write_places(places: list[Place]) -> str:
     """Encodes places for a page token. Each name is stored once, because names repeat."""
     names: dict[str, int] = {}
-    told = [
+    encoded = [
         [
             names.setdefault(place.key.domain, len(names)),
             LISTED_ASPECTS.index(place.key.aspect),
@@ -153,13 +153,13 @@ def _write_places(places: list[Place]) -> str:
         ]
         for place in places
     ]
-    return json.dumps([list(names), told], separators=(",", ":"))
+    return json.dumps([list(names), encoded], separators=(",", ":"))
 
 
-def _read_places(told: str, subject: str) -> list[Place]:
+def _read_places(encoded: str, subject: str) -> list[Place]:
     """Decodes the places in a page token. Raises `InvalidWrite`."""
     try:
-        names, numbers = json.loads(told)
+        names, numbers = json.loads(encoded)
         return [
             Place(
                 Key(str(names[domain]), subject, LISTED_ASPECTS[aspect]),

@@ -17,7 +17,7 @@ from controller.fleet.facts import Facts, domains_of, home_of, set_span, set_tim
 from controller.fleet.lifecycle.stages import legal_from, stage_of
 from controller.fleet.resource import POLICY
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
-from controller.fleet.twin.change_rules import judge_change
+from controller.fleet.twin.change_rules import check_change_allowed
 from controller.fleet.twin.connectivity import reported_until_ms, synced_ms
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.effective import effective_state
@@ -80,8 +80,8 @@ class NodeReads(Part):
         with_drift = _wants_drift(request.read_mask)
         node = whole_node(facts, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
-            told = self._replica.histories.of(subject, "local_event")
-            fill_update_history(node, (write.body() for write in told))
+            local_events = self._replica.histories.of(subject, "local_event")
+            fill_update_history(node, (write.body() for write in local_events))
         transitions = legal_from(stage_of(node.lifecycle))
         return node_pb2.GetNodeResponse(
             node=apply_read_mask(request.read_mask, node),
@@ -147,7 +147,7 @@ def whole_node(
     effective = effective_state(facts, at.home.domain, subject, along, gate)
     node.effective_desired_state.desired_state.CopyFrom(effective.desired)
     node.effective_desired_state.decided_by.update(effective.decided_by)
-    verdict = judge_change(facts, at.home.domain, subject, effective, freshness.now_ms)
+    verdict = check_change_allowed(facts, at.home.domain, subject, effective, freshness.now_ms)
     if verdict.reasons:
         obstacle = node.effective_desired_state.change_obstacle
         obstacle.reasons.extend(verdict.reasons)
@@ -158,7 +158,7 @@ def whole_node(
         node.effective_desired_state.held_back.add(
             version=version,
             declared_by=source,
-            reason=gate.standing(at.home.domain, version, component).words,
+            reason=gate.standing(at.home.domain, version, component).message,
             component=declared.component,
         )
     fill_artifacts(node, gate)

@@ -21,9 +21,9 @@ from souverix.v1 import node_pb2, reconnect_pb2
 class Reconnects(Part):
     """The replays on the links of this replica. Only the elected master has links."""
 
-    def __init__(self, replica: Replica, desk: LinkManager) -> None:
+    def __init__(self, replica: Replica, link_manager: LinkManager) -> None:
         super().__init__(replica)
-        self._desk = desk
+        self._link_manager = link_manager
 
     async def list_reconnects(
         self, request: node_pb2.ListReconnectsRequest, caller: Caller
@@ -36,12 +36,12 @@ class Reconnects(Part):
         within = self._replica.state.authority.is_within
         wanted = {
             replay.node: replay
-            for replay in self._desk.replays
+            for replay in self._link_manager.replays
             if (not request.node or replay.node == request.node)
             and (not request.domain or within(replay.domain, request.domain))
             and not (request.running_only and replay.ended_s is not None)
         }
-        deferred = self._desk.admission.deferred
+        deferred = self._link_manager.reconnect_limiter.deferred
         return listed(
             request, sorted(wanted), lambda node: _message(wanted[node]), deferred_nodes=deferred
         )

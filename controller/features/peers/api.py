@@ -190,7 +190,7 @@ class ControllerService(Part):
             state=peer_state(view),
             address=view.address,
             last_seen_time=optional_timestamp(view.last_seen_ms),
-            lag=_lag(debt, view.last_level_ms, now_ms) if debt is not None else None,
+            lag=_lag(debt, view.last_in_sync_ms, now_ms) if debt is not None else None,
             last_error=view.last_error,
             limit_uses=[
                 child_limit_pb2.LimitUse(
@@ -238,9 +238,11 @@ def peer_state(view: PeerView) -> controller_pb2.PeerState:
     return controller_pb2.PEER_STATE_CATCHING_UP if behind else controller_pb2.PEER_STATE_LIVE
 
 
-def _lag(debt: SyncDebt, last_level_ms: int | None, now_ms: int) -> connectivity_pb2.ReplicationLag:
+def _lag(
+    debt: SyncDebt, last_in_sync_ms: int | None, now_ms: int
+) -> connectivity_pb2.ReplicationLag:
     lag = connectivity_pb2.ReplicationLag(
-        last_sync_time=optional_timestamp(last_level_ms),
+        last_sync_time=optional_timestamp(last_in_sync_ms),
         as_of_time=timestamp(now_ms),
         backlog=connectivity_pb2.SyncBacklog(
             messages=debt.by_kind.get("message", 0),

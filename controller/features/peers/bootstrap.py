@@ -44,7 +44,7 @@ async def bootstrap(replica: Replica, journal: Journal, authorities: TrustAnchor
     await _own_authority(replica)
     if config.tls is not None and not config.access_enforced:
         await journal.submit(
-            partial(_tell_not_enforced, own=config.controller.domain, principal=principal)
+            partial(_audit_not_enforced, own=config.controller.domain, principal=principal)
         )
     for child in config.children:
         await journal.submit(
@@ -53,7 +53,7 @@ async def bootstrap(replica: Replica, journal: Journal, authorities: TrustAnchor
     await authorities.state_all(journal)
 
 
-def _tell_not_enforced(proposal: Proposal, own: str, principal: str) -> None:
+def _audit_not_enforced(proposal: Proposal, own: str, principal: str) -> None:
     """Audits, at the start of each mastership, that anybody with a certificate may do everything on this controller."""
     record = audit_pb2.AuditRecord(
         principal=principal,
@@ -97,11 +97,11 @@ def _check_genesis(genesis: facts_pb2.Genesis, replica: Replica) -> None:
 
 async def _own_authority(replica: Replica) -> None:
     """Waits until this controller's place in the domain tree is known. The parent sends it at the first contact."""
-    own, told = replica.config.controller.domain, False
+    own, has_logged = replica.config.controller.domain, False
     with replica.changes.subscribe() as subscription:
         while replica.state.authority.path_of(own) is None:
-            if not told and is_genesis_waiting(replica.state):
-                told = True
+            if not has_logged and is_genesis_waiting(replica.state):
+                has_logged = True
                 _log.error(
                     "the genesis that came is not of the configured root; set trust.root_chain"
                 )

@@ -64,8 +64,8 @@ class PeerLinkRecorder:
         if hop.far not in watched:
             self._take_up(watched, hop, now_s)
         driver = self._links.syncing().get(hop.far)
-        level = driver.session.last_level_ms is not None if driver is not None else None
-        contact = Contact(self._links.heard_s(hop.far), level)
+        in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
+        contact = Contact(self._links.heard_s(hop.far), in_sync)
         limits = self._of_domain.get(hop.domain, self._default)
         return watched.look(hop.far, contact, limits.autonomous_after_s, now_s)
 

@@ -20,11 +20,11 @@ from federation.events.merge import WIN_EXPLANATIONS
 from federation.state.conflicts import conflict_record, win_reason_of
 from federation.state.state import Applied
 from federation.writes.due_records import (
-    admissions_due,
     confirm,
     confirmations_due,
     conflicts_due,
     drops_due,
+    timestamp_caps_due,
 )
 from federation.writes.lost_changes import lost_changes_due, show_lost_changes
 from federation.writes.proposal import Proposal
@@ -61,12 +61,12 @@ class FederationReconciler(Reconciler[str]):
         replica.store.keep("untold", self._pending_audit)
         self._next_observed_s = 0.0
         #: `DroppedEvents.changes` when no record was due.
-        self._drops_told = 0
+        self._drops_reported = 0
         self._listening = contextlib.ExitStack()
         self._listening.enter_context(replica.changes.listen(self._pending_audit.take_note))
         self._work: dict[str, Callable[[], Outcome]] = {
-            "log set back": self._tell_set_back,
-            "dropped events": self._tell_drops,
+            "log set back": self._record_set_back,
+            "dropped events": self._record_drops,
             "transfers": self._transfer,
             "timestamp caps": self._cap_timestamps,
             "overlooked writes": self._reappend_overlooked,
@@ -85,13 +85,13 @@ class FederationReconciler(Reconciler[str]):
         """Adds all kinds of work if a commit may have made one of them due."""
         if (
             applied.authority_changed
-            or self._pending_audit.untold
+            or self._pending_audit.unaudited
             or self.state.conflicts.due
             or self.state.lost_changes
-            or self.state.dropped.changes != self._drops_told
+            or self.state.dropped.changes != self._drops_reported
             or self.state.confirmations.waiting
             or self.state.reappending.overlooked
-            or admissions_due(self.state, self._own_domain)
+            or timestamp_caps_due(self.state, self._own_domain)
             or applied.of("authority_release")
         ):
             self.begin()
@@ -124,7 +124,7 @@ class FederationReconciler(Reconciler[str]):
     # Timestamps in the future.
 
     def _caps_due(self) -> list[tuple[Key, facts_pb2.Admission]]:
-        return admissions_due(self.state, self._own_domain, self._latest_ms())
+        return timestamp_caps_due(self.state, self._own_domain, self._latest_ms())
 
     def _cap_timestamps(self) -> Outcome:
         return self._write_caps if self._caps_due() else CLOCKS_S
@@ -137,17 +137,17 @@ class FederationReconciler(Reconciler[str]):
 
     # A log that was set back.
 
-    def _tell_set_back(self) -> Outcome:
+    def _record_set_back(self) -> Outcome:
         me = Identity(self.me, self._own_domain, self.replica.incarnation)
-        return self._write_set_back if set_back.is_untold(self.state, me) else None
+        return self._write_set_back if set_back.is_unrecorded(self.state, me) else None
 
     def _write_set_back(self, proposal: Proposal) -> None:
         identity = proposal.identity
-        if not set_back.is_untold(self.state, identity):
+        if not set_back.is_unrecorded(self.state, identity):
             return
         key = set_back.key_of(identity.domain, identity.controller)
-        told = set_back.record_of(self.state, key, identity.incarnation, proposal.wall_ms)
-        proposal.write(*key, told, principal=self.principal)
+        recorded = set_back.record_of(self.state, key, identity.incarnation, proposal.wall_ms)
+        proposal.write(*key, recorded, principal=self.principal)
         record = audit_pb2.AuditRecord(
             action="log.set_back",
             resource=f"controllers/{self.me}",
@@ -156,10 +156,10 @@ class FederationReconciler(Reconciler[str]):
         )
         self.audit(proposal, identity.domain, record)
 
-    def _tell_drops(self) -> Outcome:
+    def _record_drops(self) -> Outcome:
         if any(drops_due(self.state, self._own_domain)):
             return self._write_drops
-        self._drops_told = self.state.dropped.changes
+        self._drops_reported = self.state.dropped.changes
         return None
 
     def _write_drops(self, proposal: Proposal) -> None:
@@ -198,7 +198,7 @@ class FederationReconciler(Reconciler[str]):
     # Observed facts.
 
     def _audit_observed(self) -> Outcome:
-        if not self._pending_audit.untold:
+        if not self._pending_audit.unaudited:
             return None
         left_s = self._next_observed_s - time.monotonic()
         if left_s > 0:
@@ -220,13 +220,16 @@ def _drops_audit(dropped: facts_pb2.DroppedEvents) -> audit_pb2.AuditRecord:
     if not dropped.count:
         message = "all events that were dropped from the log have come back"
         return audit_pb2.AuditRecord(action="events.returned", resource=resource, message=message)
-    named = {f"event.{n:02}": set_back.in_words(each) for n, each in enumerate(dropped.events, 1)}
+    named = {
+        f"event.{n:02}": set_back.format_dropped_event(each)
+        for n, each in enumerate(dropped.events, 1)
+    }
     return audit_pb2.AuditRecord(
         action="events.dropped",
         resource=resource,
         reason="EVENTS_DROPPED",
         message="events were dropped after a restore; they are lost unless their writer appends them again",
-        details={"count": set_back.count_in_words(dropped), **named},
+        details={"count": set_back.format_dropped_count(dropped), **named},
     )
 
 

@@ -46,11 +46,11 @@ class SigningKeyService(Part):
         journal = replica.journal()
         me = replica.config.controller.id
         reply = signing_key_pb2.RotateSigningKeyResponse(controller=me, old_key_id=keys.key_id)
-        if replica.barred:
+        if replica.signing_blocked:
             raise WrongState(
-                f"{me} may sign nothing with the key it has ({replica.barred}), so it cannot name another; its parent "
-                "grants it one (souverixctl federation grant-key)",
-                why=replica.barred,
+                f"{me} may sign nothing with the key it has ({replica.signing_blocked}), so it cannot name "
+                "another; its parent grants it one (souverixctl federation grant-key)",
+                why=replica.signing_blocked,
             )
         try:
             if request.validate_only:

@@ -136,10 +136,10 @@ def _hear(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
             _raise(run.below[below.holder].returned, below.above[run.holder].returned)
 
 
-def _raise(total: rollout_pb2.RolloutTokens, told: rollout_pb2.RolloutTokens) -> None:
+def _raise(total: rollout_pb2.RolloutTokens, reported: rollout_pb2.RolloutTokens) -> None:
     """Raises totals to those that were told. What was told may be old."""
     for name in _BUDGETS:
-        setattr(total, name, max(getattr(total, name), getattr(told, name)))
+        setattr(total, name, max(getattr(total, name), getattr(reported, name)))
 
 
 def _account(account: facts_pb2.RolloutAccount, name: str) -> Account:

@@ -156,15 +156,15 @@ def advise(
         for name in ("failed", "stuck", "silent")
     }
     if any(bad.values()):
-        told = ", ".join(f"{count} {name}" for name, count in bad.items() if count)
-        return advice_pb2.ADVICE_UNSAFE, [f"nodes after their update: {told}"]
+        text = ", ".join(f"{count} {name}" for name, count in bad.items() if count)
+        return advice_pb2.ADVICE_UNSAFE, [f"nodes after their update: {text}"]
     if run.reason:
         return advice_pb2.ADVICE_WAIT, [run.reason]
     if unreachable:
         return advice_pb2.ADVICE_UNKNOWN, [f"{each} cannot be reached" for each in unreachable]
     if run.silent_domains:
-        told = f"{run.silent_domains} domains have not told about this target yet"
-        return advice_pb2.ADVICE_UNKNOWN, [told]
+        text = f"{run.silent_domains} domains have not told about this target yet"
+        return advice_pb2.ADVICE_UNKNOWN, [text]
     updated = sum(wave.succeeded for wave in run.waves)
     if not updated:
         return advice_pb2.ADVICE_WAIT, ["no node is updated yet"]

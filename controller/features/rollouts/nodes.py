@@ -15,7 +15,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import LEFT_AS_IT_IS
 from controller.fleet.rollout.attempts import HELD, IN_PROGRESS, MAY_FAIL, UNAVAILABLE, State
 from controller.fleet.rollout.orders import target_of
-from controller.fleet.twin.change_rules import Level, allowed_span, judge_levels, least_battery_pct
+from controller.fleet.twin.change_rules import Level, allowed_span, check_levels, least_battery_pct
 from controller.readmodel.filter import Filter, all_of, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.internal.v1 import facts_pb2
@@ -213,7 +213,7 @@ class RolloutNodes:
         able &= ~at.in_stages(LEFT_AS_IT_IS, rows) & self._condition(at, rows)
         able &= ~self._rows_of(at, self._busy)[rows]
         if self.spec.override_constraints:
-            able &= not judge_levels(above, at.now_ms).reasons
+            able &= not check_levels(above, at.now_ms).reasons
         else:
             able &= may_be_updated(at, rows, above)
         return able

@@ -17,7 +17,7 @@ from controller.fleet.facts import body_of, timestamp
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
 from controller.fleet.rollout.orders import declared
-from controller.fleet.twin.change_rules import judge_levels
+from controller.fleet.twin.change_rules import check_levels
 from controller.fleet.twin.domain import check_domain, is_known
 from controller.fleet.twin.fields import check_id
 from controller.readmodel.snapshot import Snapshot
@@ -116,9 +116,9 @@ class RolloutReports(Part):
             attempt = body_of(self._state, attempt_key(node.domain, f"nodes/{node.node}"))
             if node.state == "deferred":
                 levels = levels_for(self._state, declaration, node.domain)
-                held = judge_levels(levels, freshness.now_ms).reasons
+                held = check_levels(levels, freshness.now_ms).reasons
                 if not (rollout.spec.override_constraints or any(e.obstacle for e in levels)):
-                    held = desired.judge(node.domain, node.node, freshness.now_ms).reasons
+                    held = desired.check_change(node.domain, node.node, freshness.now_ms).reasons
                 node.reason = "; ".join(held) or (
                     "it is not connected, does not match the condition, or is being worked on"
                 )
@@ -144,17 +144,17 @@ class RolloutReports(Part):
         self, run: Run, spec: rollout_pb2.RolloutSpec, *, unreachable: bool
     ) -> Iterator[rollout_pb2.RolloutDomain]:
         """Yields the places of a domain, if it takes part."""
-        told: facts_pb2.RolloutRun | None = body_of(self._state, run.key_in(run.domain))
-        if told is None or not is_known(self._state, run.domain):
+        reported: facts_pb2.RolloutRun | None = body_of(self._state, run.key_in(run.domain))
+        if reported is None or not is_known(self._state, run.domain):
             return
-        is_top, accounts = run.domain == run.owner, told.above.values()
+        is_top, accounts = run.domain == run.owner, reported.above.values()
         yield rollout_pb2.RolloutDomain(
             domain=run.domain,
             parent="" if is_top else self._state.authority.records[run.domain].parent,
             granted=budget_of(spec) if is_top else added(each.granted for each in accounts),
             returned=added(each.returned for each in accounts),
-            used=places_taken(told.waves),
-            lacking=told.lacking,
-            silent=sum(wave.silent for wave in told.waves),
+            used=places_taken(reported.waves),
+            lacking=reported.lacking,
+            silent=sum(wave.silent for wave in reported.waves),
             unreachable=unreachable,
         )

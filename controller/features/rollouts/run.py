@@ -105,7 +105,7 @@ def seen_from(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout 
         return None
     rollout = declaration_of(state, run.owner, run.subject)
     below = state.authority.children_of(run.domain)
-    told = {child: body_of(state, run.key_in(child)) for child in below}
+    reported = {child: body_of(state, run.key_in(child)) for child in below}
     is_top = run.domain == run.owner
     above = None if is_top else body_of(state, run.key_in(record.parent))
     return Rollout(
@@ -115,7 +115,7 @@ def seen_from(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout 
         above=None if is_top else above or facts_pb2.RolloutRun(),
         below=[
             _as_away(record) if child in cut_off else record
-            for child, record in told.items()
+            for child, record in reported.items()
             if record is not None
         ],
         domains_below=len(below),
@@ -129,8 +129,8 @@ def _missing_approval_below(state: State, run: Run, rollout: Declaration) -> str
     for domain in (
         () if rollout.revision.is_approved else demands_along(state, run.owner, rollout.spec)
     ):
-        told = body_of(state, run.key_in(domain))
-        if told is not None and any(wave.deferred for wave in told.waves):
+        reported = body_of(state, run.key_in(domain))
+        if reported is not None and any(wave.deferred for wave in reported.waves):
             return missing_approval(state, rollout, domain)
     return ""
 

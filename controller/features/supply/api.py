@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.auth.caller import Caller
-from controller.features.supply.exposure import INVALID, NEVER, Judged
+from controller.features.supply.exposure import INVALID, NEVER, ExposureRows
 from controller.features.supply.purls import (
     MAX_RANGE_BYTES,
     Package,
@@ -67,16 +67,16 @@ class SupplyQueries(Part):
         found = await asyncio.to_thread(
             self._sboms.store.find, purl.package, range_, maybe=purl.maybe, by_source=purl.is_source
         )
-        judged = self._sboms.nodes.judge(found, set(domains))
-        fitting = judged.affected | judged.unknown if request.include_unknown else judged.affected
+        result = self._sboms.nodes.evaluate(found, set(domains))
+        fitting = result.affected | result.unknown if request.include_unknown else result.affected
         rows = self._sboms.nodes.next_rows(fitting, page.after, page.size + 1).tolist()
         reply = artifact_pb2.FindAffectedNodesResponse(
-            counts=_counts(judged),
+            counts=_counts(result),
             version_scheme=range_.scheme,
-            oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(judged)),
+            oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(result)),
             as_of_time=freshness_of(self._replica).oldest(domains),
         )
-        exposures = (_exposure(self._replica, self._sboms, found, judged, row) for row in rows)
+        exposures = (_exposure(self._replica, self._sboms, found, result, row) for row in rows)
         reply.nodes.extend(takewhile(Room().takes, islice(exposures, page.size)))
         if len(rows) > len(reply.nodes):
             reply.next_page_token = page.token(reply.nodes[-1].node)
@@ -117,7 +117,7 @@ class SupplyQueries(Part):
                     version=summary.release[0],
                     artifact=standing.artifact,
                     state=standing.state,
-                    reason=standing.words,
+                    reason=standing.message,
                 )
         return reply
 
@@ -198,30 +198,30 @@ def _asked_for(request: Any) -> tuple[Purl, VersionRange]:
         raise InvalidWrite(f"version_range: {error}", field="version_range") from error
 
 
-def _counts(judged: Judged) -> artifact_pb2.ExposureCounts:
+def _counts(result: ExposureRows) -> artifact_pb2.ExposureCounts:
     def count(mask: Any) -> int:
         return int(np.count_nonzero(mask))
 
-    not_affected = judged.asked & ~judged.affected & ~judged.unknown
+    not_affected = result.asked & ~result.affected & ~result.unknown
     return artifact_pb2.ExposureCounts(
-        nodes=count(judged.asked),
-        affected=count(judged.affected),
+        nodes=count(result.asked),
+        affected=count(result.affected),
         not_affected=count(not_affected),
-        unknown_no_sbom=count(judged.no_sbom),
-        unknown_not_read=count(judged.not_read),
-        unknown_invalid_sbom=count(judged.invalid),
-        unknown_version=count(judged.unknown_version),
-        unknown_not_covered=count(judged.not_covered),
+        unknown_no_sbom=count(result.no_sbom),
+        unknown_not_read=count(result.not_read),
+        unknown_invalid_sbom=count(result.invalid),
+        unknown_version=count(result.unknown_version),
+        unknown_not_covered=count(result.not_covered),
     )
 
 
 def _exposure(
-    replica: Replica, sboms: LiveSboms, found: Found, judged: Judged, row: int
+    replica: Replica, sboms: LiveSboms, found: Found, result: ExposureRows, row: int
 ) -> artifact_pb2.NodeExposure:
     columns = replica.nodes.columns
     node = columns.ids.id_of(row)
     domain = columns.values["domain"].values[int(columns.column("domain")[row])]
-    shown = artifact_pb2.NodeExposure(node=node, domain=domain, exposure=_word(judged, row))
+    shown = artifact_pb2.NodeExposure(node=node, domain=domain, exposure=_word(result, row))
     document = sboms.nodes.document_of(row)
     if 0 <= document < found.documents:
         purls = {held.purl for held in found.held if held.is_in(document)}
@@ -234,14 +234,14 @@ def _exposure(
     return shown
 
 
-def _word(judged: Judged, row: int) -> artifact_pb2.Exposure:
+def _word(result: ExposureRows, row: int) -> artifact_pb2.Exposure:
     for mask, exposure in (
-        (judged.affected, artifact_pb2.EXPOSURE_AFFECTED),
-        (judged.no_sbom, artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM),
-        (judged.not_read, artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ),
-        (judged.invalid, artifact_pb2.EXPOSURE_UNKNOWN_INVALID_SBOM),
-        (judged.unknown_version, artifact_pb2.EXPOSURE_UNKNOWN_VERSION),
-        (judged.not_covered, artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED),
+        (result.affected, artifact_pb2.EXPOSURE_AFFECTED),
+        (result.no_sbom, artifact_pb2.EXPOSURE_UNKNOWN_NO_SBOM),
+        (result.not_read, artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ),
+        (result.invalid, artifact_pb2.EXPOSURE_UNKNOWN_INVALID_SBOM),
+        (result.unknown_version, artifact_pb2.EXPOSURE_UNKNOWN_VERSION),
+        (result.not_covered, artifact_pb2.EXPOSURE_UNKNOWN_NOT_COVERED),
     ):
         if mask[row]:
             return exposure

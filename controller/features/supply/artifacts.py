@@ -63,9 +63,9 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     )
     check = staticmethod(check_artifact_spec)
 
-    def __init__(self, replica: Replica, judge: ArtifactVerifier, owners: Owners) -> None:
+    def __init__(self, replica: Replica, verifier: ArtifactVerifier, owners: Owners) -> None:
         super().__init__(replica)
-        self._judge = judge
+        self._verifier = verifier
         self._owners = owners
 
     def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
@@ -119,17 +119,19 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     ) -> artifact_pb2.VerifyArtifactResponse:
         """Verifies an artifact now. Writes nothing."""
         artifact, state = self.required(request.name), self._state
-        believer = domain = artifact.domain
+        trust_domain = domain = artifact.domain
         if request.for_domain:
-            believer = check_id(request.for_domain, "for_domain")
-            if self._replica.gate.sees(caller)(believer):
-                check_domain(state, believer)
-            if not state.authority.is_within(believer, domain):
+            trust_domain = check_id(request.for_domain, "for_domain")
+            if self._replica.gate.sees(caller)(trust_domain):
+                check_domain(state, trust_domain)
+            if not state.authority.is_within(trust_domain, domain):
                 raise InvalidWrite(
-                    f"domain {believer} is not below {domain}: the artifact is not there for its nodes",
+                    f"domain {trust_domain} is not below {domain}: the artifact is not there for its nodes",
                     field="for_domain",
                 )
-        verdict = await self._judge.judged(domain, artifact.spec, wall_clock_ms(), believer)
+        verdict = await self._verifier.verdict_of(
+            domain, artifact.spec, wall_clock_ms(), trust_domain
+        )
         standing = artifact.verdict if artifact.HasField("verdict") else None
         return artifact_pb2.VerifyArtifactResponse(verdict=verdict, standing=standing)
 
@@ -153,10 +155,10 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
             return reply
         domain, subject = self.kind.named(artifact.name)
         if not reply.HasField("receipt"):  # The write was only validated.
-            verdict = await self._judge.judged(domain, artifact.spec, wall_clock_ms())
+            verdict = await self._verifier.verdict_of(domain, artifact.spec, wall_clock_ms())
             artifact.verdict.CopyFrom(verdict)
             return reply
-        await self._judge.judge_now(domain, subject)
+        await self._verifier.verify_now(domain, subject)
         artifact.CopyFrom(self.read(self._state, domain, subject) or artifact)
         return reply
 

@@ -160,8 +160,8 @@ def read_statement(envelope: Envelope) -> Statement:
 
 def sha256_in(digests: Any) -> str | None:
     """Returns the SHA-256 in a map of digests (in-toto's DigestSet), in lower case, or None if it has none."""
-    told = digests.get("sha256") if isinstance(digests, dict) else None
-    found = told.lower() if isinstance(told, str) else ""
+    value = digests.get("sha256") if isinstance(digests, dict) else None
+    found = value.lower() if isinstance(value, str) else ""
     return found if _SHA256.fullmatch(found) else None
 
 
@@ -183,9 +183,9 @@ def _digests_of_files(predicate: dict[str, Any]) -> Iterator[str | None]:
 
 def _certificates(material: Any) -> Iterator[bytes]:
     """Yields the certificates of a bundle. Since version 0.3 a bundle has one certificate; before, it had a chain."""
-    told = material if isinstance(material, dict) else {}
-    chain = told.get("x509CertificateChain")
-    listed = chain.get("certificates") if isinstance(chain, dict) else [told.get("certificate")]
+    value = material if isinstance(material, dict) else {}
+    chain = value.get("x509CertificateChain")
+    listed = chain.get("certificates") if isinstance(chain, dict) else [value.get("certificate")]
     for each in listed if isinstance(listed, list) else ():
         if isinstance(each, dict):
             yield _decoded(each.get("rawBytes"))
@@ -327,15 +327,15 @@ def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> Summa
     )
 
 
-def _policy(told: Any) -> tuple[str, str]:
-    policy = told if isinstance(told, dict) else {}
+def _policy(value: Any) -> tuple[str, str]:
+    policy = value if isinstance(value, dict) else {}
     digest = policy.get("digest")
     sha256 = digest.get("sha256") if isinstance(digest, dict) else None
     return str(policy.get("uri", "")), str(sha256 or "")
 
 
-def _levels(words: Iterable[Any]) -> Iterable[int]:
-    for word in words:
+def _levels(names: Iterable[Any]) -> Iterable[int]:
+    for word in names:
         if isinstance(word, str) and word.startswith(_LEVEL):
             number = word[len(_LEVEL) :]
             if number in ("0", "1", "2", "3", "4"):

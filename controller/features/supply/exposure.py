@@ -22,7 +22,7 @@ INVALID: Final = -3
 NEVER: Final = 0
 
 
-class Judged(NamedTuple):
+class ExposureRows(NamedTuple):
     """The rows in the query's domains, by result."""
 
     asked: npt.NDArray[np.bool_]
@@ -65,7 +65,7 @@ class NodeDocuments:
         """Returns the document number of a row, or one of the values for "no document"."""
         return int(self._document[row]) if row < len(self._document) else NOT_READ
 
-    def judge(self, found: Found, domains: set[str]) -> Judged:
+    def evaluate(self, found: Found, domains: set[str]) -> ExposureRows:
         """Returns the result for the nodes of some domains."""
         rows = len(self._columns)
         self._reserve(rows)
@@ -80,7 +80,7 @@ class NodeDocuments:
             held & of[at] if found.documents else np.zeros(rows, np.bool_)
             for of in (found.affected, found.unknown, found.uncovered)
         )
-        return Judged(
+        return ExposureRows(
             asked,
             affected,
             asked & (document == NO_SBOM),
@@ -90,11 +90,11 @@ class NodeDocuments:
             uncovered & ~affected & ~unknown,
         )
 
-    def oldest_ms(self, judged: Judged) -> int | None:
+    def oldest_ms(self, result: ExposureRows) -> int | None:
         """Returns the oldest observation time (ms) among the queried nodes' SBOMs, or None if there is none."""
-        rows = len(judged.asked)
-        told = self._observed_ms[:rows][judged.asked & (self._observed_ms[:rows] > NEVER)]
-        return int(told.min()) if len(told) else None
+        rows = len(result.asked)
+        observed_ms = self._observed_ms[:rows][result.asked & (self._observed_ms[:rows] > NEVER)]
+        return int(observed_ms.min()) if len(observed_ms) else None
 
     def next_rows(self, fitting: npt.NDArray[np.bool_], after: str, most: int) -> Rows:
         """Returns the next `most` matching rows after an id, in the order of ids."""

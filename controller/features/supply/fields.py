@@ -34,7 +34,7 @@ MAX_SIGNATURE_BYTES: Final = 1024
 
 #: Maximum number of signers in one policy.
 MAX_SIGNERS: Final = 64
-MAX_WORDS_OF_SIGNER: Final = 64
+MAX_SIGNER_LIST_ITEMS: Final = 64
 
 #: The highest build level in SLSA v1.0.
 MAX_BUILD_LEVEL: Final = 3
@@ -131,12 +131,12 @@ def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:
     if not signer.uses or any(use not in uses for use in signer.uses):
         names = ", ".join(name for name in artifact_pb2.SignerUse.keys()[1:])
         raise InvalidField(f"{field}.uses", f"says what it is believed about: some of {names}")
-    for words in ("components", "builder_ids"):
-        given = getattr(signer, words)
-        if len(given) > MAX_WORDS_OF_SIGNER:
-            raise InvalidField(f"{field}.{words}", f"holds more than {MAX_WORDS_OF_SIGNER}")
+    for list_name in ("components", "builder_ids"):
+        given = getattr(signer, list_name)
+        if len(given) > MAX_SIGNER_LIST_ITEMS:
+            raise InvalidField(f"{field}.{list_name}", f"holds more than {MAX_SIGNER_LIST_ITEMS}")
         for number, word in enumerate(given):
-            check_text(word, f"{field}.{words}[{number}]")
+            check_text(word, f"{field}.{list_name}[{number}]")
     if signer.slsa_build_level > MAX_BUILD_LEVEL:
         raise InvalidField(f"{field}.slsa_build_level", f"is 0 to {MAX_BUILD_LEVEL}")
     try:
@@ -156,14 +156,14 @@ def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> N
         )
     for number, file in enumerate(measurements.files):
         if not file.name.startswith("/"):
-            told = f"{file.name[:80]!r} is not an absolute path on the node"
-            raise InvalidField(f"{field}.files[{number}].name", told)
+            text = f"{file.name[:80]!r} is not an absolute path on the node"
+            raise InvalidField(f"{field}.files[{number}].name", text)
         check_digest(file.digest, f"{field}.files[{number}].digest")
     for number, register in enumerate(measurements.registers):
         check_register(register.register, f"{field}.registers[{number}].register")
         if register.register in (FILES, CONFIGURATION):
-            told = "does not belong here: files are stated one by one, and the controller knows the configuration"
-            raise InvalidField(f"{field}.registers[{number}].register", told)
+            text = "does not belong here: files are stated one by one, and the controller knows the configuration"
+            raise InvalidField(f"{field}.registers[{number}].register", text)
         check_digest(register.value, f"{field}.registers[{number}].value")
     for names in (
         [e.name for e in measurements.files],

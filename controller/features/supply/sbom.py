@@ -157,23 +157,23 @@ def _is_short(*texts: str) -> bool:
 
 def _source(item: Mapping[str, Any], purl: Purl, version: str) -> tuple[str, str]:
     """Returns the name and version of a component's source package, as far as known."""
-    name, told_version = "", ""
+    name, declared_version = "", ""
     properties = _properties(item)
 
-    def told(of: str) -> str:
+    def property_of(of: str) -> str:
         return next(iter(properties.get(of, ())), "")
 
     if purl.is_source or "source" in item.get("tags", ()):
         name = purl.package.name
     elif purl.upstream:
-        name, told_version = _upstream(purl, version)
-    elif told(_OWN_SOURCE[0]):
-        name, told_version = map(told, _OWN_SOURCE)
-    elif told(_TRIVY + "Name"):
-        name = told(_TRIVY + "Name")
-        parts = (told(_TRIVY + "Version"), told(_TRIVY + "Release"))
-        told_version = with_epoch("-".join(filter(None, parts)), told(_TRIVY + "Epoch"))
-    return name.lower(), (told_version or version) if name else ""
+        name, declared_version = _upstream(purl, version)
+    elif property_of(_OWN_SOURCE[0]):
+        name, declared_version = map(property_of, _OWN_SOURCE)
+    elif property_of(_TRIVY + "Name"):
+        name = property_of(_TRIVY + "Name")
+        parts = (property_of(_TRIVY + "Version"), property_of(_TRIVY + "Release"))
+        declared_version = with_epoch("-".join(filter(None, parts)), property_of(_TRIVY + "Epoch"))
+    return name.lower(), (declared_version or version) if name else ""
 
 
 def _upstream(purl: Purl, version: str) -> tuple[str, str]:

@@ -211,11 +211,11 @@ class SbomStore:
         unknown: dict[int, Held] = {}
         with self._turn:
             count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
-            judge = functools.cache(range_.judge)
+            evaluate = functools.cache(range_.evaluate)
             for row, version, is_certain in self._candidates(package, tuple(maybe), by_source):
-                judged = judge(version)
-                if judged is not InRange.NO and row.id not in affected:
-                    into = affected if judged is InRange.YES and is_certain else unknown
+                result = evaluate(version)
+                if result is not InRange.NO and row.id not in affected:
+                    into = affected if result is InRange.YES and is_certain else unknown
                     into[row.id] = Held(Package(*row[:3]).purl(row.version), self._members(row.id))
             covered = [self._noted(type_, _COVERED, count) for type_ in (package.type, EVERY_KIND)]
             uncovered = ~(covered[0] | covered[1])

@@ -50,7 +50,7 @@ _SBOM: Final = artifact_pb2.REQUIREMENT_SBOM
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class Verification:
     """The result, and what it is based on."""
 
     state: int
@@ -125,14 +125,14 @@ class _Case:
         return [s for s in self.trust.signers if s.speaks_for(self.spec.component, self.now_ms)]
 
 
-def judge(
+def verify_artifact(
     spec: artifact_pb2.ArtifactSpec,
     trust: Trust,
     sbom: bytes | None,
     now_ms: int,
     summary_keys: Sequence[SummaryKey] = (),
     policies: Mapping[str, str] = MappingProxyType({}),
-) -> Judgement:
+) -> Verification:
     """Judges an artifact.
 
     `sbom` is the SBOM named in the spec, if it is stored here. `summary_keys` are the keys of the controllers of this
@@ -140,24 +140,24 @@ def judge(
     of these domains to trust digests, as far as known: a summary made under another digest is outdated.
     """
     case = _Case(spec, trust, sbom, now_ms, summary_keys, policies)
-    _judge_sbom(case)
+    _verify_sbom(case)
     for number, signed in enumerate(spec.envelopes):
-        _judge_envelope(case, f"envelopes[{number}]", signed)
+        _verify_envelope(case, f"envelopes[{number}]", signed)
     if spec.HasField("payload_signature"):
-        _judge_payload_signature(case, spec.payload_signature)
+        _verify_payload_signature(case, spec.payload_signature)
     return _conclude(case)
 
 
-def _conclude(case: _Case) -> Judgement:
+def _conclude(case: _Case) -> Verification:
     trust, spec = case.trust, case.spec
     missing = sorted(trust.requirements - case.fulfilled)
     if missing:
-        words = ", ".join(
+        names = ", ".join(
             artifact_pb2.Requirement.Name(m).removeprefix("REQUIREMENT_") for m in missing
         )
         # The text is also shown where nothing is enforced.
-        told = f"it is not VERIFIED in domain {trust.domain} without {words}"
-        case.reject("policy", "REQUIREMENT_MISSING", told)
+        detail = f"it is not VERIFIED in domain {trust.domain} without {names}"
+        case.reject("policy", "REQUIREMENT_MISSING", detail)
     if case.level < trust.min_slsa_build_level:
         case.reject(
             "policy",
@@ -172,7 +172,7 @@ def _conclude(case: _Case) -> Judgement:
         state = artifact_pb2.VERIFICATION_STATE_UNSIGNED
     else:
         state = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
-    return Judgement(
+    return Verification(
         state,
         tuple(case.findings),
         frozenset(case.fulfilled),
@@ -181,7 +181,7 @@ def _conclude(case: _Case) -> Judgement:
     )
 
 
-def _judge_sbom(case: _Case) -> None:
+def _verify_sbom(case: _Case) -> None:
     """Checks that the SBOM is valid and matches its digest. The envelopes show who signed it."""
     if not case.spec.HasField("sbom"):
         return
@@ -199,7 +199,7 @@ def _judge_sbom(case: _Case) -> None:
         case.accept("sbom", "", _Proved(), ())
 
 
-def _judge_envelope(case: _Case, evidence: str, signed: artifact_pb2.SignedEnvelope) -> None:
+def _verify_envelope(case: _Case, evidence: str, signed: artifact_pb2.SignedEnvelope) -> None:
     try:
         envelope = read_envelope(signed.document)
         certificates = signed.certificates or envelope.certificates
@@ -218,16 +218,16 @@ def _judge_envelope(case: _Case, evidence: str, signed: artifact_pb2.SignedEnvel
         return
     name = signers[0].signer.name if signers else controllers[0].controller
     if case.digest not in statement.subjects and statement.is_vague:
-        told = (
+        detail = (
             "it does not tell the SHA-256 of all that it is about: it may be this payload, or not"
         )
-        case.reject(evidence, "SUBJECT_NOT_COMPARABLE", told, name)
+        case.reject(evidence, "SUBJECT_NOT_COMPARABLE", detail, name)
     elif case.digest not in statement.subjects:
         case.reject(evidence, "SUBJECT_MISMATCH", "it is about another payload", name)
     elif statement.predicate_type == SUMMARY_TYPE:
-        _judge_summary(case, evidence, statement, signers, controllers)
+        _verify_summary(case, evidence, statement, signers, controllers)
     else:
-        _judge_statement(case, evidence, statement, signers, name)
+        _verify_statement(case, evidence, statement, signers, name)
 
 
 def _signers_of(
@@ -279,23 +279,25 @@ def _led_to(
     return found, key
 
 
-def _judge_statement(
+def _verify_statement(
     case: _Case, evidence: str, statement: Statement, signers: Sequence[_Signed], name: str
 ) -> None:
     use, prove = _reading(statement)
-    told: list[tuple[str, str]] = []
+    problems: list[tuple[str, str]] = []
     for signed in signers:
         if use not in signed.signer.uses:
-            told.append(("USE_NOT_ALLOWED", f"{signed.signer.name} is not believed about that"))
+            problems.append(("USE_NOT_ALLOWED", f"{signed.signer.name} is not believed about that"))
             continue
         try:
             proved = prove(case, statement, signed.signer)
         except BadDocument as error:
-            told.append((error.reason, str(error)))
+            problems.append((error.reason, str(error)))
             continue
         case.accept(evidence, signed.signer.name, proved, (signed.expire_ms,))
         return
-    reason, message = told[0] if told else ("SIGNER_UNKNOWN", "a controller signs summaries only")
+    reason, message = (
+        problems[0] if problems else ("SIGNER_UNKNOWN", "a controller signs summaries only")
+    )
     case.reject(evidence, reason, message, name)
 
 
@@ -319,8 +321,8 @@ def _provenance(case: _Case, statement: Statement, signer: Signer) -> _Proved:
     if not isinstance(builder_id, str) or not builder_id:
         raise BadDocument("STATEMENT_MALFORMED", "the provenance names no builder")
     if signer.builder_ids and builder_id not in signer.builder_ids:
-        told = f"{signer.name} may not speak for builder {builder_id[:120]}"
-        raise BadDocument("BUILDER_UNKNOWN", told)
+        detail = f"{signer.name} may not speak for builder {builder_id[:120]}"
+        raise BadDocument("BUILDER_UNKNOWN", detail)
     proved = {_SIGNATURE, _PROVENANCE}
     sbom = case.spec.sbom.digest.partition(":")[2]
     if case.sbom_is_valid and sbom in statement.subjects:
@@ -336,8 +338,10 @@ def _bom(case: _Case, statement: Statement, signer: Signer) -> _Proved:
         if statement.predicate != document:
             raise BadDocument("SBOM_MISMATCH", "it holds another SBOM than the artifact has")
         return _Proved(frozenset({_SBOM}))
-    told = statement.predicate.get("references")
-    references = [each for each in told if isinstance(each, dict)] if isinstance(told, list) else []
+    listed = statement.predicate.get("references")
+    references = (
+        [each for each in listed if isinstance(each, dict)] if isinstance(listed, list) else []
+    )
     digests = [sha256_in(each.get("digest")) for each in references]
     if case.spec.sbom.digest.partition(":")[2] in digests:
         return _Proved(frozenset({_SBOM}))
@@ -352,21 +356,21 @@ def _other(case: _Case, statement: Statement, signer: Signer) -> _Proved:
     return _Proved(frozenset({_SIGNATURE}))
 
 
-def _judge_summary(
+def _verify_summary(
     case: _Case,
     evidence: str,
     statement: Statement,
     signers: Sequence[_Signed],
     controllers: Sequence[SummaryKey],
 ) -> None:
-    believed = [s for s in signers if artifact_pb2.SIGNER_USE_SUMMARY in s.signer.uses]
+    trusted = [s for s in signers if artifact_pb2.SIGNER_USE_SUMMARY in s.signer.uses]
     if controllers:
         name, end = controllers[0].controller, None
-    elif believed:
-        name, end = believed[0].signer.name, believed[0].expire_ms
+    elif trusted:
+        name, end = trusted[0].signer.name, trusted[0].expire_ms
     else:
-        told = f"{signers[0].signer.name} is not believed about that"
-        case.reject(evidence, "USE_NOT_ALLOWED", told, signers[0].signer.name)
+        detail = f"{signers[0].signer.name} is not believed about that"
+        case.reject(evidence, "USE_NOT_ALLOWED", detail, signers[0].signer.name)
         return
     try:
         summary = read_summary(statement, case.spec)
@@ -378,8 +382,8 @@ def _judge_summary(
         return
     known = case.policies.get(summary.policy_uri)
     if controllers and known is not None and known != f"sha256:{summary.policy_digest}":
-        told = f"{name} believed and demanded other things when it verified it"
-        case.reject(evidence, "SUMMARY_OUTDATED", told, name)
+        detail = f"{name} believed and demanded other things when it verified it"
+        case.reject(evidence, "SUMMARY_OUTDATED", detail, name)
         return
     if summary.expire_ms is not None and case.now_ms >= summary.expire_ms:
         case.reject(evidence, "SUMMARY_OUTDATED", "it has ended", name)
@@ -388,7 +392,7 @@ def _judge_summary(
     case.accept(evidence, name, proved, (end, summary.expire_ms))
 
 
-def _judge_payload_signature(case: _Case, signature: artifact_pb2.PayloadSignature) -> None:
+def _verify_payload_signature(case: _Case, signature: artifact_pb2.PayloadSignature) -> None:
     evidence, digest = "payload_signature", bytes.fromhex(case.digest)
     usable = [s for s in case.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
 

@@ -15,7 +15,7 @@ from functools import partial
 
 from controller.features.supply.envelopes import sign_summary
 from controller.features.supply.sbom import MAX_SBOM_BYTES
-from controller.features.supply.verdict import judge
+from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import Facts, body_of, exists
 from controller.fleet.supply.admission_policy import (
     is_same_verdict,
@@ -74,7 +74,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             return None
         return min(LONGEST_WAIT_S, (verdict.expire_time.ToMilliseconds() - now_ms) / 1000)
 
-    async def judge_now(self, domain: str, subject: str) -> None:
+    async def verify_now(self, domain: str, subject: str) -> None:
         """Verifies an artifact, and writes a changed verdict. Only for the master. Raises journal errors."""
         outcome: Outcome = None
         with self.queue.attempt((domain, subject)):
@@ -82,15 +82,15 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         if callable(outcome):
             await self.replica.journal().submit(outcome)
 
-    async def judged(
+    async def verdict_of(
         self, domain: str, spec: artifact_pb2.ArtifactSpec, now_ms: int, of_domain: str = ""
     ) -> artifact_pb2.ArtifactVerdict:
         """Returns the unsigned verdict by the trust settings of `domain`, or of `of_domain`, which is below it."""
-        believer = of_domain or domain
-        trust = trust_of(self.state, believer)
+        trust_domain = of_domain or domain
+        trust = trust_of(self.state, trust_domain)
         sbom = await self._document(domain, spec.sbom) if spec.HasField("sbom") else None
-        above = trust_above(self.state, believer)
-        found = await asyncio.to_thread(judge, spec, trust, sbom, now_ms, *above)
+        above = trust_above(self.state, trust_domain)
+        found = await asyncio.to_thread(verify_artifact, spec, trust, sbom, now_ms, *above)
         return verdict_of(found, spec, trust.digest, self.me, now_ms)
 
     async def _verify(self, domain: str, subject: str) -> Outcome:
@@ -98,7 +98,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         spec = _artifact(self.state, domain, subject)
         if spec is None or not self.decides(domain):
             return None
-        verdict = await self.judged(domain, spec, wall_clock_ms())
+        verdict = await self.verdict_of(domain, spec, wall_clock_ms())
         standing = standing_verdict(self.state, domain, subject, spec)
         if standing is not None and is_same_verdict(standing, verdict):
             return LONGEST_WAIT_S

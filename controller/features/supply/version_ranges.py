@@ -98,7 +98,7 @@ class VersionRange:
         """Name of the version scheme. Empty: unknown."""
         return self._scheme.name if self._scheme is not None else ""
 
-    def judge(self, version: str) -> InRange:
+    def evaluate(self, version: str) -> InRange:
         """Returns whether a version is in the range."""
         if () in self._conjunctions:
             return InRange.YES

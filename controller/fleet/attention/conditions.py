@@ -123,7 +123,7 @@ class Condition:
     severity: Severity
     since_ms: int
     #: Describes the cause. Contains no ages, because these would change all the time.
-    words: str
+    message: str
     #: A souverixctl command for the next step.
     next_step: str
     #: How far the limit is exceeded, as a factor from 1.
@@ -137,7 +137,7 @@ class Condition:
         return Cause(self.kind, self.domain, self.subject)
 
 
-class Judgement(NamedTuple):
+class CheckResult(NamedTuple):
     """The problems of one source, and when to judge it again even if nothing is written."""
 
     conditions: tuple[Condition, ...] = ()
@@ -146,5 +146,5 @@ class Judgement(NamedTuple):
 
 def item_id(cause: Cause) -> str:
     """Returns the id of an item. It is the same at every controller."""
-    told = "\0".join((cause.kind.name, cause.domain, cause.subject))
-    return hashlib.sha256(told.encode()).hexdigest()[:ID_DIGITS]
+    preimage = "\0".join((cause.kind.name, cause.domain, cause.subject))
+    return hashlib.sha256(preimage.encode()).hexdigest()[:ID_DIGITS]

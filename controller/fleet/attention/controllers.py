@@ -12,11 +12,16 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import NamedTuple
 
-from controller.fleet.attention.conditions import Condition, Judgement, Kind, Severity
+from controller.fleet.attention.conditions import CheckResult, Condition, Kind, Severity
 from controller.fleet.attention.rules import Limits
 from controller.fleet.facts import Facts, authority_in, state_of
 from controller.fleet.revocation.entries import RevokedCaller
-from controller.fleet.set_back import REPEATS_OF_A_REPAIR, count_in_words, in_words, key_of
+from controller.fleet.set_back import (
+    REPEATS_OF_A_REPAIR,
+    format_dropped_count,
+    format_dropped_event,
+    key_of,
+)
 from controller.fleet.twin.hops import (
     CONTINUOUS,
     Hop,
@@ -83,10 +88,10 @@ class BacklogSignal:
     domain: str
     reports: int
     #: When the node last had no waiting reports.
-    level_ms: int
+    in_sync_ms: int
 
 
-def judge_hop(facts: Facts, own_domain: str, domain: str, now_ms: int) -> Judgement:
+def check_hop(facts: Facts, own_domain: str, domain: str, now_ms: int) -> CheckResult:
     """Judges whether the link between a domain's controller and its parent is down. Uses the record of the end that is
     nearer to the controller of `own_domain`. The item belongs to the domain of that end.
     """
@@ -94,46 +99,48 @@ def judge_hop(facts: Facts, own_domain: str, domain: str, now_ms: int) -> Judgem
     chain = speakers(authority, domain)
     record = authority.records.get(domain)
     if len(chain) < 2 or chain[-1][0] != domain or record is None:
-        return Judgement()
+        return CheckResult()
     (above, parent), (_, controller) = chain[-2:]
     upwards = authority.is_within(own_domain, domain)
     hop = Hop(controller, parent, domain) if upwards else Hop(parent, controller, domain)
     since_ms = recorded_down_since_ms(facts, hop)
     if since_ms is None:
-        return Judgement()
+        return CheckResult()
     due_ms = since_ms + _patience_ms(record)
     if now_ms < due_ms:
-        return Judgement(look_again_ms=None if math.isinf(due_ms) else int(due_ms))
+        return CheckResult(look_again_ms=None if math.isinf(due_ms) else int(due_ms))
     link = facts.winner(link_key(hop))
-    told = link.body() if link is not None else facts_pb2.PeerLink()
-    noticed = f"when noticed: {told.evidence}" if told.evidence else ""
-    words = ", ".join(filter(None, (told.reason.replace("_", " "), noticed)))
+    reported = link.body() if link is not None else facts_pb2.PeerLink()
+    noticed = f"when noticed: {reported.evidence}" if reported.evidence else ""
+    message = ", ".join(filter(None, (reported.reason.replace("_", " "), noticed)))
     nodes = 0
     if not upwards:
         subjects = state_of(facts).table.subjects
         below = authority.subtree_of(domain)
         nodes = sum(len(subjects.get((at, "nodes"), ())) for at in below)
-    told_in, subject = domain if upwards else above, f"controllers/{hop.far}"
-    words = f"{hop.near} cannot reach {hop.far}: {words or 'no reason was recorded'}"
+    reported_in, subject = domain if upwards else above, f"controllers/{hop.far}"
+    message = f"{hop.near} cannot reach {hop.far}: {message or 'no reason was recorded'}"
     kind, severity = Kind.CONTROLLER_CUT_OFF, Severity.HIGH
-    condition = Condition(kind, told_in, subject, severity, since_ms, words, STATUS, nodes=nodes)
-    return Judgement((condition,))
+    condition = Condition(
+        kind, reported_in, subject, severity, since_ms, message, STATUS, nodes=nodes
+    )
+    return CheckResult((condition,))
 
 
-def judge_set_back(facts: Facts, domain: str, limits: Limits, now_ms: int) -> Judgement:
+def check_set_back(facts: Facts, domain: str, limits: Limits, now_ms: int) -> CheckResult:
     """Judges whether the log of a domain's controller was set back, as by a backup. Only time ends the item."""
     record = authority_in(facts).records.get(domain)
     controller = record.controller if record is not None else ""
     write = facts.winner(key_of(domain, controller))
     if write is None:
-        return Judgement()
-    told = write.body()
-    since_ms = told.time.ToMilliseconds()
+        return CheckResult()
+    reported = write.body()
+    since_ms = reported.time.ToMilliseconds()
     end_ms = since_ms + int(limits.outcome_shown_for_s * 1000)
     if now_ms >= end_ms:
-        return Judgement()
+        return CheckResult()
     what_follows = "and takes back what its peers hold"
-    if told.repeats > REPEATS_OF_A_REPAIR:
+    if reported.repeats > REPEATS_OF_A_REPAIR:
         what_follows = "again and again: a copy of it seems to run elsewhere; stop one of them"
     condition = Condition(
         Kind.LOG_SET_BACK,
@@ -141,22 +148,22 @@ def judge_set_back(facts: Facts, domain: str, limits: Limits, now_ms: int) -> Ju
         f"controllers/{controller}",
         Severity.HIGH,
         since_ms,
-        f"the log of {controller} was set back to an earlier copy; it went on under incarnation {told.incarnation}, "
-        f"{what_follows}",
+        f"the log of {controller} was set back to an earlier copy; it went on under "
+        f"incarnation {reported.incarnation}, {what_follows}",
         f"souverixctl conflicts list --domain {domain} --open",
     )
-    return Judgement((condition,), end_ms)
+    return CheckResult((condition,), end_ms)
 
 
-def judge_drops(facts: Facts, key: Key, now_ms: int) -> Judgement:
+def check_drops(facts: Facts, key: Key, now_ms: int) -> CheckResult:
     """Judges a controller's record of the events that it dropped. The item ends when they are back, or with time."""
     write = facts.winner(key)
     if write is None or not (dropped := write.body()).events:
-        return Judgement()
+        return CheckResult()
     since_ms = wall_ms_of(write.stamp)
     if now_ms >= (end_ms := since_ms + DROPS_SHOWN_FOR_MS):
-        return Judgement()
-    named = "; ".join(map(in_words, dropped.events[:DROPS_NAMED]))
+        return CheckResult()
+    named = "; ".join(map(format_dropped_event, dropped.events[:DROPS_NAMED]))
     condition = Condition(
         Kind.EVENTS_DROPPED,
         key.domain,
@@ -164,48 +171,50 @@ def judge_drops(facts: Facts, key: Key, now_ms: int) -> Judgement:
         Severity.HIGH,
         since_ms,
         f"{write.origin.controller} dropped events of {dropped.domain} after a restore, and "
-        f"{count_in_words(dropped)} did not come back: {named}{'; …' if dropped.count > DROPS_NAMED else ''}. "
+        f"{format_dropped_count(dropped)} did not come back: {named}{'; …' if dropped.count > DROPS_NAMED else ''}. "
         "If their writer is linked and this item stays, make these changes again",
         f"souverixctl audit list --domain {key.domain} --reason EVENTS_DROPPED -o yaml",
     )
-    return Judgement((condition,), end_ms)
+    return CheckResult((condition,), end_ms)
 
 
-def judge_peer(peer: PeerSignals, domain: str, limits: Limits, now_ms: int) -> list[Condition]:
+def check_peer(peer: PeerSignals, domain: str, limits: Limits, now_ms: int) -> list[Condition]:
     """Returns the problems of a link, as seen by a controller of `domain`."""
     where, severity = (domain, f"controllers/{peer.controller}"), Severity.MEDIUM
     found = []
     behind_s = peer.behind_ms / 1000
     if peer.events >= limits.controller_backlog or behind_s >= limits.controller_behind_s:
-        words = "it is linked, and far behind this controller by its acknowledgements"
+        message = "it is linked, and far behind this controller by its acknowledgements"
         by_events = peer.events / max(1, limits.controller_backlog)
         extent = _rough(max(by_events, behind_s / max(1.0, limits.controller_behind_s)))
         kind, since_ms = Kind.CONTROLLER_SYNC_DEBT, now_ms - peer.behind_ms
-        found.append(Condition(kind, *where, severity, since_ms, words, PEERS, extent))
+        found.append(Condition(kind, *where, severity, since_ms, message, PEERS, extent))
     if peer.skew_ms is not None and abs(peer.skew_ms) > limits.controller_clock_off_s * 1000:
         direction = "ahead of" if peer.skew_ms > 0 else "behind"
         far = f"by more than {limits.controller_clock_off_s:g} s"
-        words = f"its clock is {direction} this controller's {far}"
+        message = f"its clock is {direction} this controller's {far}"
         kind = Kind.CONTROLLER_CLOCK_OFF
-        found.append(Condition(kind, *where, severity, now_ms, words, PEERS))
+        found.append(Condition(kind, *where, severity, now_ms, message, PEERS))
     return found
 
 
-def judge_limits(signal: LimitSignal, domain: str, now_ms: int) -> Iterator[Condition]:
+def check_limits(signal: LimitSignal, domain: str, now_ms: int) -> Iterator[Condition]:
     """Yields a condition if a child of `domain` has used most of a limit, or all of it."""
     if signal.waits:
         severity = Severity.HIGH
-        words = f"what it sends is slowed down, and the rest waits there: {'; '.join(signal.waits)}"
+        message = (
+            f"what it sends is slowed down, and the rest waits there: {'; '.join(signal.waits)}"
+        )
     elif signal.share >= NEAR_LIMIT:
         severity = Severity.MEDIUM
-        words = f"it has used more than {NEAR_LIMIT:.0%} of what it may send in a day"
+        message = f"it has used more than {NEAR_LIMIT:.0%} of what it may send in a day"
     else:
         return
     subject = f"domains/{signal.child}"
-    yield Condition(Kind.CHILD_LIMIT, domain, subject, severity, now_ms, words, PEERS)
+    yield Condition(Kind.CHILD_LIMIT, domain, subject, severity, now_ms, message, PEERS)
 
 
-def judge_streams(state: State, domain: str, limits: Limits, now_ms: int) -> Iterator[Condition]:
+def check_streams(state: State, domain: str, limits: Limits, now_ms: int) -> Iterator[Condition]:
     """Yields streams that are quarantined, that had runs refused, or that wait for a key or a grant."""
     patience_ms = limits.stream_waits_after_s * 1000
     for stream, held in state.streams.items():
@@ -216,7 +225,7 @@ def judge_streams(state: State, domain: str, limits: Limits, now_ms: int) -> Ite
         controller, incarnation = stream.origin
         lane = stream.lane.name.lower()
         subject = f"streams/{stream.domain}/{controller}/{incarnation}/{lane}"
-        words = f"what {controller} wrote of {stream.domain}"
+        message = f"what {controller} wrote of {stream.domain}"
         step = f"souverixctl federation unapplied --domain {stream.domain}"
         first_ms = held.index.time_ms_of(held.applied + 1)
         if quarantined:
@@ -228,24 +237,24 @@ def judge_streams(state: State, domain: str, limits: Limits, now_ms: int) -> Ite
                 subject,
                 Severity.CRITICAL if held.quarantine_reason else Severity.HIGH,
                 first_ms or last_ms or now_ms,
-                f"{words} is in quarantine: {why}",
+                f"{message} is in quarantine: {why}",
                 step,
                 _rough(refused + len(held.waiting)),
             )
         elif first_ms is not None and now_ms - first_ms >= patience_ms:
-            words = f"{words} waits: {held.waiting_reason}"
+            message = f"{message} waits: {held.waiting_reason}"
             kind, severity = Kind.STREAM_WAITING, Severity.MEDIUM
-            yield Condition(kind, domain, subject, severity, first_ms, words, step)
+            yield Condition(kind, domain, subject, severity, first_ms, message, step)
 
 
-def judge_backlog(signal: BacklogSignal, limits: Limits) -> Condition:
+def check_backlog(signal: BacklogSignal, limits: Limits) -> Condition:
     """Returns the condition for a linked node with many waiting reports."""
     return Condition(
         Kind.NODE_SYNC_DEBT,
         signal.domain,
         f"nodes/{signal.node}",
         Severity.MEDIUM,
-        signal.level_ms,
+        signal.in_sync_ms,
         f"linked, with at least {limits.node_backlog} reports that have not arrived",
         f"souverixctl describe node {signal.node}",
         _rough(signal.reports / max(1, limits.node_backlog)),
@@ -253,7 +262,7 @@ def judge_backlog(signal: BacklogSignal, limits: Limits) -> Condition:
     )
 
 
-def judge_knock(knock: RevokedCaller, domain: str) -> Condition:
+def check_revoked_caller(knock: RevokedCaller, domain: str) -> Condition:
     """Returns the condition for a caller that uses a revoked certificate at a controller of `domain`."""
     kind, _, name = knock.principal.partition(":")
     return Condition(
@@ -262,13 +271,13 @@ def judge_knock(knock: RevokedCaller, domain: str) -> Condition:
         f"{kind}s/{name}",
         Severity.HIGH,
         knock.first_ms,
-        f"{knock.principal} goes on calling: {knock.words}",
+        f"{knock.principal} goes on calling: {knock.message}",
         f"souverixctl certificate revocations --domain {knock.domain}",
         nodes=int(kind == "node"),
     )
 
 
-def judge_root(state: State, controller: str, domain: str, now_ms: int) -> Iterator[Condition]:
+def check_root(state: State, controller: str, domain: str, now_ms: int) -> Iterator[Condition]:
     """Yields a condition if the configured root of signatures has been succeeded by another one."""
     roots = state.keys.roots
     if roots.current != roots.root_key:
@@ -320,27 +329,29 @@ class RoomSignal(NamedTuple):
     log_share: float = 0.0
 
 
-def judge_room(controller: str, domain: str, disk: RoomSignal, now_ms: int) -> Iterator[Condition]:
+def check_disk_space(
+    controller: str, domain: str, disk: RoomSignal, now_ms: int
+) -> Iterator[Condition]:
     """Yields what is full, or almost full."""
     kind, subject, severity = Kind.DISK_FULL, f"controllers/{controller}", Severity.CRITICAL
     if disk.disk_refusal:
-        words = f"its data directory takes no writes: {disk.disk_refusal}"
-        yield Condition(kind, domain, subject, severity, now_ms, words, STATUS)
+        message = f"its data directory takes no writes: {disk.disk_refusal}"
+        yield Condition(kind, domain, subject, severity, now_ms, message, STATUS)
     elif disk.free_bytes < min(LOW_SHARE * disk.total_bytes, AMPLE_BYTES):
         # Whole percents, so that small changes do not update the item.
         left = f"{100 * disk.free_bytes // max(1, disk.total_bytes) + 1} % left"
-        words = f"the disk of its data directory has less than {left}: make room before writes are refused"
-        yield Condition(kind, domain, subject, Severity.HIGH, now_ms, words, STATUS)
+        message = f"the disk of its data directory has less than {left}: make room before writes are refused"
+        yield Condition(kind, domain, subject, Severity.HIGH, now_ms, message, STATUS)
     if disk.log_refusal:
-        words = f"its event log takes no writes: {disk.log_refusal}"
-        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, words, STATUS)
+        message = f"its event log takes no writes: {disk.log_refusal}"
+        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, STATUS)
     elif disk.log_share >= LOG_NOTICE_SHARE:
-        words = (
+        message = (
             f"its event log uses {10 * int(10 * disk.log_share)} % of history.max_gib or more: history is kept for a "
             "shorter time; reports are refused at 95 %, and all writes at 100 %"
         )
         severity = Severity.CRITICAL if disk.log_share >= 1 else Severity.HIGH
-        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, words, STATUS)
+        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, STATUS)
 
 
 #: Time in seconds that a backup and its trial may take. Until then, the next one is not overdue.
@@ -357,19 +368,19 @@ class BackupSignal(NamedTuple):
     problem: str = ""
 
 
-def judge_backups(
+def check_backups(
     controller: str, domain: str, backups: BackupSignal, now_ms: int
 ) -> Iterator[Condition]:
     """Yields that the last backup failed, or that none was made for long."""
     newest_s, interval_s, problem = backups
-    words = f"its last backup failed: {problem}" if problem else ""
+    message = f"its last backup failed: {problem}" if problem else ""
     due_s = newest_s + interval_s if newest_s is not None else math.inf
     if not problem and now_ms / 1000 > due_s + BACKUP_TAKES_S:
-        words = "its next backup has been due for hours: look for `backup` in its log"
-    if words:
+        message = "its next backup has been due for hours: look for `backup` in its log"
+    if message:
         subject = f"controllers/{controller}"
         step = "souverixctl backup create"
-        yield Condition(Kind.BACKUP_OVERDUE, domain, subject, Severity.HIGH, now_ms, words, step)
+        yield Condition(Kind.BACKUP_OVERDUE, domain, subject, Severity.HIGH, now_ms, message, step)
 
 
 #: A certificate expires soon when less than this share of its lifetime is left: half of the last third, in which the
@@ -392,7 +403,7 @@ class HeldCertificate:
     problem: str = ""
 
 
-def judge_certificates(
+def check_certificates(
     held: Iterable[HeldCertificate], limits: Limits, now_ms: int
 ) -> Iterator[Condition]:
     """Yields the certificates that expire soon, and those whose renewal fails, even if they are valid for long."""
@@ -403,14 +414,14 @@ def judge_certificates(
         if now_ms < due_ms and not each.problem:
             continue
         ends = "ended" if now_ms >= end_ms else "ends"
-        words = f"the certificate {ends} at {each.not_after:%Y-%m-%dT%H:%M:%SZ}"
+        message = f"the certificate {ends} at {each.not_after:%Y-%m-%dT%H:%M:%SZ}"
         yield Condition(
             Kind.CERTIFICATE_ENDING,
             each.domain,
             each.subject,
             Severity.CRITICAL if now_ms >= end_ms else Severity.HIGH,
             min(due_ms, now_ms),
-            f"{words}, and cannot be renewed: {each.problem}" if each.problem else words,
+            f"{message}, and cannot be renewed: {each.problem}" if each.problem else message,
             each.next_step,
             nodes=int(each.subject.startswith("nodes/")),
         )

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from controller.fleet.attention.conditions import Condition, Judgement, Kind, Severity
+from controller.fleet.attention.conditions import CheckResult, Condition, Kind, Severity
 from controller.fleet.facts import Facts, body_of, exists, home_of, state_of
 from federation.state.names import clash_key, is_declined
 from souverix.internal.v1 import facts_pb2
 
 
-def judge_clash(facts: Facts, own_domain: str, domain: str, subject: str) -> Judgement:
+def check_clash(facts: Facts, own_domain: str, domain: str, subject: str) -> CheckResult:
     """Judges the fact in `domain` that "domains/{id}" or "nodes/{id}" has lost its id."""
     clash: facts_pb2.NameClash | None = body_of(facts, clash_key(domain, subject))
     if clash is None:
-        return Judgement()
+        return CheckResult()
     if subject.startswith("nodes/"):
         condition = _of_node(facts, domain, subject, clash)
     else:
         condition = _of_domain(facts, own_domain, domain, subject, clash)
-    return Judgement((condition,) if condition is not None else ())
+    return CheckResult((condition,) if condition is not None else ())
 
 
 def _of_node(
@@ -57,14 +57,17 @@ def _of_domain(
     controller = next(iter(table.controllers_above(link)), link)
     way_out = "create a domain with a new id, move the nodes there, and delete this one"
     if is_inside and not is_below_link and not clash.controller:
-        words = f"the id {domain} was given twice within {link}, so this domain does not reach {controller}: {way_out}"
+        message = (
+            f"the id {domain} was given twice within {link}, so this domain does not reach "
+            f"{controller}: {way_out}"
+        )
     elif clash.given_up or (is_below_link and not is_inside):
         return None
     else:
         taken = f"{clash.controller} of its controller" if clash.controller else domain
         if clash.controller:
             way_out = f"set up a controller with a new id; {way_out}"
-        words = (
+        message = (
             f"the id {taken} has an owner elsewhere, so nothing of this domain travels above {link}, where it works "
             f"on. At {controller}: {way_out}"
         )
@@ -74,14 +77,14 @@ def _of_domain(
         subject,
         Severity.HIGH,
         clash.time.ToMilliseconds(),
-        words,
+        message,
         f"souverixctl get nodes --domain {domain}"
         if is_inside
         else f"souverixctl describe domain {link}",
     )
 
 
-def judge_children(refused: Mapping[str, str], domain: str, now_ms: int) -> Iterator[Condition]:
+def check_children(refused: Mapping[str, str], domain: str, now_ms: int) -> Iterator[Condition]:
     """Yields the configured children of `domain` that are refused. `refused` says why, by controller."""
     for controller, why in refused.items():
         subject, step = f"controllers/{controller}", "souverixctl federation topology"

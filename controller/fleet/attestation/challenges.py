@@ -101,12 +101,12 @@ class Challenges:
 
     def _unasked(self, nonce: bytes) -> StatementRefused:
         reason = self._over.get(nonce, "UNSOLICITED")
-        words = {
+        detail = {
             "REPLAYED": "its challenge was answered before; each is good for one statement",
             "LATE": f"its challenge has ended; each is good for {self._ttl_s:g} s, over one link",
             "UNSOLICITED": "no challenge with its nonce was made for this link",
         }
-        return StatementRefused(reason, words[reason])
+        return StatementRefused(reason, detail[reason])
 
     def _remember(self, nonce: bytes, reason: str) -> None:
         self._over[nonce] = reason

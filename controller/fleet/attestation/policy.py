@@ -123,31 +123,31 @@ class Verdict:
     said: Measurements | None = None
     findings: tuple[Finding, ...] = ()
     #: The new baseline, if values were accepted at first use or with an update. None: unchanged.
-    believed: Baseline | None = None
+    new_baseline: Baseline | None = None
     #: The registers that an update has changed, if this statement is the first with it installed.
     updated: tuple[str, ...] = ()
 
 
-def judge(said: Measurements, expected: Expected, baseline: Baseline) -> Verdict:
+def appraise(said: Measurements, expected: Expected, baseline: Baseline) -> Verdict:
     """Compares a statement with the policy and the baseline. New values are accepted at first use only if everything
     else holds. So a node that breaks a rule cannot set its baseline.
     """
     if not expected.is_anything and not baseline.public_key:
-        return Verdict(Evidence.NOT_JUDGED, said)
+        return Verdict(Evidence.NOT_EVALUATED, said)
     findings = _findings(said, expected, baseline)
     if findings:
         return Verdict(Evidence.CONTRADICTS, said, findings)
     if not expected.is_anything:
-        return Verdict(Evidence.NOT_JUDGED, said)
+        return Verdict(Evidence.NOT_EVALUATED, said)
     new = {name: said.registers[name] for name in expected.pinned if name not in baseline.registers}
     files = baseline.files or _files_in(said, expected, {**baseline.registers, **new})
-    believed = replace(
+    new_baseline = replace(
         baseline,
         registers={**baseline.registers, **new},
         public_key=baseline.public_key or said.public_key,
         files=files,
     )
-    return Verdict(Evidence.HOLDS, said, (), believed if believed != baseline else None)
+    return Verdict(Evidence.HOLDS, said, (), new_baseline if new_baseline != baseline else None)
 
 
 def _files_in(

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from controller.fleet.attestation.baseline import Baseline, with_installed
-from controller.fleet.attestation.policy import KEY, Expected, Verdict, expected_in, judge
+from controller.fleet.attestation.policy import KEY, Expected, Verdict, appraise, expected_in
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import Evidence, Integrity, moved
 from controller.fleet.facts import Facts, body_of, exists, home_of, some_of
@@ -80,7 +80,7 @@ def next_record(
         _fill_statement(entry, verdict.said, now_ms)
         if demand_ms is not None:
             entry.demand_time.FromMilliseconds(demand_ms)
-    if verdict.evidence in _JUDGED:
+    if verdict.evidence in _CONCLUSIVE:
         _fill_findings(entry, verdict)
     if verdict.evidence is Evidence.HOLDS:
         entry.last_verified_time.FromMilliseconds(now_ms)
@@ -129,25 +129,25 @@ def quarantine(
         return None
     return Asked(
         Transition.QUARANTINE,
-        f"attestation failed: {failure_words(entry)}",
+        f"attestation failed: {format_findings(entry)}",
         exit_condition=EXIT_CONDITION,
         decided_by=principal,
         requires_attestation=True,
     )
 
 
-def failure_words(entry: attestation_pb2.NodeAttestation) -> str:
+def format_findings(entry: attestation_pb2.NodeAttestation) -> str:
     """Describes the findings in a few words, such as "agent.program NOT_AS_PINNED"."""
     reason_of = attestation_pb2.FindingReason.Name
-    words = [
+    parts = [
         f"{each.register} {reason_of(each.reason).removeprefix('FINDING_REASON_')}"
         for each in entry.findings
     ]
-    return some_of(words, MAX_NAMED)
+    return some_of(parts, MAX_NAMED)
 
 
 #: Evidence that replaces the findings.
-_JUDGED: Final = frozenset({Evidence.HOLDS, Evidence.CONTRADICTS})
+_CONCLUSIVE: Final = frozenset({Evidence.HOLDS, Evidence.CONTRADICTS})
 
 
 def _is_old(
@@ -164,7 +164,7 @@ def _is_old(
 _REASONS: Final = {
     Evidence.HOLDS: "AS_EXPECTED",
     Evidence.CONTRADICTS: "MEASUREMENTS_DIFFER",
-    Evidence.NOT_JUDGED: "NOTHING_EXPECTED",
+    Evidence.NOT_EVALUATED: "NOTHING_EXPECTED",
     Evidence.SILENT: "NO_ANSWER",
     Evidence.AGED: "TOO_OLD",
 }
@@ -225,7 +225,7 @@ class Decision:
 
     attestation: attestation_pb2.NodeAttestation | None
     is_fresh: bool
-    believed: Baseline | None
+    new_baseline: Baseline | None
     expected: Expected
     #: The registers that an update has changed, if this is accepted now.
     updated: tuple[str, ...]
@@ -249,29 +249,31 @@ def decide(facts: Facts, given: Given, now_ms: int, verifier: str) -> Decision |
     verdict = (
         Verdict(given.said)
         if isinstance(given.said, Evidence)
-        else _judged(facts, domain, subject, given.said, expected, now_ms)
+        else _appraise(facts, domain, subject, given.said, expected, now_ms)
     )
     demand_ms = given.demand_ms
     if recorded is not None and demand_ms is not None:
         demand_ms = demand_ms if demand_ms > recorded.demand_time.ToMilliseconds() else None
     entry = next_record(recorded, verdict, expected, now_ms, verifier, demand_ms)
-    if entry is None and verdict.believed is None:
+    if entry is None and verdict.new_baseline is None:
         return None
     is_fresh = entry is not None and (not entry.renewal or demand_ms is not None)
-    return Decision(entry, is_fresh, verdict.believed, expected, verdict.updated)
+    return Decision(entry, is_fresh, verdict.new_baseline, expected, verdict.updated)
 
 
-def _judged(
+def _appraise(
     facts: Facts, domain: str, subject: str, said: Measurements, expected: Expected, now_ms: int
 ) -> Verdict:
     """Judges a statement, with what the node's updates may have changed."""
     before = baseline_of(facts, domain, subject)
     present = installed_baseline(facts, domain, subject, now_ms)
-    verdict = judge(said, expected, present)
+    verdict = appraise(said, expected, present)
     if verdict.evidence is not Evidence.HOLDS or present == before:
         return verdict
     updated = (n for n, v in present.registers.items() if v != before.registers.get(n))
-    return replace(verdict, believed=verdict.believed or present, updated=tuple(sorted(updated)))
+    return replace(
+        verdict, new_baseline=verdict.new_baseline or present, updated=tuple(sorted(updated))
+    )
 
 
 def installed_baseline(facts: Facts, domain: str, subject: str, now_ms: int) -> Baseline:

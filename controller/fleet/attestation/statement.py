@@ -94,8 +94,8 @@ def read_statement(
 
 def measurements_digest(registers: dict[str, str], public_key: bytes) -> str:
     """Returns the digest of a set of registers and a key."""
-    told = "".join(f"{name}={value}\n" for name, value in sorted(registers.items()))
-    return digest_text(hashlib.sha256(told.encode() + public_key).digest())
+    preimage = "".join(f"{name}={value}\n" for name, value in sorted(registers.items()))
+    return digest_text(hashlib.sha256(preimage.encode() + public_key).digest())
 
 
 def digest_text(digest: bytes) -> str:

@@ -25,7 +25,7 @@ class Evidence(enum.Enum):
 
     HOLDS = "a statement came, and all that is expected holds"
     CONTRADICTS = "a statement came that contradicts what is expected"
-    NOT_JUDGED = "a statement came, and nothing is expected"
+    NOT_EVALUATED = "a statement came, and nothing is expected"
     SILENT = "a challenge was not answered"
     AGED = "the last verification does not count any more"
 
@@ -44,7 +44,7 @@ TRANSITIONS: Final[Mapping[tuple[Integrity, Evidence], Edge]] = {
     **{(state, _E.HOLDS): Edge(_I.VERIFIED, "the newest statement counts") for state in _I},
     **{(state, _E.CONTRADICTS): Edge(_I.FAILED, "the newest statement counts") for state in _I},
     **{
-        (state, _E.NOT_JUDGED): Edge(
+        (state, _E.NOT_EVALUATED): Edge(
             _I.UNKNOWN, "what it measured is kept, and cannot be compared with anything"
         )
         for state in (_I.NEVER_ATTESTED, _I.VERIFIED, _I.EXPIRED, _I.UNKNOWN)

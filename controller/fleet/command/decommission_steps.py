@@ -38,5 +38,8 @@ def command_for(
 
 def evidence_in(delivery: command_pb2.Delivery) -> dict[str, str]:
     """Returns what a node told about a step that it did."""
-    told = MessageToDict(delivery.output)
-    return {"command": delivery.command_id, **{name: str(value) for name, value in told.items()}}
+    reported = MessageToDict(delivery.output)
+    return {
+        "command": delivery.command_id,
+        **{name: str(value) for name, value in reported.items()},
+    }

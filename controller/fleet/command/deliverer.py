@@ -251,8 +251,8 @@ class Deliverer:
                 yield from self._move(held, Trigger.EXPIRY, now_ms)
             elif seen.cancel_asked and delivery.state is DeliveryState.PENDING:
                 yield from self._move(held, Trigger.CANCEL, now_ms)
-            elif self._is_barred(held):
-                yield from self._move(held, Trigger.NODE_BARRED, now_ms)
+            elif self._is_blocked(held):
+                yield from self._move(held, Trigger.NODE_ISOLATED, now_ms)
             else:
                 yield from self._pump(node, now_ms)
                 yield from self._note_waiting(held)
@@ -271,7 +271,7 @@ class Deliverer:
             return False
         return recorded is None or not recorded.by_this_incarnation
 
-    def _is_barred(self, held: _Open) -> bool:
+    def _is_blocked(self, held: _Open) -> bool:
         """Tells whether a command that was not sent yet must not be sent any more."""
         if held.delivery.state is not DeliveryState.PENDING:
             return False
@@ -349,8 +349,8 @@ class Deliverer:
         for held in waiting:
             if held.due_ms > now_ms or held.cancel_asked or now_ms >= held.command.expire_ms:
                 continue
-            if self._is_barred(held):
-                yield from self._move(held, Trigger.NODE_BARRED, now_ms)
+            if self._is_blocked(held):
+                yield from self._move(held, Trigger.NODE_ISOLATED, now_ms)
                 continue
             if not self._admits(held.command, node):
                 # One that was sent before is not sent again, and waits for its answer.

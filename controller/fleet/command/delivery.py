@@ -49,7 +49,7 @@ class Trigger(enum.Enum):
     EXPIRY = "its time is over"
     EXPIRY_FORBIDDEN = "its time is over, and the node must not be changed yet"
     CANCEL = "a cancel was asked for"
-    NODE_BARRED = "the node is isolated, and the command would do more than look"
+    NODE_ISOLATED = "the node is isolated, and the command would do more than look"
     NOT_ADMITTED = "the supply gate does not admit the software that the command names"
     DISPATCH_UNCONFIRMED = (
         "the record of an at-most-once dispatch is of an earlier master, or was lost with the log"
@@ -90,7 +90,7 @@ TRANSITIONS: Final[dict[tuple[DeliveryState, Trigger], Edge]] = {
     (_S.PENDING, _T.CANCEL): Edge(
         _S.CANCELLED, "CANCELLED_BEFORE_DISPATCH", "the node never heard of it"
     ),
-    (_S.PENDING, _T.NODE_BARRED): Edge(
+    (_S.PENDING, _T.NODE_ISOLATED): Edge(
         _S.REJECTED, "NODE_ISOLATED", "a node in quarantine or out of service is not worked on"
     ),
     (_S.PENDING, _T.NOT_ADMITTED): Edge(

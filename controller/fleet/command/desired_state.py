@@ -16,8 +16,8 @@ from controller.fleet.supply.admitted_content import names_software, why_not_adm
 from controller.fleet.twin.change_rules import (
     Level,
     Verdict,
-    judge_change,
-    judge_levels,
+    check_change_allowed,
+    check_levels,
     levels_above,
 )
 from controller.fleet.twin.configuration_drift import configuration_hash
@@ -96,9 +96,11 @@ class DesiredStates:
         effective = self._effective(domain, subject)
         emergency = emergency_of(self._facts, rollout, domain) if rollout is not None else None
         if emergency is None:
-            verdict = self._judge(domain, subject, effective, now_ms, has_begun=rollout is not None)
+            verdict = self._check_change(
+                domain, subject, effective, now_ms, has_begun=rollout is not None
+            )
         else:
-            verdict = judge_levels(emergency, now_ms)
+            verdict = check_levels(emergency, now_ms)
         if verdict.reasons:
             return Kept(_NOTHING, verdict.until_ms or now_ms + RECHECK_MS)
         awaits = self._awaits_component(domain, subject, effective.desired.target_version)
@@ -114,10 +116,10 @@ class DesiredStates:
         has_artifact = self._gate.standing(domain, version).artifact
         return bool(has_artifact) and not component_type_of(self._facts, domain, subject)
 
-    def judge(self, domain: str, node: str, now_ms: int) -> Verdict:
+    def check_change(self, domain: str, node: str, now_ms: int) -> Verdict:
         """Returns whether a change of a node may begin."""
         subject = f"nodes/{node}"
-        return self._judge(domain, subject, self._effective(domain, subject), now_ms)
+        return self._check_change(domain, subject, self._effective(domain, subject), now_ms)
 
     def admits(self, domain: str, node: str, action: command_pb2.Action) -> bool:
         """Tells whether the versions and contents that an action names may be sent to a node."""
@@ -131,7 +133,7 @@ class DesiredStates:
         subject = f"nodes/{node}"
         return self._apply(domain, subject, self._effective(domain, subject))
 
-    def _judge(
+    def _check_change(
         self,
         domain: str,
         subject: str,
@@ -143,7 +145,7 @@ class DesiredStates:
         above = self._levels.get(domain)
         if above is None:
             above = self._levels[domain] = levels_above(self._facts, domain)
-        return judge_change(
+        return check_change_allowed(
             self._facts, domain, subject, effective, now_ms, above, has_begun=has_begun
         )
 

@@ -61,8 +61,8 @@ def measurement_behind(
     absent = f"no link for {now_s - columns['left_at'][row]:.1f} s"
     match evidence:
         case Evidence.LOST:
-            told = f"{gone}; " if gone else ""
-            return f"{told}{absent}, limit {limits.autonomous_after_s:g} s"
+            text = f"{gone}; " if gone else ""
+            return f"{text}{absent}, limit {limits.autonomous_after_s:g} s"
         case Evidence.VISITS:
             return f"{columns['visits'][row]} short visits, {columns['interval'][row]:.1f} s apart"
         case Evidence.VISIT_OVERDUE:

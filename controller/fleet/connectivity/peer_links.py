@@ -34,7 +34,7 @@ class PeerEvidence(enum.Enum):
 
     LOST = "no session has stood for a while"
     VISITED = "the peer came by, and has been gone again for a while"
-    LEVEL = "a session stands, and what waited has arrived"
+    IN_SYNC = "a session stands, and what waited has arrived"
 
 
 class PeerEdge(NamedTuple):
@@ -53,7 +53,7 @@ TRANSITIONS: Final[Mapping[tuple[PeerLinkState, PeerEvidence], PeerEdge]] = {
     (PeerLinkState.DOWN, PeerEvidence.VISITED): PeerEdge(
         PeerLinkState.DOWN, "visit_over", "what is beyond was known for the time of the visit"
     ),
-    (PeerLinkState.DOWN, PeerEvidence.LEVEL): PeerEdge(
+    (PeerLinkState.DOWN, PeerEvidence.IN_SYNC): PeerEdge(
         PeerLinkState.UP, "connection_detected", "what is beyond the link is known again"
     ),
 }
@@ -66,7 +66,7 @@ class Contact:
     #: When this process last heard the peer; None if never.
     heard_s: float | None
     #: True if everything that waited when the session began has arrived; None if there is no session.
-    level: bool | None
+    in_sync: bool | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class _Peer:
     #: When the peer was last heard; None if never. In that case the link cannot be lost.
     heard_s: float | None
     #: When the peer was last heard before the latest record.
-    told_s: float | None
+    reported_s: float | None
     rate: TokenBucket
     absent_from_s: float | None = None
     linked_from_s: float | None = None
@@ -102,8 +102,8 @@ class PeerLinks:
 
     def known(self, peer: str, state: PeerLinkState, heard_s: float | None, now_s: float) -> None:
         """Adds a peer with its recorded state. `heard_s` is when the peer was last heard before that record."""
-        told_s = heard_s if state is PeerLinkState.DOWN else None
-        self._peers[peer] = _Peer(state, heard_s, told_s, _rate(now_s))
+        reported_s = heard_s if state is PeerLinkState.DOWN else None
+        self._peers[peer] = _Peer(state, heard_s, reported_s, _rate(now_s))
 
     def __contains__(self, peer: str) -> bool:
         return peer in self._peers
@@ -118,15 +118,15 @@ class PeerLinks:
         held = self._peers.get(peer)
         if held is None:
             held = self._peers[peer] = _Peer(PeerLinkState.UP, None, None, _rate(now_s))
-        evidence, words = _evidence(held, contact, limit_s, now_s)
+        evidence, detail = _evidence(held, contact, limit_s, now_s)
         edge = TRANSITIONS.get((held.state, evidence)) if evidence is not None else None
         if edge is None or held.heard_s is None or not held.rate.take(now_s):
             return None
         # For a link that is up again, report the time before the outage: the state behind the link is not known yet.
-        told_s = held.told_s if edge.to is PeerLinkState.UP else None
+        reported_s = held.reported_s if edge.to is PeerLinkState.UP else None
         held.state = edge.to
-        held.told_s = held.heard_s
-        return PeerChange(peer, edge.to, edge.reason, words, told_s or held.heard_s)
+        held.reported_s = held.heard_s
+        return PeerChange(peer, edge.to, edge.reason, detail, reported_s or held.heard_s)
 
 
 def _evidence(
@@ -135,14 +135,14 @@ def _evidence(
     """Returns the evidence from the present contact, if any, and the measurement behind it."""
     if contact.heard_s is not None:
         held.heard_s = contact.heard_s
-    if contact.level is not None:
+    if contact.in_sync is not None:
         held.absent_from_s = None
         if held.linked_from_s is None:
             held.linked_from_s = now_s
         stood_s = now_s - held.linked_from_s
         # On a busy link the two sides may rarely be in sync at the same moment. So a session that lasts counts, too.
-        if contact.level or stood_s >= limit_s:
-            return PeerEvidence.LEVEL, f"a session has stood for {stood_s:.1f} s"
+        if contact.in_sync or stood_s >= limit_s:
+            return PeerEvidence.IN_SYNC, f"a session has stood for {stood_s:.1f} s"
         return None, ""
     held.linked_from_s = None
     if held.absent_from_s is None:
@@ -150,11 +150,11 @@ def _evidence(
     absent_s = now_s - held.absent_from_s
     if absent_s < limit_s:
         return None, ""
-    words = f"no session for {absent_s:.1f} s, limit {limit_s:g} s"
+    detail = f"no session for {absent_s:.1f} s, limit {limit_s:g} s"
     if held.state is PeerLinkState.UP:
-        return PeerEvidence.LOST, words
-    if held.told_s is None or (held.heard_s is not None and held.heard_s > held.told_s):
-        return PeerEvidence.VISITED, words
+        return PeerEvidence.LOST, detail
+    if held.reported_s is None or (held.heard_s is not None and held.heard_s > held.reported_s):
+        return PeerEvidence.VISITED, detail
     return None, ""
 
 
@@ -166,7 +166,7 @@ def _rate(now_s: float) -> TokenBucket:
 MAX_SPANS = 8
 
 
-class LevelSpan(NamedTuple):
+class InSyncPeriod(NamedTuple):
     """A period in which a session was in sync: the initial backlog had arrived, and nothing waited at its end."""
 
     since_s: float
@@ -178,18 +178,18 @@ class LevelSpan(NamedTuple):
         return self.until_s - self.since_s
 
 
-def with_latest(spans: Iterable[LevelSpan], latest: LevelSpan) -> list[LevelSpan]:
+def with_latest(spans: Iterable[InSyncPeriod], latest: InSyncPeriod) -> list[InSyncPeriod]:
     """Returns the periods that are still useful: a later one that lasted as long replaces an earlier one."""
     kept = [span for span in spans if span.lasted_s > latest.lasted_s]
     return [*kept[: MAX_SPANS - 1], latest]
 
 
-def known_until_s(spans: Iterable[LevelSpan], told_after_s: float) -> float | None:
-    """Returns the time up to which everything was known that the peer reports within `told_after_s`; None if there is
+def known_until_s(spans: Iterable[InSyncPeriod], report_delay_s: float) -> float | None:
+    """Returns the time up to which everything was known that the peer reports within `report_delay_s`; None if there is
     none.
 
     A link that has just reconnected tells nothing yet about the controllers behind it. The peer may have restarted, and
     needs time to notice which of its own peers are missing.
     """
-    ends = [span.until_s - told_after_s for span in spans if span.lasted_s >= told_after_s]
+    ends = [span.until_s - report_delay_s for span in spans if span.lasted_s >= report_delay_s]
     return max(ends, default=None)

@@ -53,7 +53,7 @@ class Measured(NamedTuple):
     #: When the next visit is expected.
     expected_s: float | None
     #: The last time at which no reports waited at the node.
-    level_s: float | None
+    in_sync_s: float | None
     backlog: int
     #: Number of reports in the running replay, and how many of them have arrived here. Both are 0 if no replay is
     #: running.
@@ -198,9 +198,9 @@ class ConnectivityTable:
         columns["replay_total"][row] = waiting if with_backlog else 0
         columns["replay_done"][row] = 0
         columns["replay_at"][row] = now_s
-        told = "1 report waits" if waiting == 1 else f"{waiting} reports wait"
+        text = "1 report waits" if waiting == 1 else f"{waiting} reports wait"
         evidence = Evidence.LINKED_WITH_BACKLOG if with_backlog else Evidence.LINKED
-        change = self._move(row, evidence, f"a link opened; {told} at the node", now_s)
+        change = self._move(row, evidence, f"a link opened; {text} at the node", now_s)
         if change is None and not with_backlog:
             # The node is back within the grace period. The reports of its running replay arrived over the previous
             # link.
@@ -280,8 +280,8 @@ class ConnectivityTable:
         total = int(columns["replay_total"][row])
         columns["replay_total"][row] = columns["replay_done"][row] = 0
         took_s = max(0.0, now_s - columns["replay_at"][row])
-        told = f"all {total} reports are in effect, {took_s:.1f} s after the replay began"
-        return self._move(row, Evidence.BACKLOG_REPLAYED, told, now_s)
+        text = f"all {total} reports are in effect, {took_s:.1f} s after the replay began"
+        return self._move(row, Evidence.BACKLOG_REPLAYED, text, now_s)
 
     def unlinked(self, node: str, gone: Gone, now_s: float, *, stopped: bool) -> Change | None:
         """Notes that the link ended. `stopped` is True if the agent announced that it stops."""
@@ -323,8 +323,8 @@ class ConnectivityTable:
                 row = first + at
                 profile = self._profiles[columns["profile"][at]]
                 gone = self._gone[row].evidence
-                told = measurement_behind(evidence, columns, at, profile, gone, now_s)
-                change = self._move(row, evidence, told, now_s)
+                text = measurement_behind(evidence, columns, at, profile, gone, now_s)
+                change = self._move(row, evidence, text, now_s)
                 if change is not None:
                     changes.append(change)
         return changes
@@ -375,7 +375,7 @@ class ConnectivityTable:
 
     # Rows.
 
-    def _move(self, row: int, evidence: Evidence, words: str, now_s: float) -> Change | None:
+    def _move(self, row: int, evidence: Evidence, detail: str, now_s: float) -> Change | None:
         columns = self._columns
         before = Mode(columns["mode"][row])
         edge = TRANSITIONS.get((before, evidence))
@@ -394,7 +394,7 @@ class ConnectivityTable:
             before,
             edge.to,
             reason,
-            words,
+            detail,
             now_s,
             _number(columns["last_seen"][row]),
             _number(columns["rtt"][row]),

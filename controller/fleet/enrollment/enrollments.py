@@ -43,7 +43,7 @@ class Newcomer(NamedTuple):
     """A machine that asks to be enrolled."""
 
     node: str
-    token: tokens.Shown
+    token: tokens.PresentedToken
     #: SHA-256 of its public key.
     key_hash: bytes
     source: str
@@ -79,8 +79,8 @@ def admit(
     """Decides about a machine that presents a token. `pending` is the number of enrollments that wait already. Raises
     `EnrollmentRefused`, `QueueFull`.
     """
-    shown = newcomer.token
-    token = tokens.known(facts, shown, own_domain)
+    presented = newcomer.token
+    token = tokens.known(facts, presented, own_domain)
     if token.spec.node and token.spec.node != newcomer.node:
         raise EnrollmentRefused(
             "ENROLLMENT_NODE_MISMATCH",
@@ -90,7 +90,7 @@ def admit(
     earlier: Record | None = body_of(facts, Key(own_domain, newcomer.subject, ASPECT))
     if token.used_by:
         return _again(token, earlier, newcomer, now_ms, certificate)
-    tokens.check_open(token, shown, now_ms)
+    tokens.check_open(token, presented, now_ms)
     if not token.spec.node:
         _check_name_is_free(facts, newcomer, earlier, now_ms)
     waits = token.spec.needs_approval
@@ -104,7 +104,7 @@ def admit(
     used.use_time.CopyFrom(timestamp(now_ms))
     record = Record(
         kind=token.spec.kind,
-        token=shown.id,
+        token=presented.id,
         key_hash=newcomer.key_hash,
         source=newcomer.source,
         request_time=timestamp(now_ms),

@@ -38,7 +38,7 @@ _WRITTEN = re.compile(r"([a-z0-9-]{1,63})\.([a-z0-9-]{1,63})\.([0-9a-f]{64})")
 Record = facts_pb2.JoinTokenRecord
 
 
-class Shown(NamedTuple):
+class PresentedToken(NamedTuple):
     """A token as presented by a machine."""
 
     domain: str
@@ -61,7 +61,7 @@ def hash_of(secret: bytes) -> bytes:
     return hashlib.sha256(secret).digest()
 
 
-def read(text: str) -> Shown:
+def read(text: str) -> PresentedToken:
     """Parses the text of a token. Raises `EnrollmentRefused` if it does not have the right form."""
     found = _WRITTEN.fullmatch(text)
     if found is None:
@@ -70,7 +70,7 @@ def read(text: str) -> Shown:
             "the token is not of the form DOMAIN.ID.SECRET; was all of it copied?",
         )
     domain, token_id, secret = found.groups()
-    return Shown(domain, token_id, hash_of(bytes.fromhex(secret)))
+    return PresentedToken(domain, token_id, hash_of(bytes.fromhex(secret)))
 
 
 def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
@@ -84,16 +84,16 @@ def state_at(record: Record, now_ms: int) -> enrollment_pb2.JoinTokenState:
     return enrollment_pb2.JOIN_TOKEN_STATE_OPEN
 
 
-def known(facts: Facts, shown: Shown, own_domain: str) -> Record:
+def known(facts: Facts, presented: PresentedToken, own_domain: str) -> Record:
     """Returns the record of the presented token, used or not. Raises `EnrollmentRefused`, `EnrollmentRefused`."""
-    if shown.domain != own_domain:
+    if presented.domain != own_domain:
         raise EnrollmentRefused(
             "JOIN_TOKEN_FOREIGN",
-            f"the token is of domain {shown.domain}, and this is the controller of {own_domain}; ask that domain's",
+            f"the token is of domain {presented.domain}, and this is the controller of {own_domain}; ask that domain's",
             domain=own_domain,
         )
-    record: Record | None = body_of(facts, Key(own_domain, shown.subject, ASPECT))
-    if record is None or not hmac.compare_digest(record.secret_hash, shown.secret_hash):
+    record: Record | None = body_of(facts, Key(own_domain, presented.subject, ASPECT))
+    if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
         raise EnrollmentRefused(
             "JOIN_TOKEN_UNKNOWN",
             "there is no such token; was all of it copied, and is this the right federation?",
@@ -102,9 +102,9 @@ def known(facts: Facts, shown: Shown, own_domain: str) -> Record:
     return record
 
 
-def check_open(record: Record, shown: Shown, now_ms: int) -> None:
+def check_open(record: Record, presented: PresentedToken, now_ms: int) -> None:
     """Raises `EnrollmentRefused` or `EnrollmentRefused` for such a token. Does not check whether it was used."""
-    subject = resource_name(shown.domain, shown.subject)
+    subject = resource_name(presented.domain, presented.subject)
     match state_at(record, now_ms):
         case enrollment_pb2.JOIN_TOKEN_STATE_REVOKED:
             raise EnrollmentRefused(

@@ -33,7 +33,7 @@ BY_OPERATOR = "by-operator"
 Decider = Annotated[str, one_of(AUTOMATIC, BY_OPERATOR)]
 
 #: Most characters of the node's own text in a reason. The report contains the full text.
-MAX_WORDS = 200
+MAX_REASON_CHARS = 200
 
 #: Modes in which the agent has been admitted.
 ADMITTED: Final[frozenset[int]] = frozenset(
@@ -158,8 +158,10 @@ def moves_at_once(facts: NodeFacts, automation: Automation) -> list[Asked]:
         is_admitted = facts.link_stamp > provisioned and link.mode in ADMITTED
         if automation.enrollment != AUTOMATIC or not is_admitted:
             return moves
-        words = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[:MAX_WORDS]
-        moves.append(Asked(Transition.ENROLL, f"its agent was admitted: {words}"))
+        reason = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[
+            :MAX_REASON_CHARS
+        ]
+        moves.append(Asked(Transition.ENROLL, f"its agent was admitted: {reason}"))
         stage = Stage.ENROLLED
     if (
         stage is Stage.ENROLLED
@@ -168,9 +170,9 @@ def moves_at_once(facts: NodeFacts, automation: Automation) -> list[Asked]:
         and facts.report.runtime.health in _ACCEPTABLE
     ):
         version = facts.report.reported_version
-        words = f"health {_health_word(facts)}"
-        words += f", version {version}"[:MAX_WORDS] if version else ""
-        moves.append(Asked(Transition.ACTIVATE, f"its agent reports: {words}"))
+        reason = f"health {_health_word(facts)}"
+        reason += f", version {version}"[:MAX_REASON_CHARS] if version else ""
+        moves.append(Asked(Transition.ACTIVATE, f"its agent reports: {reason}"))
     return moves
 
 
@@ -192,9 +194,9 @@ def leaning(facts: NodeFacts, automation: Automation) -> Leaning | None:
         transition, after_s = Transition.RECOVER, automation.recover_after_s
     else:
         return None
-    words = f"health {_health_word(facts)} for {after_s:g} s"
-    words += f": {runtime.health_reason[:MAX_WORDS]}" if runtime.health_reason else ""
-    return Leaning(transition, after_s, words)
+    reason = f"health {_health_word(facts)} for {after_s:g} s"
+    reason += f": {runtime.health_reason[:MAX_REASON_CHARS]}" if runtime.health_reason else ""
+    return Leaning(transition, after_s, reason)
 
 
 def reports_now(facts: NodeFacts, stamp: int) -> bool:

@@ -157,8 +157,8 @@ def _check_details(asked: Asked, now_ms: int) -> None:
     for name, is_given in given.items():
         is_needed = name == _DETAIL.get(asked.transition)
         if is_needed != is_given:
-            told = f"needs {name}" if is_needed else f"takes no {name}; leave it out"
-            raise InvalidWrite(f"{asked.transition.name} {told}", field=name)
+            text = f"needs {name}" if is_needed else f"takes no {name}; leave it out"
+            raise InvalidWrite(f"{asked.transition.name} {text}", field=name)
     if asked.overrides_attestation and asked.transition not in _ENDS_QUARANTINE:
         raise InvalidWrite(
             f"{asked.transition.name} takes no override_attestation; leave it out",

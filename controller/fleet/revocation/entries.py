@@ -69,16 +69,16 @@ def read_entry(facts: Facts, domain: str, subject: str) -> Entry | None:
     times = [_issued_before_s(facts, key, each) for each in facts.siblings(key)]
     by_identity = subject.startswith(f"{COLLECTION}/identity-")
     ends = [each.expire_time.ToMilliseconds() for each in stated if each.HasField("expire_time")]
-    told: revocation_pb2.RevocationSpec = winner.body()
+    spec: revocation_pb2.RevocationSpec = winner.body()
     return Entry(
         domain,
         subject,
         max(times, default=0) if by_identity else None,
         max(ends) if len(ends) == len(stated) else None,
-        told.revoke_time.ToMilliseconds(),
+        spec.revoke_time.ToMilliseconds(),
         winner.principal,
-        told.reason,
-        told.principal,
+        spec.reason,
+        spec.principal,
     )
 
 
@@ -246,7 +246,7 @@ class RevokedCaller:
     first_ms: int
     last_ms: int
     #: Why the caller is refused.
-    words: str
+    message: str
 
 
 class RevokedCallers:
@@ -257,13 +257,13 @@ class RevokedCallers:
         #: Ordered by the last call, the latest at the end.
         self._callers: OrderedDict[tuple[str, str], RevokedCaller] = OrderedDict()
 
-    def take(self, domain: str, principal: str, words: str) -> None:
+    def take(self, domain: str, principal: str, message: str) -> None:
         """Records a refused call."""
         caller, now_ms = (domain, principal), self._now_ms()
         known = self._callers.get(caller)
         if known is None or now_ms - known.last_ms > SILENT_AFTER_MS:
-            known = RevokedCaller(domain, principal, now_ms, now_ms, words)
-        self._callers[caller] = replace(known, last_ms=now_ms, words=words)
+            known = RevokedCaller(domain, principal, now_ms, now_ms, message)
+        self._callers[caller] = replace(known, last_ms=now_ms, message=message)
         self._callers.move_to_end(caller)
         if len(self._callers) > MAX_CALLERS:
             self._callers.popitem(last=False)

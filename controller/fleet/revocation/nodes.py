@@ -24,9 +24,13 @@ def certificate_owner(facts: Facts, domain: str, subject: str) -> tuple[str, str
     # The agent of a relay has the relay's certificate.
     is_relay = spec is not None and spec.kind == node_pb2.NODE_KIND_RELAY
     principal = f"{Kind.RELAY if is_relay else Kind.NODE}:{subject.partition('/')[2]}"
-    shown: reconnect_pb2.AgentKey | None = body_of(facts, Key(domain, subject, "agent_key"))
+    presented: reconnect_pb2.AgentKey | None = body_of(facts, Key(domain, subject, "agent_key"))
     try:
-        issuer = Identity.parse(shown.certificate_identity).domain if shown is not None else domain
+        issuer = (
+            Identity.parse(presented.certificate_identity).domain
+            if presented is not None
+            else domain
+        )
     except NameInvalid:
         issuer = domain
     return principal, issuer if authority_in(facts).is_within(domain, issuer) else domain

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from controller.features.supply.envelopes import SummaryKey
-from controller.features.supply.verdict import Judgement
+from controller.features.supply.verdict import Verification
 from controller.fleet.facts import Facts, body_of, exists, state_of, timestamp
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from federation.events.codec import Write
@@ -57,7 +57,7 @@ def is_stale(
 
 
 def verdict_of(
-    found: Judgement, spec: artifact_pb2.ArtifactSpec, digest: str, verifier: str, now_ms: int
+    found: Verification, spec: artifact_pb2.ArtifactSpec, digest: str, verifier: str, now_ms: int
 ) -> artifact_pb2.ArtifactVerdict:
     """Returns the unsigned verdict of a controller. `digest` is the trust digest that it rests on."""
     verdict = artifact_pb2.ArtifactVerdict(
@@ -78,8 +78,8 @@ def verdict_of(
 def is_same_verdict(one: artifact_pb2.ArtifactVerdict, other: artifact_pb2.ArtifactVerdict) -> bool:
     """Returns whether two verdicts are equal, apart from the time, the verifier and the signature."""
     first, second = artifact_pb2.ArtifactVerdict(), artifact_pb2.ArtifactVerdict()
-    for told, into in ((one, first), (other, second)):
-        into.CopyFrom(told)
+    for verdict, into in ((one, first), (other, second)):
+        into.CopyFrom(verdict)
         for name in ("verify_time", "verifier", "summary"):
             into.ClearField(name)
     return first == second
@@ -121,7 +121,7 @@ class Standing(NamedTuple):
     #: A `VerificationState`. Unspecified if there is no artifact, or if its verdict is outdated.
     state: int
     #: A sentence for users.
-    words: str
+    message: str
 
     @property
     def is_verified(self) -> bool:
@@ -165,7 +165,7 @@ class AdmissionPolicy:
         held = self._standings.get(key)
         if held is None:
             found = [
-                self._judged(domain, at, subject, spec)
+                self._evaluate(domain, at, subject, spec)
                 for at, subject, spec in self._artifacts(domain, version, component)
             ]
             found.sort(key=lambda each: (not each.is_verified, each.artifact))
@@ -194,7 +194,7 @@ class AdmissionPolicy:
             self._digests[key] = {
                 spec.digest
                 for at, subject, spec in self._artifacts(*key)
-                if self._judged(domain, at, subject, spec).is_verified
+                if self._evaluate(domain, at, subject, spec).is_verified
             }
         return self._digests[key]
 
@@ -214,7 +214,7 @@ class AdmissionPolicy:
         """
         for at, subject, spec in self._artifacts(domain, version, model, firmware=True):
             verdict = body_of(self._facts, Key(at, subject, "artifact_verdict"))
-            counts = self._judged(domain, at, subject, spec).is_verified
+            counts = self._evaluate(domain, at, subject, spec).is_verified
             return (
                 f"domains/{at}/{subject}",
                 spec,
@@ -242,7 +242,7 @@ class AdmissionPolicy:
                 ):
                     yield at, subject, winner.body()
 
-    def _judged(
+    def _evaluate(
         self, domain: str, at: str, subject: str, spec: artifact_pb2.ArtifactSpec
     ) -> Standing:
         """Returns the state, in `domain`, of an artifact that belongs to this domain or to one above it."""

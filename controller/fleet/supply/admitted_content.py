@@ -37,7 +37,7 @@ def _why_not(gate: AdmissionPolicy, domain: str, component: str, part: _Part) ->
         return f"{closed}: a payload_digest needs a target_version" if digest and is_closed else ""
     standing = gate.standing(domain, version, component)
     if not standing.is_verified:
-        return f"{closed}: {standing.words}" if is_closed else ""
+        return f"{closed}: {standing.message}" if is_closed else ""
     contents = gate.verified_digests(domain, version, component)
     if digest in contents or not (digest or is_closed):
         return ""

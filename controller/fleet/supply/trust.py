@@ -101,10 +101,10 @@ def _joined(events: tuple[bytes, ...]) -> artifact_pb2.SupplyPolicySpec:
 
 def trust_digest(policy: artifact_pb2.SupplyPolicySpec) -> str:
     """Returns the digest of an effective policy. Leaves out the enforcement mode, which does not affect verdicts."""
-    judged_by = artifact_pb2.SupplyPolicySpec()
-    judged_by.CopyFrom(policy)
-    judged_by.enforcement = artifact_pb2.ENFORCEMENT_MODE_UNSPECIFIED
-    return sha256_digest(judged_by.SerializeToString(deterministic=True))
+    relevant = artifact_pb2.SupplyPolicySpec()
+    relevant.CopyFrom(policy)
+    relevant.enforcement = artifact_pb2.ENFORCEMENT_MODE_UNSPECIFIED
+    return sha256_digest(relevant.SerializeToString(deterministic=True))
 
 
 def trust_of(facts: Facts, domain: str) -> Trust:
@@ -158,8 +158,8 @@ def _read_keys(pem: str) -> tuple[PublicKey, ...]:
     try:
         return tuple(accepted_key(load_pem_public_key(each.encode())) for each in blocks)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        told = str(error) if isinstance(error, BadChain) else "it is no public key in PEM"
-        raise BadAnchor(told) from error
+        text = str(error) if isinstance(error, BadChain) else "it is no public key in PEM"
+        raise BadAnchor(text) from error
 
 
 def _read_roots(pem: str) -> tuple[x509.Certificate, ...]:

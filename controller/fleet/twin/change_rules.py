@@ -90,7 +90,7 @@ def freezes_above(facts: Facts, domain: str, override_domain: str | None = None)
     return levels
 
 
-def judge_levels(levels: Iterable[Level], now_ms: int) -> Verdict:
+def check_levels(levels: Iterable[Level], now_ms: int) -> Verdict:
     """Returns whether some levels allow changes at this moment, whatever the node and however long they take."""
     spans = [each for level in levels for each in _spans(level, now_ms)]
     reasons = tuple(reason for span, reason in spans if span.begin_ms > now_ms)
@@ -99,7 +99,7 @@ def judge_levels(levels: Iterable[Level], now_ms: int) -> Verdict:
     return Verdict(reasons, None if until_ms == _NEVER_MS else until_ms)
 
 
-def judge_change(
+def check_change_allowed(
     facts: Facts,
     domain: str,
     subject: str,

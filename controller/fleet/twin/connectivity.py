@@ -129,12 +129,12 @@ def _fill_debt(
     debt, now_ms, mode = view.sync_debt, freshness.now_ms, link.mode
     set_time(debt.as_of_time, freshness.known_ms)
     waiting = link.backlog_messages if measured is None else measured.backlog
-    level = is_known and mode in _LINKED and not waiting
-    synced_ms = _last_sync_ms(link, measured, as_of_ms, freshness, level=level)
+    in_sync = is_known and mode in _LINKED and not waiting
+    synced_ms = _last_sync_ms(link, measured, as_of_ms, freshness, in_sync=in_sync)
     if synced_ms is not None:
         set_time(view.last_sync_time, synced_ms)
         set_time(debt.last_sync_time, synced_ms)
-        set_span(debt.behind, 0 if level else max(0, now_ms - synced_ms))
+        set_span(debt.behind, 0 if in_sync else max(0, now_ms - synced_ms))
     debt.backlog.messages = waiting
     debt.replay_required = is_known and mode in _BEHIND
     if measured is None or not measured.replay_total:
@@ -153,12 +153,12 @@ def _last_sync_ms(
     as_of_ms: int | None,
     freshness: Freshness,
     *,
-    level: bool,
+    in_sync: bool,
 ) -> int | None:
     """Returns when all reports of the node were last known here, in milliseconds since the epoch; None if unknown."""
-    if measured is not None and measured.level_s is not None:
-        return freshness.wall_ms(measured.level_s)
-    if level and as_of_ms is not None:
+    if measured is not None and measured.in_sync_s is not None:
+        return freshness.wall_ms(measured.in_sync_s)
+    if in_sync and as_of_ms is not None:
         return as_of_ms
     away = link.mode not in (*_LINKED, *_BEHIND)
     if link.HasField("last_seen_time") and away and not link.backlog_messages:

@@ -43,7 +43,7 @@ from controller.fleet.twin.effective import (
 from controller.fleet.twin.node import NodeAt
 from controller.fleet.twin.value_limits import (
     Limits,
-    limit_words,
+    format_limit,
     limits_for,
     values_in,
     within_until_ms,
@@ -305,7 +305,7 @@ class DriftAnalyzer:
             severity = rules.severity_of((MEASURED_FIELD, *name.split(".")), DIFFERS_SEVERITY)
             drift = drift_pb2.ValueDrift(
                 value=name,
-                limit=limit_words(limit),
+                limit=format_limit(limit),
                 actual=value,
                 severity=severity,
                 policy=policy.name,

@@ -162,7 +162,7 @@ def policy_to_follow(effective: EffectiveState) -> PolicyAt | None:
     fitting = [
         at
         for at in effective.policies
-        if (at.policy == bundle if bundle else not _only_judges(at.spec))
+        if (at.policy == bundle if bundle else not _has_only_rules(at.spec))
     ]
     nearest = [at for at in fitting if at.domain == fitting[-1].domain]
     return next((at for at in nearest if at.spec.enforced), nearest[-1] if nearest else None)
@@ -263,10 +263,10 @@ def versions_in(level: Level) -> dict[GovernedField, str]:
     }
 
 
-def _only_judges(spec: policy_pb2.PolicySpec) -> bool:
+def _has_only_rules(spec: policy_pb2.PolicySpec) -> bool:
     """Tells whether a policy has rules or limits, and declares nothing for the nodes."""
-    judges = spec.HasField("drift_rules") or bool(spec.value_limits)
-    return judges and not declared_in(spec)
+    has_rules = spec.HasField("drift_rules") or bool(spec.value_limits)
+    return has_rules and not declared_in(spec)
 
 
 _VERSION, _CONFIGURATION, _CONSTRAINTS = map(GovernedField, GOVERNED_FIELDS)

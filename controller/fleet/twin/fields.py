@@ -47,9 +47,9 @@ MAX_TEXT_BYTES = 1024
 ID_RULE = "1 to 63 lower-case letters, digits and '-', not beginning or ending with '-'"
 
 
-def _refused(field: str, words: str) -> InvalidWrite:
+def _refused(field: str, detail: str) -> InvalidWrite:
     """Returns the error that says what is wrong with a field."""
-    return InvalidWrite(f"{field} {words}", field=field)
+    return InvalidWrite(f"{field} {detail}", field=field)
 
 
 def check_id(value: str, field: str) -> str:
@@ -181,8 +181,8 @@ def check_components(components: Mapping[str, node_pb2.ComponentSpec], field: st
             rule = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
             raise _refused(field, f"has the name {name[:80]!r}, which no component has: {rule}")
         if not (spec.target_version or spec.HasField("configuration")):
-            words = "declares nothing: set target_version or configuration, or leave it out"
-            raise _refused(f"{field}.{name}", words)
+            detail = "declares nothing: set target_version or configuration, or leave it out"
+            raise _refused(f"{field}.{name}", detail)
         check_text(spec.target_version, f"{field}.{name}.target_version", MAX_WORD_BYTES)
         configuration_hash(spec.configuration)
 
@@ -207,8 +207,8 @@ def _check_constraints(constraints: node_pb2.Constraints, field: str) -> None:
         )
     battery = constraints.min_battery_pct
     if battery > 100:
-        words = f"is {battery}; it is a percentage, 0 to 100"
-        raise _refused(f"{field}.constraints.min_battery_pct", words)
+        detail = f"is {battery}; it is a percentage, 0 to 100"
+        raise _refused(f"{field}.constraints.min_battery_pct", detail)
 
 
 def check_size(value: Message, field: str) -> None:
@@ -248,8 +248,8 @@ def _check_tags(tags: Sequence[str], field: str) -> None:
         raise _refused(f"{field}.tags", f"holds more than {MAX_TAGS} tags")
     for number, tag in enumerate(tags):
         if not tag or len(tag.encode()) > MAX_WORD_BYTES:
-            words = f"is empty or longer than {MAX_WORD_BYTES} bytes"
-            raise _refused(f"{field}.tags[{number}]", words)
+            detail = f"is empty or longer than {MAX_WORD_BYTES} bytes"
+            raise _refused(f"{field}.tags[{number}]", detail)
 
 
 def check_labels(labels: Mapping[str, str], field: str) -> None:
@@ -261,5 +261,5 @@ def check_labels(labels: Mapping[str, str], field: str) -> None:
         if not name or len(name.encode()) > MAX_WORD_BYTES:
             raise _refused(field, f"has a name that is empty or longer than {MAX_WORD_BYTES} bytes")
         if len(value.encode()) > MAX_LABEL_VALUE_BYTES:
-            words = f"{field}[{name}] is longer than {MAX_LABEL_VALUE_BYTES} bytes"
-            raise InvalidWrite(words, field=field)
+            detail = f"{field}[{name}] is longer than {MAX_LABEL_VALUE_BYTES} bytes"
+            raise InvalidWrite(detail, field=field)

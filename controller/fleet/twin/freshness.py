@@ -39,14 +39,14 @@ class Reach(Protocol):
     def link_up(self, controller: str) -> bool:
         """Tells whether there is a session now with the next hop towards a controller."""
 
-    def level_since_s(self, controller: str) -> float | None:
+    def in_sync_since_s(self, controller: str) -> float | None:
         """Returns since when the session with the next hop towards a controller is in sync, in monotonic seconds; None
         if there is no such session. In sync means that everything which waited when the session began has arrived.
         """
 
-    def known_until_s(self, controller: str, told_after_s: float) -> float | None:
+    def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         """Returns a time in monotonic seconds, or None. Everything that the next hop towards a controller reports
-        within `told_after_s` was known here up to that time. None means that this process never knew it.
+        within `report_delay_s` was known here up to that time. None means that this process never knew it.
         """
 
 
@@ -185,14 +185,14 @@ class Freshness:
         """
         if self._past is not None:
             return recorded_down_since_ms(self._past, hop)
-        told_after_s = self._told_after_s(len(rest))
+        report_delay_s = self._report_delay_s(len(rest))
         if self._sight is not None and hop.near == self._state.controller:
-            since_s = self._sight.reach.level_since_s(hop.far)
-            if since_s is not None and self._sight.now_s - since_s >= told_after_s:
+            since_s = self._sight.reach.in_sync_since_s(hop.far)
+            if since_s is not None and self._sight.now_s - since_s >= report_delay_s:
                 return None
             heard_ms = self._last_heard().get((hop, *rest)[-1].far, 0)
-            return max(heard_ms, self._known_until_ms(self._sight, hop.far, told_after_s))
-        up_before_ms = self.now_ms - int(told_after_s * 1000)
+            return max(heard_ms, self._known_until_ms(self._sight, hop.far, report_delay_s))
+        up_before_ms = self.now_ms - int(report_delay_s * 1000)
         return recorded_down_since_ms(self._state, hop, up_before_ms)
 
     def _cut_off_since_ms(self, domain: str) -> int | None:
@@ -208,12 +208,12 @@ class Freshness:
         ]
         return min(found, default=None)
 
-    def _known_until_ms(self, sight: LiveView, controller: str, told_after_s: float) -> int:
+    def _known_until_ms(self, sight: LiveView, controller: str, report_delay_s: float) -> int:
         """Returns until when the next hop to a controller had delivered everything (ms since the epoch); 0: never."""
-        known_s = sight.reach.known_until_s(controller, told_after_s)
+        known_s = sight.reach.known_until_s(controller, report_delay_s)
         return min(self.wall_ms(known_s), self.known_ms) if known_s is not None else 0
 
-    def _told_after_s(self, beyond: int) -> float:
+    def _report_delay_s(self, beyond: int) -> float:
         """Returns how long it takes to learn that the link at position `beyond` behind another is down."""
         if self._sight is None:
             return beyond * (AUTONOMOUS_AFTER_S + ON_ITS_WAY_S)
@@ -242,8 +242,8 @@ class Freshness:
         way = self._way_to(domain)
         if self._sight is None or not way:
             return heard_ms
-        told_after_s = self._told_after_s(len(way) - 1)
-        return max(heard_ms, self._known_until_ms(self._sight, way[0].far, told_after_s))
+        report_delay_s = self._report_delay_s(len(way) - 1)
+        return max(heard_ms, self._known_until_ms(self._sight, way[0].far, report_delay_s))
 
     def _elsewhere(self, domains: Sequence[str]) -> list[str]:
         """Returns the domains that another controller serves. Often there are none; this is checked first."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 
 from controller.fleet.facts import domains_of
-from controller.fleet.twin.updates import tells_installation
+from controller.fleet.twin.updates import is_installation
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.applied import Applied
@@ -52,7 +52,7 @@ class Histories:
         for key, write in applied.transitions:
             if key.aspect == "attestation" and write.body().renewal:
                 continue
-            if key.aspect == "local_event" and not tells_installation(write.body()):
+            if key.aspect == "local_event" and not is_installation(write.body()):
                 continue
             if write.event().HasField("moved_from") and any(
                 held.aspect == key.aspect for _, held in self._all(key.subject)

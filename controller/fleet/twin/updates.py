@@ -10,7 +10,7 @@ from souverix.v1 import node_pb2, observation_pb2
 AGENT = "souverix-node"
 
 
-def tells_installation(event: observation_pb2.LocalEvent) -> bool:
+def is_installation(event: observation_pb2.LocalEvent) -> bool:
     """Tells whether an event says that another version was installed, and stays."""
     if event.program != AGENT or event.type not in ("component_updated", "firmware_updated"):
         return False

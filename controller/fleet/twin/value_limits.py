@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
-from controller.fleet.facts import duration_words
+from controller.fleet.facts import format_duration
 from controller.fleet.twin.effective import PolicyAt
 from federation.errors import InvalidWrite
 from souverix.v1 import node_pb2, policy_pb2
@@ -84,20 +84,20 @@ def within_until_ms(limit: policy_pb2.ValueLimit, value: str | None) -> int:
     return FOREVER_MS if smallest <= number <= largest else NEVER_MS
 
 
-def limit_words(limit: policy_pb2.ValueLimit) -> str:
+def format_limit(limit: policy_pb2.ValueLimit) -> str:
     """Describes a limit for people, such as "at least 1 and at most 5"."""
-    words = []
+    parts = []
     if limit.HasField("min"):
-        words.append(f"at least {limit.min:g}")
+        parts.append(f"at least {limit.min:g}")
     if limit.HasField("max"):
-        words.append(f"at most {limit.max:g}")
+        parts.append(f"at most {limit.max:g}")
     if limit.allowed:
-        words.append(" or ".join(limit.allowed))
+        parts.append(" or ".join(limit.allowed))
     if limit.HasField("min_time_left"):
-        words.append(f"at least {duration_words(limit.min_time_left.seconds)} ahead")
+        parts.append(f"at least {format_duration(limit.min_time_left.seconds)} ahead")
     if limit.HasField("max_age"):
-        words.append(f"at most {duration_words(limit.max_age.seconds)} old")
-    return " and ".join(words)
+        parts.append(f"at most {format_duration(limit.max_age.seconds)} old")
+    return " and ".join(parts)
 
 
 def check_value_limits(limits: Sequence[policy_pb2.ValueLimit]) -> None:

@@ -39,8 +39,8 @@ from souverix.v1 import reconnect_pb2
 class Deposits:
     """Takes the deposits of relays for one replica."""
 
-    def __init__(self, desk: LinkManager) -> None:
-        self._desk = desk
+    def __init__(self, link_manager: LinkManager) -> None:
+        self._link_manager = link_manager
 
     async def take(
         self, relay: str, peer: str, journal: Journal, deposit: relay_pb2.Deposit
@@ -64,7 +64,9 @@ class Deposits:
             staging.take(batch)
             staging.check_custody(
                 batch.signature,
-                lambda message, signature: self._desk.verifier.verify(key, message, signature),
+                lambda message, signature: self._link_manager.verifier.verify(
+                    key, message, signature
+                ),
             )
         except Violation as violation:
             ack.problem = str(violation)
@@ -78,19 +80,19 @@ class Deposits:
             )
             # Any relay can name the node. Without TLS, nobody has a name to blame.
             if (caller := current_client()) is not None:
-                await self._desk.note_against(caller.identity, incident, journal)
+                await self._link_manager.note_against(caller.identity, incident, journal)
             else:
-                await self._desk.note(home.domain, deposit.node, incident, journal)
+                await self._link_manager.note(home.domain, deposit.node, incident, journal)
             return ack
         await self._commit(home, staging, journal, ack)
         return ack
 
     def _home(self, relay: str, deposit: relay_pb2.Deposit) -> Home:
         """Returns the home of the deposit's node. Raises `_NotTaken`."""
-        facts = self._desk.replica.state
+        facts = self._link_manager.replica.state
         try:
             check_names(deposit.node, deposit.source)
-            home = find_home(facts, self._desk.controller, deposit.node)
+            home = find_home(facts, self._link_manager.controller, deposit.node)
         except ConnectionRejected as refusal:
             raise _NotTaken(str(refusal)) from refusal
         if home is None:
@@ -106,12 +108,12 @@ class Deposits:
 
     def _key(self, home: Home, deposit: relay_pb2.Deposit) -> bytes:
         """Returns the key that must have signed the deposit. Raises `_NotTaken`."""
-        facts = self._desk.replica.state
+        facts = self._link_manager.replica.state
         key = pinned_key(facts, home.domain, deposit.node)
         if not key:
             raise _NotTaken(f"no key of {deposit.node} is pinned")
-        if self._desk.bearers is not None and not is_vouched(
-            facts, self._desk.replica.revocations, home.domain, deposit.node
+        if self._link_manager.bearers is not None and not is_vouched(
+            facts, self._link_manager.replica.revocations, home.domain, deposit.node
         ):
             raise _NotTaken(
                 f"no certificate has vouched for the key of {deposit.node} yet, or the one that did was revoked"
@@ -123,7 +125,7 @@ class Deposits:
     ) -> None:
         """Commits the new reports of a verified batch. Stops at one that lacks its blobs here, or must wait."""
         at = Reporter(home.domain, staging.node, staging.source)
-        highest = ack.sequence = highest_report(self._desk.replica.state, *at)
+        highest = ack.sequence = highest_report(self._link_manager.replica.state, *at)
         if staging.first > highest + 1:
             ack.problem = f"report {staging.first} came where {highest + 1} was expected"
             return
@@ -132,15 +134,18 @@ class Deposits:
             for raw in staging.reports[highest + 1 - staging.first :]:
                 report = nodelink_pb2.Report.FromString(raw)
                 named = (Owned(home.domain, digest) for digest in chunks_of(report.inventory))
-                if await self._desk.values.lacking(named):
+                if await self._link_manager.values.lacking(named):
                     ack.problem = (
                         f"report {report.sequence} names blobs that only the node can bring"
                     )
                     break
                 new.append(checked(report))
-            await room_for_reports(lambda: self._desk.replica.log_storage)
+            await room_for_reports(lambda: self._link_manager.replica.log_storage)
             draft = partial(
-                draft_reports, budgets=self._desk.budgets, reporter=at, newest=newest_values(new)
+                draft_reports,
+                budgets=self._link_manager.budgets,
+                reporter=at,
+                newest=newest_values(new),
             )
             while new:
                 drafted = await commit(journal, partial(draft, reports=new))

@@ -73,8 +73,8 @@ class RelayHeartbeats:
             rtts_s = np.where(measured_us > 0, measured_us / _US_PER_S, np.nan)
         waiting = np.zeros(count, np.int64)
         if batch.backlogs:
-            told = np.fromiter(batch.backlogs, np.uint64, count)
-            waiting = np.minimum(told, MAX_BACKLOG).astype(np.int64)
+            reported = np.fromiter(batch.backlogs, np.uint64, count)
+            waiting = np.minimum(reported, MAX_BACKLOG).astype(np.int64)
         if self._layout != self._table.layout:
             self._look_up()
         rows = self._rows[nodes]

@@ -51,10 +51,10 @@ BUSY_RETRY_S = 5.0
 class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
     """Serves relays. Registers `duty` with the replica."""
 
-    def __init__(self, desk: LinkManager) -> None:
-        self._desk = desk
-        self._replica = replica = desk.replica
-        self._deposits = Deposits(desk)
+    def __init__(self, link_manager: LinkManager) -> None:
+        self._link_manager = link_manager
+        self._replica = replica = link_manager.replica
+        self._deposits = Deposits(link_manager)
         self._heartbeat_s = replica.config.agents.heartbeat_interval_s
         #: The streams of the connected relays, by the relay's id.
         self.streams: dict[str, RelayStream] = {}
@@ -83,7 +83,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
     ) -> AsyncGenerator[Response, None]:
         """Serves one relay's stream."""
         try:
-            journal = await self._desk.serving_journal()
+            journal = await self._link_manager.serving_journal()
             stream = self._open(await next_frame(request_iterator, "hello"), context.peer())
         except ConnectionRejected as refusal:
             said = goodbye(refusal.reason, str(refusal), refusal.retry_after_s).goodbye
@@ -109,9 +109,9 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         now_s = time.monotonic()
         self._check(hello)
         self._make_room(hello, now_s)
-        stream = self.streams[hello.relay] = RelayStream(self._desk, hello, peer, now_s)
+        stream = self.streams[hello.relay] = RelayStream(self._link_manager, hello, peer, now_s)
         welcome = relay_pb2.RelayWelcome(
-            fence=self._desk.fence(0),
+            fence=self._link_manager.fence(0),
             heartbeat_interval=timedelta(seconds=self._heartbeat_s),
             lease_ttl=timedelta(seconds=self._replica.config.log.lease_ttl_s),
             max_nodes=MAX_NODES_A_RELAY,

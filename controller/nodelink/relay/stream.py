@@ -101,15 +101,15 @@ class RelayStream:
     """The stream of one relay. `peer` is its address."""
 
     def __init__(
-        self, desk: LinkManager, hello: relay_pb2.RelayHello, peer: str, now_s: float
+        self, link_manager: LinkManager, hello: relay_pb2.RelayHello, peer: str, now_s: float
     ) -> None:
         self.relay = hello.relay
         self.source = hello.source
         self.heard_s = now_s
         self.deposits = 0
         self.peer = peer
-        self._desk = desk
-        self._heartbeats = RelayHeartbeats(desk.replica.connectivity)
+        self._link_manager = link_manager
+        self._heartbeats = RelayHeartbeats(link_manager.replica.connectivity)
         self._carried: dict[int, _Carried] = {}
         self._outbox: deque[relay_pb2.RelayedResponse] = deque()
         self._answers: deque[Response] = deque()
@@ -196,7 +196,7 @@ class RelayStream:
     async def _serve(self, index: int, carried: _Carried) -> None:
         """Serves a node's stream in the same way as a direct one."""
         peer, opened = f"{self.peer} relay:{self.relay}", partial(self._heartbeats.opened, index)
-        session = AgentSession(self._desk, carried, peer, self.relay, opened)
+        session = AgentSession(self._link_manager, carried, peer, self.relay, opened)
         try:
             async for response in session.frames():
                 await self._pass_on(relay_pb2.RelayedResponse(node=index, response=response))
@@ -262,7 +262,7 @@ class RelayStream:
             while not self._over:
                 self._to_send.clear()
                 while (message := self._next()) is not None:
-                    if not self._desk.replica.lease_valid():
+                    if not self._link_manager.replica.lease_valid():
                         self.end(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
                         break
                     yield message

@@ -64,7 +64,7 @@ class AgentSession:
 
     def __init__(
         self,
-        desk: LinkManager,
+        link_manager: LinkManager,
         requests: AsyncIterator[Request],
         peer: str,
         relay: str = "",
@@ -72,7 +72,7 @@ class AgentSession:
     ) -> None:
         self._relay = relay
         self._opened = opened
-        self._desk = desk
+        self._link_manager = link_manager
         self._requests = requests
         self._peer = peer
         self._session = Session(secrets.token_bytes(TOKEN_BYTES))
@@ -86,10 +86,10 @@ class AgentSession:
     async def frames(self) -> AsyncGenerator[Response, None]:
         """Yields the frames for the agent until the session ends."""
         try:
-            journal = await self._desk.serving_journal()
+            journal = await self._link_manager.serving_journal()
             hello = await next_frame(self._requests, "hello")
             check_hello(hello)
-            who = Identification(self._desk, journal, hello, self._peer, self._relay)
+            who = Identification(self._link_manager, journal, hello, self._peer, self._relay)
             home = await who.examine()
             nonce = secrets.token_bytes(NONCE_BYTES)
             yield self._challenge(hello, home, nonce)
@@ -100,7 +100,7 @@ class AgentSession:
             busy = refusal.reason == nodelink_pb2.LINK_END_BUSY
             self._session.move(Step.NO_PLACE if busy else Step.NOT_WELCOME)
             frame = goodbye(refusal.reason, str(refusal), refusal.retry_after_s)
-            frame.fence.CopyFrom(self._desk.fence(0))
+            frame.fence.CopyFrom(self._link_manager.fence(0))
             yield frame
             return
         self._opened(back.link)
@@ -118,42 +118,49 @@ class AgentSession:
         self._session.move(Step.LOST)
         if self._return is None:
             return
-        link, desk = self._return.link, self._desk
+        link, link_manager = self._return.link, self._link_manager
         self._return.lost()
-        if not desk.links.remove(link):
+        if not link_manager.links.remove(link):
             return
         link.left(End("connection_lost", "the stream broke"))
-        desk.dispatcher.link_closed(link)
-        desk.connectivity.link_closed(link)
-        desk.attesting.link_closed(link)
+        link_manager.dispatcher.link_closed(link)
+        link_manager.connectivity.link_closed(link)
+        link_manager.attesting.link_closed(link)
         ended = link.end_reason
         _log.info("link ended", extra={"node": link.node, "cause": ended.reason if ended else ""})
 
     # Handshake.
 
     def _challenge(self, hello: nodelink_pb2.AgentHello, home: Home, nonce: bytes) -> Response:
-        if not self._desk.replica.lease_valid():
+        if not self._link_manager.replica.lease_valid():
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
         frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
-        frame.fence.CopyFrom(self._desk.fence(home.epoch))
-        if self._desk.bearers is not None and hello.exchange_key:
-            self._sealer = Sealer(self._desk.bearers.held.current, hello, frame)
+        frame.fence.CopyFrom(self._link_manager.fence(home.epoch))
+        if self._link_manager.bearers is not None and hello.exchange_key:
+            self._sealer = Sealer(self._link_manager.bearers.held.current, hello, frame)
             frame = self._sealer.challenge
         self._session.move(Step.PLACE_FREE)
         return frame
 
     async def _open(self, who: Identification, home: Home) -> Reconnect:
-        desk, hello, vouched, journal = self._desk, who.hello, who.vouched, who.journal
+        link_manager, hello, vouched, journal = (
+            self._link_manager,
+            who.hello,
+            who.vouched,
+            who.journal,
+        )
         encryption_key = who.encryption_key
-        facts = desk.replica.state
+        facts = link_manager.replica.state
         if not who.is_known:
-            await desk.enrollment.enroll(journal, hello, self._peer, encryption_key, vouched)
+            await link_manager.enrollment.enroll(
+                journal, hello, self._peer, encryption_key, vouched
+            )
         elif (
             not pinned_key(facts, home.domain, hello.node)
             or not has_encryption_key(facts, home.domain, hello.node, encryption_key)
             or (
                 vouched is not None
-                and not is_vouched(facts, desk.replica.revocations, home.domain, hello.node)
+                and not is_vouched(facts, link_manager.replica.revocations, home.domain, hello.node)
             )
         ):
             key = await commit(
@@ -167,33 +174,33 @@ class AgentSession:
         # The certificate by which the agent proved its identity is recorded if it is a new one.
         if (
             vouched is not None
-            and desk.bearers is not None
+            and link_manager.bearers is not None
             and not is_recorded(facts, home.domain, hello.node, vouched)
         ):
-            chain = desk.bearers.chain_of(vouched)
+            chain = link_manager.bearers.chain_of(vouched)
             await commit(
                 journal, lambda p: draft_trust_chain(p, home.domain, hello.node, vouched, chain)
             )
         now_s = time.monotonic()
         fingerprint = vouched.fingerprint if vouched is not None else ""
-        desk.make_room(hello, Newcomer(self._peer, self._relay, fingerprint, now_s))
-        if desk.journal is not journal:
+        link_manager.make_room(hello, Newcomer(self._peer, self._relay, fingerprint, now_s))
+        if link_manager.journal is not journal:
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
         highest = highest_report(facts, home.domain, hello.node, hello.source)
         left = waiting(hello, highest)
         if is_held(facts, home.domain, hello.node):
             self._session.move(Step.PROVED_ISOLATED)
         else:
-            self._session.move(Step.PROVED_BEHIND if left else Step.PROVED_LEVEL)
+            self._session.move(Step.PROVED_BEHIND if left else Step.PROVED_IN_SYNC)
         link = Link(
             hello.node,
             home.domain,
             hello.source,
             hello.run,
             self._session,
-            desk.fence(home.epoch),
+            link_manager.fence(home.epoch),
             now_s,
-            desk.replica.lease_valid,
+            link_manager.replica.lease_valid,
         )
         link.peer, link.relay, link.vouched = self._peer, self._relay, vouched
         bearer = current_client()
@@ -202,18 +209,20 @@ class AgentSession:
             link.watched = None if is_own else vouched
         link.backlog_reports = left
         link.desired_state = None if hello.has_desired_state else b""
-        desk.links.add(link)
-        back = self._return = Reconnect(desk, link, highest, journal, hello.public_key)
+        link_manager.links.add(link)
+        back = self._return = Reconnect(link_manager, link, highest, journal, hello.public_key)
         # A relay's certificate can also open a stream of its own for a node.
         if bearer is not None and bearer.identity.kind is Kind.RELAY:
-            self._speaker = SignedFrames(desk.verifier, hello.public_key, self._session.token)
+            self._speaker = SignedFrames(
+                link_manager.verifier, hello.public_key, self._session.token
+            )
         self._welcome(link, highest)
         _log.info("link opened", extra={"node": link.node, "agent": hello.agent_version})
         return back
 
     def _welcome(self, link: Link, highest: int) -> None:
-        desk = self._desk
-        config = desk.replica.config
+        link_manager = self._link_manager
+        config = link_manager.replica.config
         welcome = nodelink_pb2.Welcome(
             domain=link.domain,
             heartbeat_interval=timedelta(seconds=config.agents.heartbeat_interval_s),
@@ -222,7 +231,7 @@ class AgentSession:
             session_token=self._session.token,
             locked=self._session.state is not SessionState.LIVE,
             signed=self._speaker is not None,
-            return_spread=timedelta(seconds=desk.return_spread_s),
+            return_spread=timedelta(seconds=link_manager.return_spread_s),
         )
         link.send(Response(welcome=welcome))
         if self._session.state is SessionState.QUARANTINED:
@@ -231,10 +240,10 @@ class AgentSession:
                 message="the backlog was refused before, and nobody has released the node since",
             )
             link.send(Response(isolated=isolated))
-        desk.dispatcher.link_opened(link)
-        desk.connectivity.link_opened(link)
-        desk.attesting.link_opened(link)
-        desk.correction.link_opened(link)
+        link_manager.dispatcher.link_opened(link)
+        link_manager.connectivity.link_opened(link)
+        link_manager.attesting.link_opened(link)
+        link_manager.correction.link_opened(link)
 
     # Open link.
 
@@ -268,13 +277,13 @@ class AgentSession:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _read(self, back: Reconnect) -> None:
-        desk, link = self._desk, back.link
+        link_manager, link = self._link_manager, back.link
         async for arrived in self._requests:
             if not link.is_open:
                 return
             link.heard_s = time.monotonic()
             if link.contest is not None:
-                await desk.heard_while_contested(link, back.journal)
+                await link_manager.heard_while_contested(link, back.journal)
             request = arrived if self._speaker is None else self._speaker.opened(arrived)
             if request is None:
                 continue
@@ -285,17 +294,17 @@ class AgentSession:
                 case "heartbeat":
                     _take_heartbeat(link, request.heartbeat)
                     measured = (link.rtt_s, link.backlog_reports, link.heard_s)
-                    desk.replica.connectivity.heard(link.node, *measured)
+                    link_manager.replica.connectivity.heard(link.node, *measured)
                 case "report":
                     back.intake.offer(request.report)
                 case "chunk":
                     await back.intake.take_chunk(request.chunk)
                 case "result":
-                    desk.dispatcher.answered(link, request.result)
+                    link_manager.dispatcher.answered(link, request.result)
                 case "replay_chunk":
                     back.take(request.replay_chunk)
                 case "attestation":
-                    desk.attesting.answered(link, request.attestation, self._peer)
+                    link_manager.attesting.answered(link, request.attestation, self._peer)
                 case "goodbye":
                     link.left(End("agent_stopped", request.goodbye.reason[:200]))
                     return

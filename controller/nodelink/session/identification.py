@@ -49,13 +49,13 @@ class Identification:
 
     def __init__(
         self,
-        desk: LinkManager,
+        link_manager: LinkManager,
         journal: Journal,
         hello: nodelink_pb2.AgentHello,
         peer: str,
         relay: str,
     ) -> None:
-        self._desk = desk
+        self._link_manager = link_manager
         self.journal = journal
         self.hello = hello
         self._peer = peer
@@ -71,24 +71,26 @@ class Identification:
 
     async def examine(self) -> Home:
         """Returns the node's home, or its future home if it must enroll. Raises `ConnectionRejected`."""
-        desk, hello, now_s = self._desk, self.hello, time.monotonic()
+        link_manager, hello, now_s = self._link_manager, self.hello, time.monotonic()
         await self._check_bearer()
-        facts = desk.replica.state
+        facts = link_manager.replica.state
         try:
-            home = find_home(facts, desk.controller, hello.node)
+            home = find_home(facts, link_manager.controller, hello.node)
         except ConnectionRejected as refusal:
             if refusal.reason == nodelink_pb2.LINK_END_MOVED:
                 await self._note_elsewhere(now_s)
             raise
         if home is None:
             self.is_known = False
-            return desk.enrollment.check(self.journal, hello, now_s)
-        if desk.bearers is None:
+            return link_manager.enrollment.check(self.journal, hello, now_s)
+        if link_manager.bearers is None:
             # With TLS, the pinned key is checked later, once the key's certificate is known: a changed key with a valid
             # certificate can mean that the certificate was stolen.
             await self._check_pinned(home, None)
         highest = highest_report(facts, home.domain, hello.node, hello.source)
-        wait_s = desk.admission.ask(hello.node, is_behind=waiting(hello, highest) > 0, now_s=now_s)
+        wait_s = link_manager.reconnect_limiter.ask(
+            hello.node, is_behind=waiting(hello, highest) > 0, now_s=now_s
+        )
         if wait_s > 0:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_BUSY,
@@ -101,16 +103,16 @@ class Identification:
         """Checks the answer to the challenge. Raises `ConnectionRejected`."""
         hello, self.encryption_key = self.hello, proof.encryption_key
         check_encryption_key(self.encryption_key)
-        words = (self._desk.controller, hello.node, hello.source, hello.run)
+        fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
         key_id = key_id_of(hello.public_key)
-        message = proof_message(*words, nonce)
+        message = proof_message(*fields, nonce)
         if hello.exchange_key:
             message += proof_attachments(proof)
-        if not self._desk.verifier.verify(hello.public_key, message, proof.signature):
+        if not self._link_manager.verifier.verify(hello.public_key, message, proof.signature):
             evidence = f"the proof is not signed with key {key_id}"
             await self._refuse(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
-        if self._desk.bearers is not None:
-            await self._check_voucher(self._desk.bearers, home, nonce, proof.voucher)
+        if self._link_manager.bearers is not None:
+            await self._check_voucher(self._link_manager.bearers, home, nonce, proof.voucher)
         self._pay(home)
 
     async def _check_voucher(
@@ -121,11 +123,11 @@ class Identification:
         voucher: nodelink_pb2.KeyBinding,
     ) -> None:
         hello, key_id = self.hello, key_id_of(self.hello.public_key)
-        words = (self._desk.controller, hello.node, hello.source, hello.run)
+        fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
         self._is_own |= hello.public_key == pinned_key(
-            self._desk.replica.state, home.domain, hello.node
+            self._link_manager.replica.state, home.domain, hello.node
         )
-        message = voucher_message(*words, hello.public_key, nonce)
+        message = voucher_message(*fields, hello.public_key, nonce)
         try:
             vouched = check_voucher(bearers, voucher, message)
         except KeyBindingRefused as refusal:
@@ -134,14 +136,14 @@ class Identification:
         named = vouched.identity
         if named.name != hello.node or not self._is_of(named, (Kind.NODE, Kind.RELAY), home.domain):
             kind = reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
-            await self._refuse(home, kind, _words_of(named), named.name, vouched=vouched)
+            await self._refuse(home, kind, _format_identity(named), named.name, vouched=vouched)
         self._is_own = True
         await self._check_pinned(home, vouched)
         self.vouched = vouched
 
     def _pay(self, home: Home) -> None:
         """Takes the handshake from the node's budget, because it can record new keys. Raises `ConnectionRejected`."""
-        budgets, node = self._desk.budgets, self.hello.node
+        budgets, node = self._link_manager.budgets, self.hello.node
         if wait_s := budgets.upload_wait_s(home.domain, node):
             message = (
                 f"{node} has used up its budget for handshakes and blobs (agents.budget_kib_per_s)"
@@ -187,9 +189,9 @@ class Identification:
         bearer = current_client()
         if bearer is None:
             return
-        facts, named, hello = self._desk.replica.state, bearer.identity, self.hello
+        facts, named, hello = self._link_manager.replica.state, bearer.identity, self.hello
         home = home_of(facts, f"nodes/{hello.node}")
-        domain = home.domain if home else self._desk.replica.config.controller.domain
+        domain = home.domain if home else self._link_manager.replica.config.controller.domain
         self._is_own = named.name == hello.node and self._is_of(
             named, (Kind.NODE, Kind.RELAY), domain
         )
@@ -198,47 +200,47 @@ class Identification:
         await self._refuse(
             home or Home(domain, 0),
             reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE,
-            _words_of(named),
+            _format_identity(named),
             named.name,
             vouched=bearer,
         )
 
     async def _note_elsewhere(self, now_s: float) -> None:
         """Records an incident if the node's certificate is used here while the node is linked to its own controller."""
-        desk, node, bearer = self._desk, self.hello.node, current_client()
-        home = home_of(desk.replica.state, f"nodes/{node}")
+        link_manager, node, bearer = self._link_manager, self.hello.node, current_client()
+        home = home_of(link_manager.replica.state, f"nodes/{node}")
         if bearer is None or home is None or bearer.identity.kind is not Kind.NODE:
             return
-        if freshness_of(desk.replica).reachable(home.domain) is not True:
+        if freshness_of(link_manager.replica).reachable(home.domain) is not True:
             return
-        facts, run = desk.replica.state, self.hello.run
-        if not desk.elsewhere.is_at_two_places(facts, home.domain, node, run, now_s):
+        facts, run = link_manager.replica.state, self.hello.run
+        if not link_manager.elsewhere.is_at_two_places(facts, home.domain, node, run, now_s):
             return
-        there = delivering_controller(desk.replica.state.authority, home.domain)
+        there = delivering_controller(link_manager.replica.state.authority, home.domain)
         incident = reconnect_pb2.ReturnIncident(
             kind=reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED,
-            evidence=f"an agent with the node's certificate calls {desk.controller} from {self._peer}, while another "
-            f"run of the node's agent is linked at {there}",
+            evidence=f"an agent with the node's certificate calls {link_manager.controller} from {self._peer}, "
+            f"while another run of the node's agent is linked at {there}",
             source=self._peer,
             reason="ANOTHER_CONTROLLER",
             offered_key_id=key_id_of(self.hello.public_key),
             certificate=bearer.fingerprint,
         )
-        await desk.note(home.domain, node, incident, self.journal)
+        await link_manager.note(home.domain, node, incident, self.journal)
 
     def _is_of(self, named: Identity, kinds: tuple[Kind, ...], domain: str) -> bool:
         """Returns whether an identity has one of these kinds and belongs to this domain or to a domain above it."""
-        return named.kind in kinds and self._desk.reaches(named, domain)
+        return named.kind in kinds and self._link_manager.reaches(named, domain)
 
     async def _check_pinned(self, home: Home, vouched: ClientIdentity | None) -> None:
-        pinned = pinned_key(self._desk.replica.state, home.domain, self.hello.node)
+        pinned = pinned_key(self._link_manager.replica.state, home.domain, self.hello.node)
         if pinned and pinned != self.hello.public_key:
             await self.refuse_key(home, pinned, vouched)
 
     def _alive(self) -> Link | None:
         """Returns the node's link if its agent was heard recently, else None."""
-        held = self._desk.links.get(self.hello.node)
-        alive = held is not None and self._desk.links.is_alive(held, time.monotonic())
+        held = self._link_manager.links.get(self.hello.node)
+        alive = held is not None and self._link_manager.links.is_alive(held, time.monotonic())
         return held if alive else None
 
     async def _refuse(
@@ -268,9 +270,9 @@ class Identification:
         if not self._is_own and caller is not None:
             asked = f"{caller.identity.principal} asked for a link of {self.hello.node}"
             incident.evidence = f"{asked}: {evidence}"
-            await self._desk.note_against(caller.identity, incident, self.journal)
+            await self._link_manager.note_against(caller.identity, incident, self.journal)
         elif self.is_known:
-            await self._desk.note(home.domain, self.hello.node, incident, self.journal)
+            await self._link_manager.note(home.domain, self.hello.node, incident, self.journal)
         word = reason or reconnect_pb2.IncidentKind.Name(kind).removeprefix("INCIDENT_KIND_")
         message = f"{word}: this agent is not taken for the one of {self.hello.node}: {evidence}"
         raise ConnectionRejected(
@@ -280,7 +282,7 @@ class Identification:
         )
 
 
-def _words_of(named: Identity) -> str:
+def _format_identity(named: Identity) -> str:
     return f"the certificate is of {named.principal} of domain {named.domain}"
 
 

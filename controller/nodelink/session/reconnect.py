@@ -36,19 +36,24 @@ class Reconnect:
     """The return of one node over one link. `highest` is the number of its last report that is durable here."""
 
     def __init__(
-        self, desk: LinkManager, link: Link, highest: int, journal: Journal, public_key: bytes
+        self,
+        link_manager: LinkManager,
+        link: Link,
+        highest: int,
+        journal: Journal,
+        public_key: bytes,
     ) -> None:
         self.link = link
         self.journal = journal
         self.intake = ReportIntake(
             link,
             highest,
-            desk.values,
-            desk.budgets,
+            link_manager.values,
+            link_manager.budgets,
             self._durable,
-            lambda: desk.replica.log_storage,
+            lambda: link_manager.replica.log_storage,
         )
-        self._desk = desk
+        self._link_manager = link_manager
         self._public_key = public_key
         self._staging: Staging | None = None
         self._verdict: asyncio.Future[int | Violation] | None = None
@@ -59,12 +64,12 @@ class Reconnect:
         self._replay = Replay(link.node, link.domain, link.backlog_reports, time.monotonic())
         link.hand_over = self.lost
         if link.session.state is SessionState.ADMITTED:
-            desk.replays.add(self._replay)
+            link_manager.replays.add(self._replay)
 
     async def run(self) -> None:
         """Replays the node's backlog if the session is locked, then waits until cancelled."""
         while self.link.session.state is SessionState.ADMITTED:
-            async with self._desk.turns:
+            async with self._link_manager.turns:
                 await self._take_turn()
         if self.link.session.state is SessionState.LIVE:
             await self._resolve()
@@ -94,25 +99,27 @@ class Reconnect:
             verdict.set_result(violation)
 
     def _durable(self, reports: int) -> None:
-        self._desk.replica.connectivity.durable(self.link.node, reports, time.monotonic())
+        self._link_manager.replica.connectivity.durable(self.link.node, reports, time.monotonic())
         if self._replay.ended_s is None:
             self._replay.applied += reports
 
     def lost(self) -> None:
         """Keeps the staged reports for the node's next link. May be called more than once."""
         if self._staging is not None:
-            self._desk.parked.park(self._staging, time.monotonic())
+            self._link_manager.parked.park(self._staging, time.monotonic())
             self._staging = None
-        self._desk.replays.move(self._replay, SessionState.ENDED, time.monotonic())
+        self._link_manager.replays.move(self._replay, SessionState.ENDED, time.monotonic())
 
     async def _take_turn(self) -> None:
-        link, desk = self.link, self._desk
+        link, link_manager = self.link, self._link_manager
         self._heard_s = time.monotonic()
-        staging = desk.parked.resume(link.node, link.source, self.intake.highest + 1, self._heard_s)
+        staging = link_manager.parked.resume(
+            link.node, link.source, self.intake.highest + 1, self._heard_s
+        )
         self._staging = staging
         self._is_resumed = staging.next_chunk > 1
         self._verdict = asyncio.get_running_loop().create_future()
-        desk.replica.connectivity.replay_begins(link.node, self._heard_s)
+        link_manager.replica.connectivity.replay_begins(link.node, self._heard_s)
         if self._replay.turn_s is None:
             self._replay.turn_s = self._heard_s
             self._replay.resumed = len(staging.reports)
@@ -153,14 +160,14 @@ class Reconnect:
 
     def _release(self) -> None:
         """Unlocks the session."""
-        link, desk = self.link, self._desk
+        link, link_manager = self.link, self._link_manager
         self._replay.drift_objects = self._drift_objects()
         self._move(Step.IN_EFFECT)
-        desk.connectivity.reconciled(link)
+        link_manager.connectivity.reconciled(link)
         link.send(Response(lock_released=nodelink_pb2.LockReleased()))
-        desk.dispatcher.link_opened(link)
-        desk.attesting.link_opened(link)
-        desk.correction.link_opened(link)
+        link_manager.dispatcher.link_opened(link)
+        link_manager.attesting.link_opened(link)
+        link_manager.correction.link_opened(link)
         facts = {"node": link.node, "reports": self._replay.applied}
         _log.info("a node has returned", extra=facts)
 
@@ -177,27 +184,27 @@ class Reconnect:
             backlog=self._evidence,
         )
         # Shielded, because the agent may disconnect now: the refused backlog must be recorded anyway.
-        refuse = self._desk.incidents.refuse_backlog
+        refuse = self._link_manager.incidents.refuse_backlog
         await asyncio.shield(
-            self._desk.keep(refuse(self.journal, link.domain, link.node, incident))
+            self._link_manager.keep(refuse(self.journal, link.domain, link.node, incident))
         )
         self._replay.reason = violation.reason
         self._move(Step.VIOLATION)
         isolated = nodelink_pb2.Isolated(reason=violation.reason, message=violation.evidence)
         link.send(Response(isolated=isolated))
-        self._desk.dispatcher.link_opened(link)
-        self._desk.attesting.link_opened(link)
+        self._link_manager.dispatcher.link_opened(link)
+        self._link_manager.attesting.link_opened(link)
         _log.warning("a backlog was refused", extra={"node": link.node, "cause": str(violation)})
 
     async def _resolve(self) -> None:
         """Resolves the node's open incident, if any, because the node returned correctly."""
         link = self.link
-        if standing_incident(self._desk.replica.state, link.domain, link.node) is not None:
-            await self._desk.incidents.resolve(self.journal, link.domain, link.node)
+        if standing_incident(self._link_manager.replica.state, link.domain, link.node) is not None:
+            await self._link_manager.incidents.resolve(self.journal, link.domain, link.node)
 
     def _drift_objects(self) -> int | None:
         """Returns how many objects drift once all reports are applied, or None if that is unknown."""
-        state = self._desk.replica.state
+        state = self._link_manager.replica.state
         at = find_node(state, f"nodes/{self.link.node}")
         if at is None:
             return None
@@ -205,12 +212,12 @@ class Reconnect:
         return len(drift.objects) if not drift.unknown else None
 
     def _is_signed(self, message: bytes, signature: bytes) -> bool:
-        return self._desk.verifier.verify(self._public_key, message, signature)
+        return self._link_manager.verifier.verify(self._public_key, message, signature)
 
     def _move(self, step: Step) -> None:
         if self.link.session.move(step):
-            self._desk.replays.move(self._replay, self.link.session.state, time.monotonic())
+            self._link_manager.replays.move(self._replay, self.link.session.state, time.monotonic())
 
     def _note_staged(self, staging: Staging) -> None:
         self._replay.staged = self._replay.applied + len(staging.reports)
-        self._desk.connectivity.staged(self.link, self._replay.staged)
+        self._link_manager.connectivity.staged(self.link, self._replay.staged)

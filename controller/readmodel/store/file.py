@@ -140,7 +140,7 @@ FROM (VALUES {rows}) JOIN subjects ON domain = column1 AND subject = column2 WHE
 ROWS_AT_ONCE = 500
 
 
-class Grounds(NamedTuple):
+class Provenance(NamedTuple):
     """What a file was built from. It can only be used with the same values."""
 
     #: The nonce of the log.
@@ -203,16 +203,16 @@ class StoreFile:
         """If this file exists, the store was found damaged."""
         return self.path.with_name(self.path.name + ".damaged")
 
-    def open(self, grounds: Grounds) -> Cut | None:
+    def open(self, provenance: Provenance) -> Cut | None:
         """Opens the file. Returns the position in the log that it reflects, or None if it is new or was replaced. A
         file is replaced by an empty one if it was built from something else. Raises `StoreInUse`, `sqlite3.Error`.
         """
         self._connections.lock()
         cut = None
         with suppress(sqlite3.DatabaseError):
-            cut = self._connect(grounds)
+            cut = self._connect(provenance)
         if cut is None:
-            self.begin_anew(grounds)
+            self.begin_anew(provenance)
         return cut
 
     def discard(self) -> None:
@@ -222,16 +222,16 @@ class StoreFile:
             self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
         self._distrusted.unlink(missing_ok=True)
 
-    def begin_anew(self, grounds: Grounds) -> None:
+    def begin_anew(self, provenance: Provenance) -> None:
         """Replaces the file by an empty one. Raises `OSError`, `sqlite3.Error`."""
         try:
             self.discard()
-            self._create(grounds, self._connections.open_to_write)
+            self._create(provenance, self._connections.open_to_write)
         except (OSError, sqlite3.OperationalError) as error:
             if not is_refusal(error, self.path.parent):
                 raise
             self._connections.close()
-            self._create(grounds, self._connections.open_in_memory)
+            self._create(provenance, self._connections.open_in_memory)
 
     def distrust(self) -> None:
         """Marks the file as damaged, if the disk allows it. The next start then deletes it."""
@@ -424,18 +424,18 @@ class StoreFile:
 
     # The file.
 
-    def _connect(self, grounds: Grounds) -> Cut | None:
+    def _connect(self, provenance: Provenance) -> Cut | None:
         if not self.path.exists() or self._distrusted.exists():
             return None
         self._connections.open()
         if self._connections.writer.execute("PRAGMA user_version").fetchone() != (SCHEMA_VERSION,):
             return None
         meta = self._remember()
-        if meta.get("grounds") != repr(tuple(grounds)).encode() or "log_hash" not in meta:
+        if meta.get("grounds") != repr(tuple(provenance)).encode() or "log_hash" not in meta:
             return None
         return Cut(int.from_bytes(meta["next_offset"], "big"), meta["log_hash"])
 
-    def _create(self, grounds: Grounds, connect: Callable[[], None]) -> None:
+    def _create(self, provenance: Provenance, connect: Callable[[], None]) -> None:
         connect()
         with closing(self._connections.writer.cursor()) as cursor:
             cursor.execute("BEGIN IMMEDIATE")
@@ -443,7 +443,7 @@ class StoreFile:
                 cursor.execute(statement)
             cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
             cursor.execute(
-                "INSERT INTO meta VALUES ('grounds', ?)", (repr(tuple(grounds)).encode(),)
+                "INSERT INTO meta VALUES ('grounds', ?)", (repr(tuple(provenance)).encode(),)
             )
             cursor.execute("COMMIT")
         self._remember()

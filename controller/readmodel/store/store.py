@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 from controller.eventlog.errors import HashUnknown
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.connections import StoreDamaged
-from controller.readmodel.store.file import COOLED_KINDS, Batch, Cut, Grounds, StoreFile
+from controller.readmodel.store.file import COOLED_KINDS, Batch, Cut, Provenance, StoreFile
 from federation.errors import CorruptStore
 from federation.events.codec import ASPECTS, Write
 from federation.state.applied import Applied
@@ -157,8 +157,8 @@ class Store:
         """
         began_s = time.monotonic()
         roots = self._state.keys.roots
-        grounds = Grounds(nonce, self._state.controller, roots.grounds, MEANING)
-        cut = await self._blocking(lambda: self._file.open(grounds))
+        provenance = Provenance(nonce, self._state.controller, roots.fingerprint, MEANING)
+        cut = await self._blocking(lambda: self._file.open(provenance))
         why = "" if cut is not None else "there is none that fits"
         if cut is not None and not await _is_in_log(cut, hash_before):
             why = "the log does not go on from it"
@@ -170,7 +170,7 @@ class Store:
             except (CorruptStore, DecodeError, sqlite3.Error, ValueError) as error:
                 why = f"it cannot be read: {error}"
         if why:
-            await self._blocking(lambda: self._file.begin_anew(grounds))
+            await self._blocking(lambda: self._file.begin_anew(provenance))
             cut = None
         if self._summaries is not None:
             form = self._summaries.form
@@ -292,7 +292,7 @@ class Store:
             except TimeoutError:
                 pass
             self._wake.clear()
-            if self._is_level():
+            if self._is_caught_up():
                 continue
             # Summaries that change during this write wait for the next interval, like everything else.
             if self._unsaved() > BATCH_SUMMARIES:
@@ -301,11 +301,11 @@ class Store:
                 return
             self._relieved.set()
         end_s = time.monotonic() + MAX_CLOSE_S
-        while not self._is_level() and await self._write(self._gather()):
+        while not self._is_caught_up() and await self._write(self._gather()):
             if self._cut.next_offset == self._written and time.monotonic() > end_s:
                 return
 
-    def _is_level(self) -> bool:
+    def _is_caught_up(self) -> bool:
         """Returns whether there is nothing to write."""
         return self._cut.next_offset == self._written and not self._unsaved()
 
@@ -376,7 +376,7 @@ class Store:
         state = self._state
         roots = state.keys.roots
         fresh = State(
-            state.controller, state.keys.verifier, roots.root_key, root_chain=roots.foreknown
+            state.controller, state.keys.verifier, roots.root_key, root_chain=roots.configured_chain
         )
         parts = await self._blocking(self._file.parts)
         numbers = restore(fresh, parts)

@@ -9,8 +9,8 @@ from controller.auth.roles import Role
 from controller.fleet.command.messages import changes_node
 from controller.fleet.twin.change_rules import (
     Level,
+    check_levels,
     freezes_above,
-    judge_levels,
 )
 from controller.fleet.twin.domain_rules import path_to
 from controller.rpc.facts.change import FactChange
@@ -46,7 +46,7 @@ def check_move(change: FactChange) -> None:
 
 
 def _require_role_if_frozen(change: FactChange, level: Level, doing: str) -> None:
-    reasons = judge_levels([level], change.after.wall_ms).reasons
+    reasons = check_levels([level], change.after.wall_ms).reasons
     if reasons:
         domain = level.name.removeprefix("domains/")
         change.require(OVERRIDING_ROLE, domain, f"{doing}; {reasons[0]}")

@@ -102,7 +102,7 @@ def check_artifact(change: FactChange) -> None:
                 _require_operator(change, node.policy)
 
 
-def check_admission(change: FactChange) -> None:
+def check_supply_policy(change: FactChange) -> None:
     """A supply policy or an artifact must not hold an enforced version back: a weaker one would take its place."""
     before, after = AdmissionPolicy(change.before, 0), AdmissionPolicy(change.after, 0)
     for node in _governed(change):

@@ -105,7 +105,7 @@ RULES: Final[dict[str, FactRule]] = {
         (
             fact_checks.check_measurements,
             policy_checks.check_artifact,
-            policy_checks.check_admission,
+            policy_checks.check_supply_policy,
             approval_checks.check_artifact,
         ),
         collection="artifacts",
@@ -145,7 +145,7 @@ RULES: Final[dict[str, FactRule]] = {
     "role_binding": FactRule(
         Role.DOMAIN_ADMIN, POLICIES, (fact_checks.check_binding,), collection="bindings"
     ),
-    "supply_policy": FactRule(Role.DOMAIN_ADMIN, POLICIES, (policy_checks.check_admission,)),
+    "supply_policy": FactRule(Role.DOMAIN_ADMIN, POLICIES, (policy_checks.check_supply_policy,)),
     "attestation_policy": FactRule(Role.DOMAIN_ADMIN, POLICIES),
 }
 

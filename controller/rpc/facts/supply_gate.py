@@ -61,7 +61,7 @@ def _check_versions(
         if kept.get(declared) != version and not gate.admits(domain, version, component):
             standing = gate.standing(domain, version, component)
             raise NotVerified(
-                f"the gate of domain {domain} is closed to what is not verified: {standing.words}",
+                f"the gate of domain {domain} is closed to what is not verified: {standing.message}",
                 domain=domain,
                 version=version,
                 artifact=standing.artifact,

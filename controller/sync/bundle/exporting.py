@@ -75,7 +75,7 @@ class Exporter:
         self._writer = BundleWriter(
             directory, self.manifest, signer, order.volume_bytes, order.recipient_public_key
         )
-        self._told_values: set[Owned] = set()
+        self._listed_blobs: set[Owned] = set()
         scope = order.peer.scope
         self.events_total = sum(
             max(0, held.received - order.held.get(stream, 0))
@@ -142,9 +142,9 @@ class Exporter:
             ):
                 continue
             for owned in (each for chunks in named_by(run).values() for each in chunks):
-                if owned in self._told_values:
+                if owned in self._listed_blobs:
                     continue
-                self._told_values.add(owned)
+                self._listed_blobs.add(owned)
                 try:
                     data = await self._values.get_owned(owned)
                 except (ValueStoreError, OSError):
@@ -189,17 +189,17 @@ def _head(replica: Replica, order: ExportOrder) -> bundle_pb2.Manifest:
     manifest.create_time.FromMilliseconds(order.create_ms)
     manifest.expire_time.FromMilliseconds(order.expire_ms)
     for domain, vector in sorted(replica.durability.vectors().items()):
-        told = {
+        announced = {
             stream: sequence
             for stream, sequence in vector.items()
             if state.authority.is_within(stream.domain, order.peer.domain)
         }
-        if told:
+        if announced:
             manifest.acknowledged_above.add(
                 durable_at=domain,
                 positions=[
                     sync_pb2.StreamPosition(stream=stream_to_message(s), sequence=n)
-                    for s, n in sorted(told.items())
+                    for s, n in sorted(announced.items())
                 ],
             )
     return manifest

@@ -150,7 +150,7 @@ class Importer:
                 own = OwnStreams(self._replica, peer.controller)
                 await own.check_held(manifest.held)
             follower = Follower(scope)
-            result = self.imported = await self._judge(reader, peer, follower, own)
+            result = self.imported = await self._verify(reader, peer, follower, own)
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
             if peer.is_parent:
@@ -220,7 +220,7 @@ class Importer:
             self._now_ms, self._ledger.known_ms(manifest), wall_ms_of(max(stamps, default=0))
         )
 
-    async def _judge(
+    async def _verify(
         self, reader: BundleReader, peer: BundlePeer, follower: Follower, own: OwnStreams | None
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and compares it with the log. Applies none of its events."""

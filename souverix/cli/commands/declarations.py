@@ -196,8 +196,8 @@ def _in_order(found: Mapping[str, Declaration]) -> list[Declaration]:
         domains = [name for name in TopologicalSorter(above).static_order() if name in found]
     except CycleError as error:
         places = {found[name].where: name for name in error.args[1]}
-        told = ", ".join(f"{name} ({where})" for where, name in places.items())
-        raise BadInput(f"domains are below each other: {told}") from error
+        text = ", ".join(f"{name} ({where})" for where, name in places.items())
+        raise BadInput(f"domains are below each other: {text}") from error
     kinds = list(KINDS.values())
     others = [each for each in found.values() if each.kind is not DOMAINS]
     return [found[name] for name in domains] + sorted(others, key=lambda d: kinds.index(d.kind))

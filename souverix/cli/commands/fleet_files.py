@@ -172,8 +172,8 @@ def _show(session: Session, changes: Sequence[Change]) -> None:
             before = "" if change.before is None else f"{_text(sides, 'before')} → "
             output.line(f"    {path}: {before}{_text(sides, 'after')}")
     counts = Counter(change.action for change in changes)
-    told = ", ".join(f"{number} to {action}" for action, number in counts.items())
-    output.note(told or "the fleet is as the files say")
+    text = ", ".join(f"{number} to {action}" for action, number in counts.items())
+    output.note(text or "the fleet is as the files say")
 
 
 def _text(sides: Mapping[str, Any], side: str) -> str:

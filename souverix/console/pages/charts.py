@@ -34,8 +34,8 @@ def spectrum(counts: Iterable[ModeCount]) -> Markup:
     by_mode: dict[int, int] = {each.mode: each.node_count for each in counts if each.node_count}
     shown = [(mode, by_mode[mode]) for mode in MODES if mode in by_mode]
     total = sum(by_mode.values())
-    told = ", ".join(f"{MODES[mode].word} {percent(count, total)}" for mode, count in shown)
-    return _bar([(_style(mode), count, "") for mode, count in shown], told or "no nodes")
+    text = ", ".join(f"{MODES[mode].word} {percent(count, total)}" for mode, count in shown)
+    return _bar([(_style(mode), count, "") for mode, count in shown], text or "no nodes")
 
 
 def ledger(stretches: Sequence[Stretch]) -> Markup:
@@ -89,7 +89,7 @@ def trend(
     drawn = []
     for start, end, value in parts:
         height = HEIGHT if value is None else HEIGHT * value / top
-        told = "not known" if value is None else show(value)
+        text = "not known" if value is None else show(value)
         drawn.append(
             Markup(
                 '<rect class="{}" x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"><title>{}</title></rect>'
@@ -99,7 +99,7 @@ def trend(
                 HEIGHT - height,
                 WIDTH * (end - start).total_seconds() / whole_s,
                 height,
-                f"{start:%d %b %H:%M} to {end:%d %b %H:%M} UTC: {told}",
+                f"{start:%d %b %H:%M} to {end:%d %b %H:%M} UTC: {text}",
             )
         )
     if 0 < usual <= top:
@@ -121,10 +121,10 @@ def _bar(parts: Sequence[tuple[str, float, str]], label: str) -> Markup:
     scale = WIDTH / (sum(wanted) or WIDTH)
     drawn, at = [], 0.0
     for (style, _, title), width in zip(parts, wanted, strict=True):
-        told = Markup("<title>{}</title>").format(title) if title else ""
+        tooltip = Markup("<title>{}</title>").format(title) if title else ""
         drawn.append(
             Markup('<rect class="{}" x="{:.1f}" width="{:.1f}" height="24">{}</rect>').format(
-                style, at * scale, width * scale, told
+                style, at * scale, width * scale, tooltip
             )
         )
         at += width

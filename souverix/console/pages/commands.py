@@ -38,16 +38,16 @@ async def show_command(
     )
     values = {
         "command": command,
-        "action": words_of(command.action),
+        "action": format_action(command.action),
         "counts": [(field.name, count) for field, count in command.deliveries.ListFields()],
         "state": state,
         "listed": listed,
         "offers": [Offer("cancel-command", ended)],
     }
-    return View("command", f"Command: {words_of(command.action)}", values)
+    return View("command", f"Command: {format_action(command.action)}", values)
 
 
-def words_of(action: command_pb2.Action) -> str:
+def format_action(action: command_pb2.Action) -> str:
     """Returns what nodes should do, such as "restart gateway"."""
     kind = action.WhichOneof("action") or "unknown"
     detail = {
@@ -60,9 +60,9 @@ def words_of(action: command_pb2.Action) -> str:
 def answer_of(delivery: command_pb2.Delivery) -> str:
     """Returns what a node answered, or why it has not."""
     answers = sorted(MessageToDict(delivery.output).items())
-    told = ", ".join(
+    text = ", ".join(
         f"{name.replace('_', ' ')} {value}"
         for name, value in answers
         if value not in ("", None) and not name.endswith(("_time", "_hash"))
     )
-    return delivery.error_message or told or delivery.reason.replace("_", " ").lower()
+    return delivery.error_message or text or delivery.reason.replace("_", " ").lower()

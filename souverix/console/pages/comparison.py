@@ -54,13 +54,13 @@ def compare(node: node_pb2.Node) -> Comparison:
         for each in node.drift.waived
         for row in _waived(each)
     ]
-    told = {row.field for row in (*different, *(each.row for each in accepted))}
+    listed = {row.field for row in (*different, *(each.row for each in accepted))}
     config = node.drift.config_drift
     more_count = max(0, config.objects - len(config.details))
     same = [
         _with_source(row, sources)
         for row in _declared(node)
-        if not _is_told(row.field, told) and (row.desired == row.actual or not more_count)
+        if not _is_listed(row.field, listed) and (row.desired == row.actual or not more_count)
     ]
     return Comparison(different, accepted, same, more_count)
 
@@ -161,9 +161,9 @@ def _whole(value: Any) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _is_told(field: str, told: set[str]) -> bool:
+def _is_listed(field: str, listed: set[str]) -> bool:
     """Tells whether a field, or an object around it, is among others."""
-    return any(field == each or field.startswith(f"{each}.") for each in told)
+    return any(field == each or field.startswith(f"{each}.") for each in listed)
 
 
 def _with_source(row: Row, sources: Mapping[str, str]) -> Row:

@@ -66,7 +66,7 @@ class Present(NamedTuple):
 async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> View:
     """Shows one node, now or in the past."""
     name, past = f"nodes/{path['node']}", moment(query.get("at", ""))
-    (node, present), declared, stages, links, told = await asyncio.gather(
+    (node, present), declared, stages, links, local_events = await asyncio.gather(
         _node(client, name, past),
         _events(client, name, DECLARED, past),
         _events(client, name, ("lifecycle",), past),
@@ -79,9 +79,9 @@ async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping
         "present": present,
         "compared": compare(node),
         "writer": next(writers, ""),
-        "events": [told_event(event) for event in declared],
+        "events": [event_row(event) for event in declared],
         "stages": [(each, _content(each, lifecycle_pb2.LifecycleState())) for each in stages],
-        "told": [_content(each, observation_pb2.LocalEvent()) for each in told],
+        "local_events": [_content(each, observation_pb2.LocalEvent()) for each in local_events],
         "ledger": ledger_of(
             links,
             past.ToDatetime(UTC) if past else datetime.now(UTC),
@@ -164,7 +164,7 @@ async def explain_value(
         "node": path["node"],
         "reply": reply,
         "value": MessageToDict(reply.value) if reply.HasField("value") else "not set",
-        "chain": [(word(each, "role"), told_event(each.event), each.note) for each in reply.chain],
+        "chain": [(word(each, "role"), event_row(each.event), each.note) for each in reply.chain],
     }
     return View("why", "Why", values)
 
@@ -193,7 +193,7 @@ def _content(event: history_pb2.NodeEvent, message: Any) -> Any:
     return ParseDict(MessageToDict(event.document), message, ignore_unknown_fields=True)
 
 
-def told_event(event: history_pb2.NodeEvent) -> dict[str, Any]:
+def event_row(event: history_pb2.NodeEvent) -> dict[str, Any]:
     """Returns what a row about an event shows."""
     content = MessageToDict(event.document)
     return {"event": event, "text": _sentence(event.aspect, content)}
@@ -216,16 +216,16 @@ def _sentence(aspect: str, content: Mapping[str, Any]) -> str:
             return " ".join(filter(None, parts))
         case _ if aspect in UNKNOWN_ASPECTS:
             return "unknown: only a later release can read it"
-    told = ", ".join(
-        _told(name, value) for name, value in sorted(content.items()) if "hash" not in name
+    details = ", ".join(
+        _format_field(name, value) for name, value in sorted(content.items()) if "hash" not in name
     )
-    return f"{_SUBJECTS.get(aspect, aspect.replace('_', ' '))}: {told}"
+    return f"{_SUBJECTS.get(aspect, aspect.replace('_', ' '))}: {details}"
 
 
-def _told(name: str, value: object) -> str:
+def _format_field(name: str, value: object) -> str:
     """Tells a field of an event. Of nested values, only the name."""
-    words = name.replace("_", " ")
+    label = name.replace("_", " ")
     if not isinstance(value, str):
-        return words
+        return label
     constant = value.isupper() and "_" in value
-    return f"{words} {value.rpartition('_')[2].lower() if constant else value}"
+    return f"{label} {value.rpartition('_')[2].lower() if constant else value}"

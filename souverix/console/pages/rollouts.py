@@ -35,7 +35,7 @@ async def show_rollout(
 ) -> View:
     """Shows the waves of a rollout, whether it is safe to go on, and which nodes are not updated."""
     name = f"domains/{path['domain']}/rollouts/{path['rollout']}"
-    found, told, obstacle = await asyncio.gather(
+    found, report, obstacle = await asyncio.gather(
         client.call(rollout_pb2.GetRolloutRequest(name=name)),
         client.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=NODES)),
         find_obstacle(client, "RolloutService/ControlRollout", path["domain"]),
@@ -43,7 +43,7 @@ async def show_rollout(
     offers = [Offer(action, obstacle or _senseless(action, found.rollout)) for action in STATES]
     values = {
         "rollout": found.rollout,
-        "told": told,
+        "report": report,
         "content": json.dumps(
             MessageToDict(found.rollout.spec, preserving_proto_field_name=True),
             indent=2,
@@ -51,7 +51,7 @@ async def show_rollout(
             sort_keys=True,
         ),
         "offers": offers,
-        "unheard_count": may_begin_unheard(told.domains),
+        "unheard_count": may_begin_unheard(report.domains),
     }
     return View("rollout", f"Rollout {path['rollout']}", values, (path["domain"],))
 

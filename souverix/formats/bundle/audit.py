@@ -20,7 +20,7 @@ from federation.events.chain import chain_start, extend
 from federation.events.clock import stamp_of
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.acceptance import PENDING_REASONS, judge_run
+from federation.rules.acceptance import PENDING_REASONS, check_run
 from federation.rules.bounds import CHAIN_CONTRADICTED, KnownInvalidations
 from federation.rules.root_succession import roots_of
 from federation.state.state import State
@@ -187,11 +187,11 @@ def verify_audit(
     for stream, run in _runs(reader, Lane.AUDIT):
         before = audit.follows(stream, run)
         if before is not None:
-            _judge(state, audit.reports[stream], run, before)
+            _check_run(state, audit.reports[stream], run, before)
         advance(len(run.events))
     reports = [*control, *(audit.reports[stream] for stream in sorted(audit.reports))]
-    told = {stream.domain for stream in audit.reports}
-    return AuditReport(manifest, reports, sorted(set(state.authority.records) - told))
+    domains = {stream.domain for stream in audit.reports}
+    return AuditReport(manifest, reports, sorted(set(state.authority.records) - domains))
 
 
 def _fold_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[StreamReport]]:
@@ -199,11 +199,11 @@ def _fold_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[St
 
     Returns the state, and a report for each stream. Raises `BundleRefused`.
     """
-    foreknown: KnownInvalidations | None = None
+    known_invalidations: KnownInvalidations | None = None
     made_ms = reader.manifest.create_time.ToMilliseconds()
     for _ in range(MAX_FOLDS):
         chain = reader.manifest.root_chain
-        state = State(_NOBODY, Ed25519Verifier(), root_key, foreknown, chain)
+        state = State(_NOBODY, Ed25519Verifier(), root_key, known_invalidations, chain)
         follower = _Follower()
         for stream, run in _runs(reader, Lane.CONTROL):
             if follower.follows(stream, run) is not None:
@@ -211,11 +211,11 @@ def _fold_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[St
                     offset=state.next_offset, runs=[run], time_ms=made_ms, clock=stamp_of(made_ms)
                 )
                 state.apply(state.next_offset, commit)
-        if state.grounds.stand:
+        if state.validity.is_final:
             for stream in follower.reports:
                 _report_control(state, follower.reports[stream])
             return state, [follower.reports[stream] for stream in sorted(follower.reports)]
-        foreknown = state.grounds.to_foreknow()
+        known_invalidations = state.validity.to_preload()
     raise BundleRefused(
         Reason.MALFORMED, "the file's statements on keys void one another without end"
     )
@@ -237,7 +237,7 @@ def _report_control(state: State, report: StreamReport) -> None:
         report.stop(Standing.UNPROVED, held.waiting_reason, where)
 
 
-def _judge(state: State, report: StreamReport, run: event_pb2.Run, before: bytes) -> None:
+def _check_run(state: State, report: StreamReport, run: event_pb2.Run, before: bytes) -> None:
     """Checks a complete run of events against the keys, and against decisions on its stream.
 
     `before` is the chain hash before the run.
@@ -255,13 +255,13 @@ def _judge(state: State, report: StreamReport, run: event_pb2.Run, before: bytes
             report.proved = max(report.proved, limit.last if counting else 0)
             report.stop(Standing.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on")
             return
-    reason = judge_run(
+    reason = check_run(
         stream, run.seal, None, run.first_sequence, state.keys, state.authority, verified=False
     )
     if not reason:
         report.proved = last
         return
-    for decision in state.grounds.bounds.decisions(stream):
+    for decision in state.validity.bounds.decisions(stream):
         if (
             decision.first <= run.first_sequence
             and last <= decision.last

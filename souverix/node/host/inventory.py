@@ -90,7 +90,7 @@ def change_digest(inventory: observation_pb2.Inventory) -> bytes:
     return hashlib.sha256(essential.SerializeToString(deterministic=True)).digest()
 
 
-def judge_health(inventory: observation_pb2.Inventory) -> tuple[node_pb2.RuntimeHealth, str]:
+def evaluate_health(inventory: observation_pb2.Inventory) -> tuple[node_pb2.RuntimeHealth, str]:
     """The node's health, derived from its host, and the reason if it is not OK."""
     full = [
         filesystem.mount_point

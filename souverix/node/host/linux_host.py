@@ -159,10 +159,10 @@ class LinuxHost:
         """Each source once, with its shortest mount point. A container's root may be an overlay."""
         by_source: dict[str, observation_pb2.Filesystem] = {}
         for line in self._lines("proc/mounts"):
-            words = [_unescape(word) for word in line.split()]
-            if len(words) < 3:
+            fields = [_unescape(word) for word in line.split()]
+            if len(fields) < 3:
                 continue
-            source, mount_point, fs_type = words[:3]
+            source, mount_point, fs_type = fields[:3]
             local = source.startswith("/dev/") or fs_type in POOLED_TYPES
             if fs_type in READ_ONLY_IMAGES or not (local or mount_point == "/"):
                 continue

@@ -79,10 +79,10 @@ class Authenticator:
         """Returns the verified chain of the frame, if it is that of the controller of the node's domain."""
         own = self._credentials
         try:
-            shown = [parse_der(each) for each in sealed.certificates[: MAX_CHAIN + 1]]
+            presented = [parse_der(each) for each in sealed.certificates[: MAX_CHAIN + 1]]
             # A certificate that was issued shows that its time has come, if our clock is behind.
-            now = max([datetime.now(UTC), *(each.not_valid_before_utc for each in shown)])
-            chain = verify_chain(shown, own.roots, now)
+            now = max([datetime.now(UTC), *(each.not_valid_before_utc for each in presented)])
+            chain = verify_chain(presented, own.roots, now)
         except CertificateRefused as error:
             raise NotAuthentic(f"the certificate of the challenge: {error}") from error
         # The path, not the domain's name: any authority can name a domain below it like ours.

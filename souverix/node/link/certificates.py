@@ -117,13 +117,13 @@ class AgentCertificate:
         """Whether key and chain are in one file, so that they can be replaced together."""
         return self.files.certificate == self.files.key
 
-    def judge_agent(self, context: Any, node: str = "") -> str:
+    def check_agent(self, context: Any, node: str = "") -> str:
         """For a relay: the reason why the calling agent is not that of `node` in this domain; empty if it is.
 
         Without `node`, it may be that of any node in this domain.
         """
-        shown = context.auth_context()
-        leaf, above = shown.get(_LEAF), shown.get(_ABOVE, [b""])
+        presented = context.auth_context()
+        leaf, above = presented.get(_LEAF), presented.get(_ABOVE, [b""])
         if not leaf:
             return "no certificate was shown"
         own = self._held.current

@@ -75,22 +75,22 @@ class Pinned:
     roots: tuple[x509.Certificate, ...] = ()
     fingerprint: str = ""
 
-    def of(self, told: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
+    def of(self, offered: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
         """The trusted roots among those that the server sent. Raises JoiningRefused."""
         if self.roots:
             return self.roots
-        found = tuple(root for root in told if fingerprint(root) == self.fingerprint)
+        found = tuple(root for root in offered if fingerprint(root) == self.fingerprint)
         if not found:
-            shown = ", ".join(fingerprint(root) for root in told) or "none"
+            presented = ", ".join(fingerprint(root) for root in offered) or "none"
             raise JoiningRefused(
-                f"no root there has the fingerprint {self.fingerprint} (they are: {shown}); this is another "
+                f"no root there has the fingerprint {self.fingerprint} (they are: {presented}); this is another "
                 "federation, or somebody in between. Nothing was sent; ask whoever made the token"
             )
         return found
 
 
 @dataclass(frozen=True, slots=True)
-class Believed:
+class VerifiedController:
     """A controller that has proved its identity."""
 
     tls: ClientTls
@@ -114,45 +114,45 @@ class Issued:
     roots: tuple[x509.Certificate, ...]
 
 
-async def believe(
+async def verify_controller(
     address: str,
     domain: str,
     pinned: Pinned,
     now: Callable[[], datetime] = lambda: datetime.now(UTC),
-) -> Believed:
+) -> VerifiedController:
     """Checks that a server is a domain's controller. Sends no secrets. Raises JoiningRefused, JoiningUnavailable."""
     try:
-        shown = await asyncio.to_thread(served_certificate, address)
+        presented = await asyncio.to_thread(served_certificate, address)
         # Accept only this certificate first, because gRPC knows no root yet. Its chain is fetched and verified below.
-        only = ClientTls(to_pem([shown]), next(iter(dns_names_of(shown)), None))
+        only = ClientTls(to_pem([presented]), next(iter(dns_names_of(presented)), None))
         async with _stub(address, only) as stub:
-            told = await _asked(address, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
-        roots = pinned.of([parse_der(root) for root in told.roots])
-        chain = verify_chain([parse_der(c) for c in told.certificates], roots, now())
+            reply = await _asked(address, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
+        roots = pinned.of([parse_der(root) for root in reply.roots])
+        chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now())
     except OSError as error:
         raise JoiningUnavailable(f"{address}: {error.strerror or error}") from error
     except TrustError as error:
         raise JoiningRefused(f"{address} is not to be believed: {error}") from error
     who = chain.identity
-    if chain.leaf != shown or (who.kind, who.domain) != (Kind.CONTROLLER, domain):
+    if chain.leaf != presented or (who.kind, who.domain) != (Kind.CONTROLLER, domain):
         raise JoiningRefused(
             f"{address} is {who.principal} of domain {who.domain}, not the controller of {domain}; nothing was sent"
         )
     name = dns_name_of(chain.path, who.trust_domain)
-    return Believed(ClientTls(to_pem(roots), name), roots, chain.path)
+    return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path)
 
 
-async def _own_controller(address: str, held: files.Credentials) -> Believed:
-    """Like `believe`, for a machine that has a certificate. Any authority can name a domain below it like the
+async def _own_controller(address: str, held: files.Credentials) -> VerifiedController:
+    """Like `verify_controller`, for a machine that has a certificate. Any authority can name a domain below it like the
     machine's, so the whole path must be the same.
     """
-    believed = await believe(address, held.identity.domain, Pinned(roots=held.roots))
-    if believed.path != held.path:
+    verified = await verify_controller(address, held.identity.domain, Pinned(roots=held.roots))
+    if verified.path != held.path:
         raise JoiningRefused(
-            f"{address} is the controller of {' > '.join(believed.path)}, not of {' > '.join(held.path)}; nothing "
+            f"{address} is the controller of {' > '.join(verified.path)}, not of {' > '.join(held.path)}; nothing "
             "was sent"
         )
-    return believed
+    return verified
 
 
 async def enroll(
@@ -160,20 +160,20 @@ async def enroll(
 ) -> Issued | Waiting:
     """Requests a certificate with a token; may be repeated. Raises JoiningRefused, JoiningUnavailable."""
     domain = token.partition(".")[0]
-    believed = await believe(address, domain, pinned)
+    verified = await verify_controller(address, domain, pinned)
     request = join_pb2.EnrollRequest(token=token, node=node, request=new_request(key))
-    async with _stub(address, believed.tls) as stub:
+    async with _stub(address, verified.tls) as stub:
         answer = await _asked(address, stub.Enroll, request)
     if answer.HasField("pending"):
         return Waiting(max(1.0, answer.pending.retry_after.ToTimedelta().total_seconds()))
-    return checked(answer.issued, believed.roots, key, (Kind.NODE, Kind.RELAY), believed.path, node)
+    return checked(answer.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node)
 
 
 async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
     """Has an expired certificate issued again, for a new key. Raises JoiningRefused, JoiningUnavailable."""
     who = old.identity
-    believed = await _own_controller(address, old)
-    async with _stub(address, believed.tls) as stub:
+    verified = await _own_controller(address, old)
+    async with _stub(address, verified.tls) as stub:
         begun = await _asked(address, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
         request = new_request(key)
         asked = join_pb2.RecoverCertificateRequest(
@@ -183,15 +183,15 @@ async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
             signature=sign(old.key, begun.nonce, request),
         )
         answer = await _asked(address, stub.RecoverCertificate, asked)
-    return checked(answer.issued, believed.roots, key, (who.kind,), believed.path, who.name)
+    return checked(answer.issued, verified.roots, key, (who.kind,), verified.path, who.name)
 
 
 async def wipe_order(address: str, old: files.Credentials) -> str:
     """Returns the id of the order by which this node must wipe itself. Raises JoiningRefused, also if there is none,
     and JoiningUnavailable.
     """
-    believed = await _own_controller(address, old)
-    async with _stub(address, believed.tls) as stub:
+    verified = await _own_controller(address, old)
+    async with _stub(address, verified.tls) as stub:
         request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
         answer = await _asked(address, stub.GetWipeOrder, request)
     return str(answer.order)
@@ -206,8 +206,8 @@ async def confirm_wipe(
     """Tells the domain's controller that this node is wiped. Raises JoiningRefused, JoiningUnavailable."""
 
     async def confirm(address: str) -> None:
-        believed = await believe(address, domain, Pinned(roots=roots))
-        async with _stub(address, believed.tls) as stub:
+        verified = await verify_controller(address, domain, Pinned(roots=roots))
+        async with _stub(address, verified.tls) as stub:
             await _asked(address, stub.ConfirmWipe, confirmation)
 
     await _at_any(addresses, time.monotonic(), confirm)
@@ -309,17 +309,17 @@ async def enroll_into(
     domain = token.partition(".")[0]
     key = _kept_key(directory)
     deadline_s = time.monotonic() + timeout_s
-    told = False
+    has_announced = False
 
     def ask(address: str) -> Awaitable[Issued | Waiting]:
         return enroll(address, pinned, token, node, key)
 
     while isinstance(outcome := await _at_any(addresses, deadline_s, ask), Waiting):
-        if not told:
-            told = True
-            shown = public_key_hash(key.public_key()).hex()
+        if not has_announced:
+            has_announced = True
+            presented = public_key_hash(key.public_key()).hex()
             click.echo(
-                f"{node} waits for approval; its key is {shown}. Whoever may approves it by:\n"
+                f"{node} waits for approval; its key is {presented}. Whoever may approves it by:\n"
                 f"  souverixctl enrollment approve {domain}/{node}"
             )
         if time.monotonic() + outcome.retry_after_s > deadline_s:

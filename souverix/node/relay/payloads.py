@@ -42,7 +42,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         self, request: payload_pb2.DownloadPayloadRequest, context: Any
     ) -> AsyncGenerator[payload_pb2.DownloadPayloadResponse, None]:
         """Sends a payload, which may be arriving from the controller at the same time."""
-        problem = self._certificate and self._certificate.judge_agent(context)
+        problem = self._certificate and self._certificate.check_agent(context)
         if problem:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, problem)
         try:

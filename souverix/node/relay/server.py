@@ -100,7 +100,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 first = await anext(request_iterator)
                 node = first.hello.node
-                problem = self._certificate and self._certificate.judge_agent(context, node)
+                problem = self._certificate and self._certificate.check_agent(context, node)
                 if problem:
                     self._log.warning("agent_refused", of=node, cause=problem)
                     refused = nodelink_pb2.LINK_END_IDENTITY
@@ -271,8 +271,8 @@ class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
         self, request: renewal_pb2.RenewCertificateRequest, context: Any
     ) -> renewal_pb2.RenewCertificateResponse:
         """Forwards an agent's renewal, and returns the controller's answer."""
-        shown = context.auth_context().get("x509_pem_cert")
-        if not shown or ssl.PEM_cert_to_DER_cert(shown[0].decode()) != request.certificate:
+        presented = context.auth_context().get("x509_pem_cert")
+        if not presented or ssl.PEM_cert_to_DER_cert(presented[0].decode()) != request.certificate:
             await context.abort(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "an agent has the certificate renewed here by which it is connected, and no other",

@@ -84,9 +84,9 @@ class Identity:
         """The essence of the last state put in the backlog (`souverix.node.work.reported_state`). Empty: none was."""
         return self._database.node(self.node)["reported_state"] or ""
 
-    def keep_reported_state(self, essence: str) -> None:
+    def keep_reported_state(self, fingerprint: str) -> None:
         """Store the essence of a state that was put in the backlog."""
-        self._database.change_node(self.node, reported_state=essence)
+        self._database.change_node(self.node, reported_state=fingerprint)
 
     def renew_source(self) -> None:
         """Take a new source id, because the numbering of reports begins again.

@@ -284,14 +284,14 @@ class StateDir:
 
 async def when_possible(opens: Callable[[], T], stop: asyncio.Event) -> T | None:
     """Returns the result of `opens`, once the disk accepts writes; None if `stop` is set first."""
-    told = False
+    has_logged = False
     while not stop.is_set():
         try:
             return opens()
         except DiskRefuses as error:
-            if not told:
+            if not has_logged:
                 EventLog().error("waiting_for_disk", cause=error)
-            told = True
+            has_logged = True
         await first_set(stop, timeout_s=OPEN_RETRY_S)
     return None
 

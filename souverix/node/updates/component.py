@@ -177,8 +177,8 @@ class Component:
             self._end_state(update, Outcome.UNDONE)
             return 0.0
         if update.state is State.ROLLING_BACK and update.previous.is_empty:
-            told = replace(update, reason=f"{update.reason}; there was nothing before it")
-            self._end_state(told, Outcome.FAILED)
+            annotated = replace(update, reason=f"{update.reason}; there was nothing before it")
+            self._end_state(annotated, Outcome.FAILED)
             return 0.0
         if not self._verb_done and update.state in VERBS:
             return self._call_verb(update, VERBS[update.state])
@@ -268,8 +268,8 @@ class Component:
             outcome = Outcome.FAILED if failed and not is_proven else Outcome.DONE
             self._end_state(replace(update, reason=reason), outcome)
         elif failed:
-            told = replace(update, reason=f"{update.reason}; {reason}")
-            self._write(replace(self._record, update=told))
+            annotated = replace(update, reason=f"{update.reason}; {reason}")
+            self._write(replace(self._record, update=annotated))
         return 0.0
 
     def _wait(self, update: Update, wanted: Target, reason: str) -> float:
@@ -294,8 +294,8 @@ class Component:
             return CHECK_PAUSE_S
         self._good_since_s = None
         if now_s - self._began_s > self._settings.start_timeout_s:
-            told = self._problem or _missing(measured, wanted)
-            reason = "; ".join(filter(None, (update.reason, told)))
+            problem = self._problem or _missing(measured, wanted)
+            reason = "; ".join(filter(None, (update.reason, problem)))
             self._end_state(replace(update, reason=reason), Outcome.FAILED)
             return 0.0
         return CHECK_PAUSE_S
@@ -407,8 +407,8 @@ class Component:
             self._write(replace(record, update=update))
         self._began_s, self._verb_done, self._good_since_s = self._monotonic_s(), False, None
         is_bad = update.state in FINAL - {State.SUCCEEDED}
-        tell = self._log.warning if is_bad else self._log.info
-        tell("update", state=update.state, version=update.target.version, reason=update.reason)
+        log = self._log.warning if is_bad else self._log.info
+        log("update", state=update.state, version=update.target.version, reason=update.reason)
 
     def _write(self, record: Record) -> None:
         record = replace(record, problem=self._problem)

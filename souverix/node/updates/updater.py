@@ -68,10 +68,10 @@ class Called:
     def reason(self) -> str:
         """The last lines of the output, as one."""
         lines = [line.strip() for line in self.output.splitlines() if line.strip()]
-        told = "; ".join(lines[-3:])[-MAX_REASON:]
+        tail = "; ".join(lines[-3:])[-MAX_REASON:]
         if self.exit_code == TIMED_OUT:
-            return f"it took too long, and was stopped. {told}".strip()
-        return told or f"exit code {self.exit_code}"
+            return f"it took too long, and was stopped. {tail}".strip()
+        return tail or f"exit code {self.exit_code}"
 
 
 def call(
@@ -152,19 +152,19 @@ def measured_in(output: str) -> Measured:
     A component with a damaged configuration has failed, and has none. So it gets the declared one again. Raises
     ValueError if the configuration cannot be read.
     """
-    told = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
+    fields = dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
     values = {
         name.removeprefix("value."): value[:MAX_REASON]
-        for name, value in told.items()
+        for name, value in fields.items()
         if name.startswith("value.")
     }
     measured = Measured(
-        version=told.get("version", "").strip()[:MAX_REASON],
-        health=told.get("health", "").strip(),
-        reason=told.get("reason", "").strip()[:MAX_REASON],
+        version=fields.get("version", "").strip()[:MAX_REASON],
+        health=fields.get("health", "").strip(),
+        reason=fields.get("reason", "").strip()[:MAX_REASON],
         values=dict(sorted(values.items())[:MAX_VALUES]),
     )
-    config_file = told.get("config_file", "")
+    config_file = fields.get("config_file", "")
     data = _content(Path(config_file)) if config_file else None
     if data is None:
         return measured

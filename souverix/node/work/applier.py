@@ -104,7 +104,7 @@ class Applier:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Keeps the node to its desired state until `stop` is set."""
-        told = ""
+        detail = ""
         while not stop.is_set():
             self._received.clear()
             if self._desired is not None:
@@ -117,10 +117,10 @@ class Applier:
                 except AgentError as error:
                     cause = str(error)
                     self._log.error("desired_state_not_applied", cause=cause)
-                if cause and cause != told:
+                if cause and cause != detail:
                     events = self.reporter.events
                     events.decided("desired_state_not_applied", cause, severity=WARNING)
-                told = cause
+                detail = cause
             await first_set(stop, self._received, timeout_s=CHECK_S)
 
     async def _keep_to(self, desired: command_pb2.ApplyConfig) -> None:
@@ -160,9 +160,9 @@ class Applier:
             store.apply(name, document_of(wanted.document), now_us, policy)
         elif policy is not None:
             store.follow(policy, now_us)
-        told = self._output(wanted)
-        name = str(told.get("config_name") or wanted.policy)
-        self.reporter.events.decided("configuration_applied", name, told)
+        output = self._output(wanted)
+        name = str(output.get("config_name") or wanted.policy)
+        self.reporter.events.decided("configuration_applied", name, output)
         self.reporter.report_actual_state()
 
     async def _update(self, name: str, target: Target) -> Update | None:
@@ -207,19 +207,19 @@ class Applier:
         return target
 
     def _output(self, wanted: command_pb2.ApplyConfig) -> Output:
-        told: Output = {"apply_time": timestamp(self.reporter.clock.wall_us()).ToJsonString()}
+        output: Output = {"apply_time": timestamp(self.reporter.clock.wall_us()).ToJsonString()}
         if wanted.HasField("document"):
             name = _name_in(wanted)
             spelled = spelled_of(wanted.document, name)
-            told |= {"config_name": name, "config_hash": sha256_digest(spelled)}
+            output |= {"config_name": name, "config_hash": sha256_digest(spelled)}
         if wanted.policy:
-            told |= {"policy": wanted.policy, "policy_version": wanted.policy_version}
+            output |= {"policy": wanted.policy, "policy_version": wanted.policy_version}
         if wanted.target_version and self._components.main:
-            told["version"] = wanted.target_version
+            output["version"] = wanted.target_version
         ignored = sorted(set(wanted.components) - set(self._components.names))
         if ignored:
-            told["ignored_components"] = [*ignored]
-        return told
+            output["ignored_components"] = [*ignored]
+        return output
 
 
 async def _for_each(
@@ -249,10 +249,10 @@ def check_wanted(wanted: command_pb2.ApplyConfig) -> None:
     for part in parts:
         if part.HasField("document"):
             spelled_of(part.document, _name_in(wanted))
-    _check_words(wanted)
+    _check_names(wanted)
 
 
-def _check_words(wanted: command_pb2.ApplyConfig) -> None:
+def _check_names(wanted: command_pb2.ApplyConfig) -> None:
     """Raises CommandRefused if a word cannot be passed on to an updater, or names a file outside of its directory."""
     parts: list[Part] = [wanted, *wanted.components.values()]
     for text in (wanted.policy, wanted.policy_version, *(part.target_version for part in parts)):
@@ -278,7 +278,7 @@ def targets_of(wanted: command_pb2.ApplyConfig, main: str, command: str = "") ->
 
     What is wanted of the node itself is for the main component, unless something is wanted of that by its name.
     """
-    _check_words(wanted)
+    _check_names(wanted)
     parts: dict[str, Part] = {**wanted.components}
     if main and _is_about_node(wanted):
         parts.setdefault(main, wanted)

@@ -80,7 +80,7 @@ class Components:
     ) -> None:
         self._directory = state_dir / COMPONENTS_DIRECTORY
         #: For each component, when the last update began whose end was told.
-        self._told_file = state_dir / "told_updates.json"
+        self._reported_file = state_dir / "told_updates.json"
         self.names = sorted(declared)
         only = self.names[0] if len(self.names) == 1 else ""
         main = component_type or only
@@ -202,7 +202,7 @@ class Components:
                 shown.health_reason = "no process updates the components"
             if name == self.main:
                 self._describe_main(state, record)
-        _judge(state)
+        _aggregate_health(state)
 
     def _describe_main(self, state: node_pb2.ActualState, record: Record) -> None:
         for field in ("reported_version", "configuration", "config_name", "config_hash"):
@@ -229,39 +229,39 @@ class Components:
         update has ended, also if the agent did not run then.
         """
         records = self._records()
-        known, values = self._essence(records), SteadyValues(_values_in(records))
-        self._tell_ended(records, ended)
+        known, values = self._fingerprint(records), SteadyValues(_values_in(records))
+        self._report_ended(records, ended)
         while self.names and not stop.is_set():
             await first_set(stop, timeout_s=LOOK_S)
             records = self._records()
-            essence = self._essence(records)
+            fingerprint = self._fingerprint(records)
             has_new_value = values.have_changed(_values_in(records), time.monotonic())
-            if essence == known and not has_new_value:
+            if fingerprint == known and not has_new_value:
                 continue
-            known = essence
-            self._tell_ended(records, ended)
+            known = fingerprint
+            self._report_ended(records, ended)
             changed()
 
-    def _tell_ended(
+    def _report_ended(
         self, records: Mapping[str, Record], ended: Callable[[str, Update], None]
     ) -> None:
         """Calls `ended` for each update that has ended since the last call, also while the agent did not run."""
-        told: dict[str, int] = {}
+        reported: dict[str, int] = {}
         with contextlib.suppress(OSError, ValueError):  # None was told yet.
-            told = json.loads(self._told_file.read_bytes())
-        newest = dict(told)
+            reported = json.loads(self._reported_file.read_bytes())
+        newest = dict(reported)
         for name, record in records.items():
-            for update in reversed(_since(record.history, told.get(name))):
+            for update in reversed(_since(record.history, reported.get(name))):
                 ended(name, update)
                 newest[name] = update.start_us
-        if newest != told:
+        if newest != reported:
             with contextlib.suppress(OSError):  # They are told again at the next change.
-                write_durably(self._told_file, json.dumps(newest).encode())
+                write_durably(self._reported_file, json.dumps(newest).encode())
 
     def _records(self) -> dict[str, Record]:
         return {name: self._record(name) for name in self.names}
 
-    def _essence(self, records: Mapping[str, Record]) -> object:
+    def _fingerprint(self, records: Mapping[str, Record]) -> object:
         """What is always reported at once when it changes."""
         return self._is_updated(), [
             (record.measured and replace(record.measured, values={}), record.update, record.history)
@@ -351,9 +351,9 @@ async def keep_updating(settings_file: Path, state_dir: Path, stop: asyncio.Even
         ended.cancel()
 
 
-def _since(history: Sequence[Update], told_us: int | None) -> list[Update]:
-    """The updates after the one that began at `told_us`, the newest first."""
-    return list(takewhile(lambda update: update.start_us != told_us, history))
+def _since(history: Sequence[Update], reported_us: int | None) -> list[Update]:
+    """The updates after the one that began at `reported_us`, the newest first."""
+    return list(takewhile(lambda update: update.start_us != reported_us, history))
 
 
 def _values_in(records: Mapping[str, Record]) -> dict[tuple[str, str], str]:
@@ -390,7 +390,7 @@ def _fill(shown: node_pb2.ComponentState, record: Record) -> None:
         )
 
 
-def _judge(state: node_pb2.ActualState) -> None:
+def _aggregate_health(state: node_pb2.ActualState) -> None:
     """Sets the node's health to the worst of its host's and its components'."""
     found = [(state.runtime.health, state.runtime.health_reason)]
     found += [(each.health, f"{each.name}: {each.health_reason}") for each in state.components]

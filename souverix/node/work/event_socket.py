@@ -14,7 +14,7 @@ import socket
 
 from google.protobuf.json_format import ParseDict, ParseError
 
-from souverix.node.errors import EventNotTold, EventRefused, StateUnavailable
+from souverix.node.errors import EventNotAccepted, EventRefused, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.work.local_events import ERROR, INFO, WARNING, LocalEvents
 from souverix.v1 import observation_pb2
@@ -116,7 +116,7 @@ def _event(line: bytes) -> observation_pb2.LocalEvent:
     return event
 
 
-def tell_event(path: str, **fields: object) -> None:
+def send_event(path: str, **fields: object) -> None:
     """Tells an event to the agent that listens on the socket. Raises EventNotTold."""
     try:
         with socket.socket(socket.AF_UNIX) as connection:
@@ -128,8 +128,10 @@ def tell_event(path: str, **fields: object) -> None:
                 connection.sendall(json.dumps(fields).encode() + b"\n")
             answer = connection.makefile(encoding="utf-8").readline().strip()
     except OSError as error:
-        raise EventNotTold(
+        raise EventNotAccepted(
             f"no agent answers at {path}: {error.strerror or error}; --socket must be the agent's --event-socket"
         ) from error
     if answer != "ok":
-        raise EventNotTold(answer.removeprefix("error: ") or "the agent stopped before it answered")
+        raise EventNotAccepted(
+            answer.removeprefix("error: ") or "the agent stopped before it answered"
+        )

@@ -99,7 +99,7 @@ class LocalEvents:
         except (EventRefused, StateUnavailable) as error:
             self._log.warning("event_not_kept", type=event_type, text=text, cause=error)
 
-    def tell_refused(self) -> None:
+    def report_refused(self) -> None:
         """Tell operators which programs told too many events since the last call, and how many were refused."""
         if self._refused:
             refused, self._refused = self._refused, Counter()

@@ -45,8 +45,8 @@ _QUANTITIES: Mapping[str, _Quantity] = {
 }
 
 
-def essence_of(state: node_pb2.ActualState) -> str:
-    """Returns what must be remembered of a reported state, for `is_news`: a short text."""
+def fingerprint_of(state: node_pb2.ActualState) -> str:
+    """Returns what must be remembered of a reported state, for `needs_report`: a short text."""
     steady = node_pb2.ActualState()
     steady.CopyFrom(state)
     for field in ("report_time", "link_quality"):
@@ -63,11 +63,11 @@ def essence_of(state: node_pb2.ActualState) -> str:
     })  # fmt: skip
 
 
-def is_news(essence: str, reported: str, max_age_s: float) -> bool:
+def needs_report(fingerprint: str, reported: str, max_age_s: float) -> bool:
     """Tells whether a state is worth a report. `reported` is the essence of the last reported one; empty: none was."""
     if not reported:
         return True
-    now, before = json.loads(essence), json.loads(reported)
+    now, before = json.loads(fingerprint), json.loads(reported)
     return (
         now["digest"] != before["digest"]
         # Without its sign, because the clock may have been set back.

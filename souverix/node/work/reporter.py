@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import Clock, duration, first_set, timestamp
 from souverix.node.errors import StateUnavailable
-from souverix.node.host.inventory import Host, Observed, change_digest, judge_health, observe
+from souverix.node.host.inventory import Host, Observed, change_digest, evaluate_health, observe
 from souverix.node.host.packages import Blob
 from souverix.node.logs import EventLog
 from souverix.node.storage.backlog import Backlog
@@ -20,7 +20,7 @@ from souverix.node.storage.configuration import Configuration, ConfigurationStor
 from souverix.node.storage.identity import Identity
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import LocalEvents
-from souverix.node.work.reported_state import essence_of, is_news
+from souverix.node.work.reported_state import fingerprint_of, needs_report
 from souverix.trust.documents import struct_of
 from souverix.v1 import node_pb2
 
@@ -65,7 +65,7 @@ class Reporter:
         while not stop.is_set():
             is_back, self._is_back = self._is_back, False
             self._asked.clear()
-            self.events.tell_refused()
+            self.events.report_refused()
             try:
                 await self.report_inventory()
             except StateUnavailable as error:
@@ -93,11 +93,11 @@ class Reporter:
     async def report_inventory(self, *, always: bool = False) -> Observed:
         """Inspect the host, and report it if it has changed or `always` is set. Raises StateUnavailable."""
         observed = await asyncio.to_thread(self._observe)
-        self._health = judge_health(observed.inventory)
+        self._health = evaluate_health(observed.inventory)
         digest = change_digest(observed.inventory)
         if always or digest != self.identity.reported_inventory():
             self._append(nodelink_pb2.Report(inventory=observed.inventory), observed.chunks)
-            self._tell_firmware(observed.inventory.firmware_version)
+            self._report_firmware(observed.inventory.firmware_version)
             self.identity.keep_reported_inventory(digest, observed.inventory.firmware_version)
         return observed
 
@@ -108,7 +108,7 @@ class Reporter:
             observed.chunks.update(logs.chunks)
         return observed
 
-    def _tell_firmware(self, version: str) -> None:
+    def _report_firmware(self, version: str) -> None:
         before = self.identity.reported_firmware()
         if before and version not in ("", before):
             versions = {"version": version, "previous_version": before}
@@ -120,11 +120,13 @@ class Reporter:
         Raises StateUnavailable.
         """
         state = self._actual_state()
-        essence = essence_of(state)
-        if always or is_news(essence, self.identity.reported_state(), self.max_report_age_s):
+        fingerprint = fingerprint_of(state)
+        if always or needs_report(
+            fingerprint, self.identity.reported_state(), self.max_report_age_s
+        ):
             self._shorten(state)
             self._append(nodelink_pb2.Report(actual_state=state), {})
-            self.identity.keep_reported_state(essence)
+            self.identity.keep_reported_state(fingerprint)
 
     def _actual_state(self) -> node_pb2.ActualState:
         health, reason = self._health

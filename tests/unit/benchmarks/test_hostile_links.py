@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tests.hostile.links import judge, mutations, says_the_same
+from tests.hostile.links import evaluate, mutations, says_the_same
 
 SEED = 35
 CASES = 10_000
@@ -13,7 +13,7 @@ CASES = 10_000
 def test_no_mutated_frame_is_accepted_that_does_not_say_what_the_node_said() -> None:
     verdicts: Counter[tuple[str, str]] = Counter()
     for case in mutations(CASES, SEED):
-        verdict = judge(case)
+        verdict = evaluate(case)
         assert verdict != "ACCEPTED" or says_the_same(case), case
         verdicts[case.kind, verdict] += 1
     assert sum(verdicts.values()) == CASES

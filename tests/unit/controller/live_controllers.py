@@ -86,10 +86,10 @@ class Wires:
     def link_up(self, controller: str) -> bool:
         return controller in self.up
 
-    def level_since_s(self, controller: str) -> float | None:
+    def in_sync_since_s(self, controller: str) -> float | None:
         return 0.0 if controller in self.up else None
 
-    def known_until_s(self, controller: str, told_after_s: float) -> float | None:
+    def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         return None
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
@@ -135,11 +135,13 @@ class LiveController:
     def log_path(self) -> Path:
         return self.directory / "log.sqlite"
 
-    async def start(self, foreknown: KnownInvalidations | None = None) -> None:
-        """Starts it, and waits until it is master. With `foreknown`, it replays its whole log."""
+    async def start(self, known_invalidations: KnownInvalidations | None = None) -> None:
+        """Starts it, and waits until it is master. With `known_invalidations`, it replays its whole log."""
         log = self.open_log()
         self._stack.push_async_callback(log.close)
-        self.replica = Replica(self.config, log, self.signer, self.wires, foreknown=foreknown)
+        self.replica = Replica(
+            self.config, log, self.signer, self.wires, known_invalidations=known_invalidations
+        )
         self.state = self.replica.state
         ledger, links = Ledger(self.directory / "bundles"), cast("Links", self.wires)
         payloads = Payloads(PayloadStore(self.directory / "payloads", 2**40), None)

@@ -66,7 +66,7 @@ def facts(state: State) -> dict[str, object]:
         },
         "authority": dict(state.authority.records),
         "keys": sorted(grant.SerializeToString() for grant in state.keys.grants()),
-        "knows": state.grounds.knows,
+        "knows": state.validity.discovered,
         "audits": sorted(item.raw for item in state.audits),
         "applied": {s: held.applied for s, held in state.streams.items() if held.applied},
     }

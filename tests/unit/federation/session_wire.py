@@ -155,12 +155,12 @@ class Side:
     def wake(self) -> None:
         """Tells the session that the log may have new events."""
         self.carry_out(self.session.advanced(self.now_ms, tree_changed=True))
-        self.carry_out(self.session.level_told(self.now_ms, self.clock))
+        self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def take(self, frame: sync_pb2.Frame) -> None:
         """Gives the session a frame."""
         self.carry_out(self.session.received(frame, self.now_ms, self.clock))
-        self.carry_out(self.session.level_told(self.now_ms, self.clock))
+        self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def tick(self) -> None:
         """Tells the session the time."""

@@ -5,7 +5,7 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, judge_event, judge_run
+from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, check_event, check_run
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -46,7 +46,7 @@ class Judge:
     def run(self, run: event_pb2.Run, *, verified: bool = False) -> str:
         stream = stream_from_message(run.stream)
         first = self.decoder.decode(stream, run.first_sequence, run.events[0])
-        return judge_run(
+        return check_run(
             stream,
             run.seal,
             first,
@@ -60,7 +60,7 @@ class Judge:
         stream = stream_from_message(run.stream)
         write = self.decoder.decode(stream, run.first_sequence, run.events[0])
         assert write is not None
-        return judge_event(stream, write, run.seal, self.keys, self.table)
+        return check_event(stream, write, run.seal, self.keys, self.table)
 
 
 @pytest.fixture
@@ -292,7 +292,7 @@ def test_event_under_a_known_term_is_accepted(
     root: MemoryController, region: MemoryController, term: tuple[int, ...]
 ) -> None:
     stream, write = policy_with_term(term)
-    assert judge_event(stream, write, SEAL, root.state.keys, root.state.authority) == ""
+    assert check_event(stream, write, SEAL, root.state.keys, root.state.authority) == ""
 
 
 def test_event_under_a_term_whose_record_lost_is_accepted(
@@ -305,7 +305,7 @@ def test_event_under_a_term_whose_record_lost_is_accepted(
     lost.term = 2
     root.state.authority.note_term(lost)
     assert root.state.authority.term_of("region-a") == (1, 1)
-    assert judge_event(stream, write, SEAL, root.state.keys, root.state.authority) == ""
+    assert check_event(stream, write, SEAL, root.state.keys, root.state.authority) == ""
 
 
 @pytest.mark.parametrize("term", [(1, 2), (2, 1), (1, 1, 1)])
@@ -313,7 +313,7 @@ def test_event_under_a_term_not_known_yet_waits(
     root: MemoryController, region: MemoryController, term: tuple[int, ...]
 ) -> None:
     stream, write = policy_with_term(term)
-    verdict = judge_event(stream, write, SEAL, root.state.keys, root.state.authority)
+    verdict = check_event(stream, write, SEAL, root.state.keys, root.state.authority)
     assert verdict == pending("TERM_UNKNOWN")
 
 
@@ -365,5 +365,5 @@ def test_admission_that_names_no_lane_harms_nobody(
     stream = StreamId("edge-a1", region.identity.origin, Lane.CONTROL)
     write = root.state.decoder.decode(stream, 9, body.SerializeToString())
     assert write is not None
-    verdict = judge_event(stream, write, SEAL, root.state.keys, root.state.authority)
+    verdict = check_event(stream, write, SEAL, root.state.keys, root.state.authority)
     assert verdict == refused("LANE_UNKNOWN")

@@ -201,7 +201,7 @@ def test_a_seal_from_below_is_refused(
     tree.root.receive_from(writer)
     held = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]
     assert held.quarantine_reason == reason
-    assert tree.root.state.grounds.bounds.sealed_incarnation(whose) == 0
+    assert tree.root.state.validity.bounds.sealed_incarnation(whose) == 0
 
 
 # The next incarnation.
@@ -352,7 +352,7 @@ def test_a_checkpoint_and_what_follows_it_give_the_same_bounds_and_outcome(seed:
         taken(observer, run)
     whole = observer.replayed()
     fresh = whole.controller, whole.keys.verifier, whole.keys.roots.root_key
-    state, store = State(*fresh, whole.grounds.foreknown), MemoryStore()
+    state, store = State(*fresh, whole.validity.preloaded), MemoryStore()
     store.follow(state)
     for commit in observer.commits:
         store.take_note(state.apply(commit.offset, commit))
@@ -362,4 +362,4 @@ def test_a_checkpoint_and_what_follows_it_give_the_same_bounds_and_outcome(seed:
             for later in observer.commits[state.next_offset : commit.offset + 1]:
                 store.take_note(state.apply(later.offset, later))
     assert contents(state) == contents(whole)
-    assert state.grounds.stand
+    assert state.validity.is_final

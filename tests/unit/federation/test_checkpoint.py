@@ -65,7 +65,7 @@ def test_checkpoint_and_tail_are_the_whole_log_on_histories_of_faults(seed: int)
         for commit in commits_of(controller):
             expected.apply(commit.offset, commit)
             store.take_note(state.apply(commit.offset, commit))
-            if expected.grounds.truncated_late:
+            if expected.validity.truncated_late:
                 break  # From here on, only a replay that knows of the truncation can continue.
             if chance.random() < 0.3:
                 store.store(cools)

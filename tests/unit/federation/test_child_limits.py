@@ -131,7 +131,7 @@ def test_a_child_keeps_reports_beyond_its_limit_and_sends_commands(
     assert received(root, Lane.STATE) == 5
     assert versions(root, "region-a") == {"v7"}
     assert [wait.data for wait in below.session.waits] == [Limited.REPORTS]
-    assert not below.session.is_level
+    assert not below.session.is_in_sync
     assert below.session.debt(region.now_ms).events == 3
 
 
@@ -151,7 +151,7 @@ def test_a_child_sends_what_it_kept_when_its_limit_allows_it(
     above.carry_out(above.session.ingested((), 0, root.now_ms))
     exchange(below, above)
     assert received(root, Lane.STATE) == 8
-    assert below.session.is_level
+    assert below.session.is_in_sync
     assert below.closed is None
 
 

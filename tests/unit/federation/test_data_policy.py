@@ -74,7 +74,7 @@ def test_kept_observations_do_not_pass_the_link_and_everything_else_does(
     assert firmware_at(root) == set()
     assert root.state.winner(Key("region-a", "nodes/n1", "node_spec")) is not None
     assert root.state.winner(Key("region-a", "policies/p1", "policy")) is not None
-    assert below.session.is_level
+    assert below.session.is_in_sync
     assert below.session.debt(region.now_ms).events == 0
 
 

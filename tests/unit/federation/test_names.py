@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.attention.names import judge_clash
+from controller.fleet.attention.names import check_clash
 from controller.fleet.facts import Home, home_of
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -42,7 +42,7 @@ def sync(child: MemoryController, parent: MemoryController) -> None:
     """Runs a session, which must stay open and become level."""
     for side in connected(child, parent):
         assert side.closed is None
-        assert side.session.is_level
+        assert side.session.is_in_sync
         assert side.session.debt(side.now_ms).events == 0
 
 
@@ -132,7 +132,7 @@ def test_an_id_that_both_ends_of_a_link_have_given_is_declined_in_both_direction
         assert versions(end, "staging") == {f"of {end.name}"}
         assert len(end.state.siblings(Key("staging", "nodes/n1", "node_spec"))) == 1
         own = end.identity.domain
-        assert judge_clash(end.state, own, "b", "domains/staging").conditions
+        assert check_clash(end.state, own, "b", "domains/staging").conditions
 
 
 def test_reports_of_a_new_domain_do_not_overtake_a_declaration_that_a_limit_holds_back(

@@ -35,9 +35,9 @@ class Fleet:
         self.other = controller_below(self.root, "edge-a2-control", OTHER)
         self.zone.set_strategy(ZONE, strategy)
         self.other.set_strategy(OTHER, strategy)
-        self.level()
+        self.sync()
 
-    def level(self) -> None:
+    def sync(self) -> None:
         """Everybody receives what the others hold."""
         for _ in range(2):
             for one, another in itertools.permutations((self.root, self.zone, self.other), 2):
@@ -74,7 +74,7 @@ def test_masters_value_stands_after_a_cut_whichever_was_written_later(
     fleet.zone.write_policy(ZONE, "the master's")
     fleet.root.write_policy(ZONE, "in its place", unconfirmed=True)
     assert fleet.winners() == {"the master's", "in its place"}
-    fleet.level()
+    fleet.sync()
     assert fleet.winners() == {"the master's"}
     assert len(fleet.root.state.siblings(POLICY)) == 2
     assert list(fleet.root.state.conflicts.open_keys) == [POLICY]
@@ -84,9 +84,9 @@ def test_what_was_written_in_the_masters_place_stands_when_the_master_wrote_noth
     fleet: Fleet,
 ) -> None:
     fleet.zone.write_policy(ZONE, "before")
-    fleet.level()
+    fleet.sync()
     fleet.root.write_policy(ZONE, "in its place", unconfirmed=True)
-    fleet.level()
+    fleet.sync()
     assert fleet.winners() == {"in its place"}
     assert not fleet.root.state.conflicts.open_keys
 
@@ -98,7 +98,7 @@ def test_old_master_wins_against_what_was_in_its_place_and_the_new_one_against_b
     fleet.root.now_ms += 60_000
     fleet.root.write_policy(ZONE, "in its place", unconfirmed=True)
     fleet.transfer(fleet.root)
-    fleet.level()
+    fleet.sync()
     assert fleet.winners() == {"the old master's"}
 
     fleet = Fleet()
@@ -106,7 +106,7 @@ def test_old_master_wins_against_what_was_in_its_place_and_the_new_one_against_b
     fleet.root.write_policy(ZONE, "the new master's")
     fleet.zone.now_ms += 60_000
     fleet.zone.write_policy(ZONE, "the old master's")
-    fleet.level()
+    fleet.sync()
     assert fleet.winners() == {"the new master's"}
 
 
@@ -116,7 +116,7 @@ def test_slow_clock_of_the_master_and_a_cap_on_the_others_change_nothing(fleet: 
     fleet.root.now_ms -= 24 * 3_600_000
     fleet.zone.now_ms -= 3_600_000
     fleet.zone.write_policy(ZONE, "the master's")
-    fleet.level()
+    fleet.sync()
     assert fleet.winners() == {"the master's"}
 
 
@@ -170,7 +170,7 @@ def with_node(fleet: Fleet) -> Fleet:
         proposal.write(ZONE, NODE, "existence", existence, principal="user:test")
 
     fleet.zone.submit(create)
-    fleet.level()
+    fleet.sync()
     return fleet
 
 
@@ -193,10 +193,10 @@ def test_who_wins_is_the_same_after_a_move(with_node: Fleet, transferred: bool) 
         set_version(fleet.zone, ZONE, "the master's")
         fleet.root.now_ms += 60_000
         set_version(fleet.root, ZONE, "in its place", unconfirmed=True)
-    fleet.level()
+    fleet.sync()
     assert version_at(fleet.root, ZONE) == "the master's"
     move(fleet)
-    fleet.level()
+    fleet.sync()
     for place in (fleet.root, fleet.other):
         assert version_at(place, OTHER) == "the master's"
         assert len(place.state.siblings(Key(OTHER, NODE, "desired_state"))) == 2
@@ -213,6 +213,6 @@ def test_write_that_came_late_to_a_moved_node_does_not_win_against_its_new_maste
     set_version(fleet.zone, ZONE, "late")
     fleet.root.receive_from(fleet.zone)
     assert fleet.root.submit(lambda p: carry_late_writes(p, NODE)) == 1
-    fleet.level()
+    fleet.sync()
     for place in (fleet.root, fleet.other):
         assert version_at(place, OTHER) == "the new master's"

@@ -7,7 +7,7 @@ from federation.events.causality import EMPTY
 from federation.events.chain import MAX_OWN_RUN_BYTES
 from federation.events.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of
 from federation.events.identifiers import Dot, Key, Lane, StreamId
-from federation.writes.due_records import admissions_due
+from federation.writes.due_records import timestamp_caps_due
 from federation.writes.proposal import FULL_BYTES, MAX_EVENT_BYTES, Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
@@ -311,7 +311,7 @@ def came_about(controller: MemoryController, latest_ms: int | None) -> int:
     """How many admissions a controller owes and writes, when clocks show this."""
 
     def write(proposal: Proposal) -> int:
-        due = admissions_due(controller.state, controller.identity.domain, latest_ms)
+        due = timestamp_caps_due(controller.state, controller.identity.domain, latest_ms)
         for key, record in due:
             proposal.write(*key, record, principal="controller:test")
         return len(due)

@@ -261,9 +261,9 @@ def test_how_anothers_chain_stands_to_this_one() -> None:
     assert told.difference([*whole, succeed(whole, NAMED, R2, R3)]) is None
     assert told.difference(chain_of(R0, R1, R3)) is Difference.FORKED
     assert told.difference(fork) is Difference.FOREIGN
-    untold = RootChain(VERIFIER, R1.public_key)
-    assert untold.difference(whole) is Difference.NEEDED_HERE
-    assert untold.difference(fork) is Difference.FOREIGN
+    unaudited = RootChain(VERIFIER, R1.public_key)
+    assert unaudited.difference(whole) is Difference.NEEDED_HERE
+    assert unaudited.difference(fork) is Difference.FOREIGN
 
 
 # As facts.
@@ -385,7 +385,9 @@ def test_a_chain_outlives_a_restart_from_the_store() -> None:
 def test_what_was_made_of_a_log_without_the_chain_is_told_from_what_was_made_with_it() -> None:
     chain = chain_of(R0, R1)
     plain = RootChain(VERIFIER, R1.public_key)
-    assert plain.grounds != RootChain(VERIFIER, R1.public_key, chain).grounds
+    assert plain.fingerprint != RootChain(VERIFIER, R1.public_key, chain).fingerprint
     taught = RootChain(VERIFIER, R0.public_key)
     taught.take(chain[0])
-    assert taught.grounds == RootChain(VERIFIER, R0.public_key).grounds, "facts are no grounds"
+    assert taught.fingerprint == RootChain(VERIFIER, R0.public_key).fingerprint, (
+        "facts are no grounds"
+    )

@@ -66,9 +66,9 @@ def test_new_child_learns_its_place_and_both_become_level(
     assert (below.live, above.live) == (1, 1)
     assert region.state.authority.path_of("region-a") == (ROOT, "region-a")
     assert versions(root, "region-a") == {"v1"}
-    assert below.session.is_level
-    assert above.session.is_level
-    assert (below.session.peer_level, above.session.peer_level) == (True, True)
+    assert below.session.is_in_sync
+    assert above.session.is_in_sync
+    assert (below.session.peer_in_sync, above.session.peer_in_sync) == (True, True)
 
 
 def test_frames_of_the_beginning_come_in_their_order(
@@ -105,8 +105,8 @@ def test_both_sides_of_a_partition_converge_with_siblings_kept(
     assert versions(root, "region-a") == versions(region, "region-a")
     assert versions(root, "region-a") == {"of the region", "of the root"}
     assert root.state.conflicts.due.keys() == region.state.conflicts.due.keys()
-    assert below.session.is_level
-    assert above.session.is_level
+    assert below.session.is_in_sync
+    assert above.session.is_in_sync
 
 
 def test_nothing_is_sent_again_over_a_new_session(
@@ -116,7 +116,7 @@ def test_nothing_is_sent_again_over_a_new_session(
     connected(region, root)
     below, above = connected(region, root)
     assert below.runs_sent() == above.runs_sent() == []
-    assert below.session.is_level
+    assert below.session.is_in_sync
 
 
 def test_level_domains_are_told_by_digest_alone(

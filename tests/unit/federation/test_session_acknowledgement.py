@@ -29,7 +29,7 @@ def test_no_more_is_sent_than_the_peer_gave_credit_for(root: MemoryController) -
         above.ingest(effect)
     exchange(below, above)
     assert root.state.received(StreamId("region-a", region.identity.origin, Lane.STATE)) == 40
-    assert below.session.is_level
+    assert below.session.is_in_sync
 
 
 def test_peer_that_sends_more_than_it_was_given_credit_for_is_sent_away(
@@ -130,14 +130,14 @@ def test_telemetry_is_acknowledged_once_its_blobs_are_here_and_holds_no_credit(
     exchange(below, above)
     assert root.state.received(stream) == 2
     assert below.session.acked[stream] == 1
-    assert not below.session.is_level
+    assert not below.session.is_in_sync
     returned = sum(f.credit.bytes for f in above.sent if f.HasField("credit"))
     assert returned == sum(len(e) for run in below.runs_sent() for e in run.events)
 
     above.carry_out(above.session.value_settled("second", root.now_ms))
     exchange(below, above)
     assert below.session.acked[stream] == 2
-    assert below.session.is_level
+    assert below.session.is_in_sync
 
 
 def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(
@@ -157,7 +157,7 @@ def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(
     above.carry_out(above.session.value_settled("first", root.now_ms))
     exchange(below, above)
     assert below.session.acked[stream] == 1
-    assert below.session.is_level
+    assert below.session.is_in_sync
 
 
 def test_higher_levels_acknowledgements_go_down_to_whom_they_concern(

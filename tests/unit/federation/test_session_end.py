@@ -48,7 +48,7 @@ class Crowded:
 
 def test_too_many_replays_are_sent_away_with_a_time_to_come_back(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
-    below, above = opened(region, root, parent_settings={"admission": Crowded()})
+    below, above = opened(region, root, parent_settings={"replay_limit": Crowded()})
     exchange(below, above)
     assert below.closed is not None
     assert below.closed.reason == sync_pb2.GOODBYE_REASON_BUSY
@@ -135,7 +135,7 @@ def test_closed_session_does_nothing_more(root: MemoryController) -> None:
     assert session.ingested([stream], 1, now) == []
     assert session.read([event_pb2.Commit()], now) == []
     assert session.tick(now + 1_000_000, 0) == []
-    assert session.level_told(now, 0) == []
+    assert session.announce_in_sync(now, 0) == []
     assert session.durable_above(ROOT, {stream: 1}, now) == []
     assert session.close(0, "again") == []
-    assert not session.is_level
+    assert not session.is_in_sync

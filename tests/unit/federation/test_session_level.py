@@ -17,25 +17,25 @@ def test_level_is_lost_with_a_commit_and_found_again_with_its_acknowledgement(
 ) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root)
-    levels = [below.session.is_level]
+    levels = [below.session.is_in_sync]
     region.write_policy("region-a", "v1")
-    levels.append(below.session.is_level)
+    levels.append(below.session.is_in_sync)
     below.wake()
     exchange(below, above)
-    levels.append(below.session.is_level)
+    levels.append(below.session.is_in_sync)
     assert levels == [True, False, True]
-    assert above.session.peer_level
+    assert above.session.peer_in_sync
 
 
 def test_peer_that_sends_runs_is_not_level_until_it_says_so_again(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root)
-    assert above.session.peer_level
+    assert above.session.peer_in_sync
     above.holds_ingests = True
     region.write_policy("region-a", "v1")
     below.wake()
     exchange(below, above)
-    assert not above.session.peer_level
+    assert not above.session.peer_in_sync
 
 
 def test_session_that_is_not_kept_open_ends_once_both_sides_are_level(
@@ -48,7 +48,7 @@ def test_session_that_is_not_kept_open_ends_once_both_sides_are_level(
         assert side.closed is not None
         assert side.closed.reason == sync_pb2.GOODBYE_REASON_LEVEL
         assert side.session.phase is Phase.CLOSED
-    assert below.session.last_level_ms == region.now_ms
+    assert below.session.last_in_sync_ms == region.now_ms
 
 
 def test_heartbeat_follows_a_silence_and_tells_the_skew_of_clocks(root: MemoryController) -> None:

@@ -103,8 +103,8 @@ def test_what_was_written_since_stands_beside_it(
     assert side.comparison.here == {stream: controller.state.received(stream) - 3}
 
     one, two = repaired(side, other)
-    assert one.session.is_level
-    assert two.session.is_level
+    assert one.session.is_in_sync
+    assert two.session.is_in_sync
     domain = controller.identity.domain
     assert versions(root, domain) == versions(region, domain) == {"v2", "w3"}
     assert dict(controller.replayed().table.items()) == dict(controller.state.table.items())

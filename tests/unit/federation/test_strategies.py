@@ -32,9 +32,9 @@ class Fleet:
         self.all = (self.root, self.region, self.zone, self.other)
         placement = facts_pb2.Placement(domain=ZONE, epoch=1)
         self.zone.submit(lambda p: p.write(ZONE, NODE, "placement", placement, principal="user:a"))
-        self.level()
+        self.sync()
 
-    def level(self) -> None:
+    def sync(self) -> None:
         """Everybody receives what the others hold."""
         for one, another in itertools.permutations(self.all, 2):
             one.receive_from(another)
@@ -64,7 +64,7 @@ class Fleet:
 
     def outcome(self, domain: str = ZONE) -> tuple[str, str]:
         """Returns the winning version and why it wins, once all agree on them."""
-        self.level()
+        self.sync()
         key, found = DESIRED._replace(domain=domain), set()
         for state in (*(each.state for each in self.all), self.root.replayed()):
             winner = state.winner(key)
@@ -102,7 +102,7 @@ def test_a_change_of_the_strategy_turns_no_earlier_winner(
     outcome: tuple[str, str],
 ) -> None:
     fleet.zone.set_strategy(ZONE, first)
-    fleet.level()
+    fleet.sync()
     fleet.write(fleet.zone, fleet.region)
     assert fleet.outcome() == outcome
     fleet.zone.set_strategy(ZONE, then)

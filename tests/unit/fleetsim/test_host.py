@@ -7,13 +7,13 @@ from souverix.node.host.inventory import change_digest
 
 
 def test_made_up_hosts_are_the_same_for_the_same_seed_and_differ_between_nodes() -> None:
-    def essence(node: str, seed: int) -> bytes:
+    def fingerprint(node: str, seed: int) -> bytes:
         found = SyntheticHost(node, seed).inventory()
         found.ClearField("boot_time")
         return change_digest(found)
 
-    assert essence("edge-1", 1) == essence("edge-1", 1)
-    assert len({essence(f"edge-{number}", 1) for number in range(20)}) == 20
+    assert fingerprint("edge-1", 1) == fingerprint("edge-1", 1)
+    assert len({fingerprint(f"edge-{number}", 1) for number in range(20)}) == 20
 
 
 def test_made_up_hosts_of_one_image_measure_the_same_but_for_their_boot() -> None:

@@ -76,31 +76,31 @@ def test_a_relay_takes_the_agents_of_its_own_domain_only(
         EventLog("r1"),
     )
 
-    def judged(domain: str, name: str, kind: Kind = Kind.NODE, **more: Any) -> str:
-        return relay.judge_agent(
+    def result(domain: str, name: str, kind: Kind = Kind.NODE, **more: Any) -> str:
+        return relay.check_agent(
             Shown(certificate_tree.leaf(domain, kind, name, **more).read()), "n1"
         )
 
-    assert judged("edge-zone-a1", "n1") == ""
-    assert judged("edge-zone-a1", "r1", Kind.RELAY) == ""
-    assert "node:n2" in judged("edge-zone-a1", "n2")
-    assert "user:n1" in judged("edge-zone-a1", "n1", Kind.USER)
+    assert result("edge-zone-a1", "n1") == ""
+    assert result("edge-zone-a1", "r1", Kind.RELAY) == ""
+    assert "node:n2" in result("edge-zone-a1", "n2")
+    assert "user:n1" in result("edge-zone-a1", "n1", Kind.USER)
     for domain in ("edge-zone-a2", "region-a"):
-        assert "not global > region-a > edge-zone-a1" in judged(domain, "n1")
+        assert "not global > region-a > edge-zone-a1" in result(domain, "n1")
     sibling = certificate_tree.authorities["edge-zone-a2"]
     false = authority_below(sibling, "edge-zone-a1", certificate_tree.made_at)
-    assert "by way of" in judged("edge-zone-a1", "n1", authority=false)
+    assert "by way of" in result("edge-zone-a1", "n1", authority=false)
     successor = authority_below(
         certificate_tree.authorities["region-a"], "edge-zone-a1", certificate_tree.made_at
     )
-    assert judged("edge-zone-a1", "n1", authority=successor) == ""
+    assert result("edge-zone-a1", "n1", authority=successor) == ""
     stranger = new_root(new_tls_key(), TRUST_DOMAIN, "global", certificate_tree.made_at)
     for domain in ("global", "region-a", "edge-zone-a1"):
         stranger = authority_below(stranger, domain, certificate_tree.made_at)
     alien = certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", authority=stranger)
     write_roots(alien.roots.parent, stranger.certificates[-1:])
-    assert "neither a trusted root" in relay.judge_agent(Shown(alien.read()), "n1")
-    assert relay.judge_agent(Shown(None), "n1") == "no certificate was shown"
+    assert "neither a trusted root" in relay.check_agent(Shown(alien.read()), "n1")
+    assert relay.check_agent(Shown(None), "n1") == "no certificate was shown"
 
 
 @pytest.mark.usefixtures("outside")

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from souverix.fleetsim.host import SyntheticHost
-from souverix.node.host.inventory import change_digest, judge_health, observe
+from souverix.node.host.inventory import change_digest, evaluate_health, observe
 from souverix.v1 import node_pb2, observation_pb2
 from tests.unit.node.made_up import NOW_US
 
@@ -41,8 +41,8 @@ def test_real_differences_are_changes() -> None:
 
 
 def test_a_nearly_full_file_system_is_degraded_health_with_a_reason() -> None:
-    assert judge_health(inventory()) == (node_pb2.RUNTIME_HEALTH_OK, "")
-    assert judge_health(inventory(4 * GIB)) == (
+    assert evaluate_health(inventory()) == (node_pb2.RUNTIME_HEALTH_OK, "")
+    assert evaluate_health(inventory(4 * GIB)) == (
         node_pb2.RUNTIME_HEALTH_DEGRADED,
         "nearly full: /data",
     )

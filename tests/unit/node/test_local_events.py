@@ -76,8 +76,8 @@ def test_a_program_that_tells_too_much_is_refused_and_that_is_told(desk: Desk) -
         with pytest.raises(EventRefused, match="60 are allowed at once, and then one every 60"):
             desk.tell("too much", "noisy")
     desk.tell("heard", "quiet")
-    desk.events.tell_refused()
-    desk.events.tell_refused()
+    desk.events.report_refused()
+    desk.events.report_refused()
     desk.clock.monotonic_s += 60
     desk.tell("later", "noisy")
     told = desk.told()
@@ -89,7 +89,7 @@ def test_programs_that_change_their_names_are_counted_together(desk: Desk) -> No
     for number in range(MAX_PROGRAMS * 3):
         with contextlib.suppress(EventRefused):
             desk.tell("", program=f"p{number}")
-    desk.events.tell_refused()
+    desk.events.report_refused()
     told = desk.told()[-1]
     assert told.text == f"{MAX_PROGRAMS * 2} events were refused, because there were too many"
     assert told.values["others"] == str(MAX_PROGRAMS)
@@ -139,7 +139,7 @@ def test_invalid_events_are_refused_and_cost_nothing(
 ) -> None:
     with pytest.raises(EventRefused, match=problem):
         desk.events.take(event(**fields))
-    desk.events.tell_refused()
+    desk.events.report_refused()
     assert desk.backlog.waiting == 0
 
 

@@ -94,7 +94,7 @@ def test_a_renewed_certificate_is_due_by_its_own_life(certificate_tree: Certific
     assert lineage_of(last).life_began == (made_at - BACKDATED).replace(microsecond=0)
 
 
-def bearing(tree: CertificateTree, value: bytes) -> x509.Certificate:
+def principal(tree: CertificateTree, value: bytes) -> x509.Certificate:
     """A certificate with something else in that extension, as no authority of ours would sign it."""
     issuer, key = tree.authorities["region-a"], new_tls_key()
     model = issuer.issue(key.public_key(), Kind.NODE, "n1", tree.made_at)
@@ -139,6 +139,6 @@ def test_anything_else_in_its_place_is_refused(
 ) -> None:
     [first] = line(certificate_tree, 1)
     good = extension_of_renewed(first, first.not_valid_before_utc).value
-    assert lineage_of(bearing(certificate_tree, good)).renewed_from == (hashed(first),)
+    assert lineage_of(principal(certificate_tree, good)).renewed_from == (hashed(first),)
     with pytest.raises(CertificateRefused):
-        lineage_of(bearing(certificate_tree, spoil(good)))
+        lineage_of(principal(certificate_tree, spoil(good)))

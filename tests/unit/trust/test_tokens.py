@@ -27,9 +27,9 @@ from souverix.trust.tokens import (
     ReloadedTokenKeys,
     TokenKeys,
     TokenRules,
-    judge_token,
     parse_keys,
     read_keys,
+    verify_token,
 )
 from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Key, Provider
 
@@ -66,7 +66,7 @@ def keys_of(provider: Provider) -> TokenKeys:
 
 def refusal(provider: Provider, token: str, now: datetime = NOW, **changed: Any) -> TokenReason:
     with pytest.raises(TokenRefused) as refused:
-        judge_token(token, keys_of(provider), rules(**changed), now)
+        verify_token(token, keys_of(provider), rules(**changed), now)
     return refused.value.reason
 
 
@@ -85,7 +85,7 @@ def test_a_good_token_names_a_person_and_groups(algorithm: str) -> None:
     key: Key = KEYS[algorithm]()
     provider = Provider(key, algorithm)
     token = provider.token(at=NOW, groups=["noc", "ops/night", "Domain Users", 7])
-    person = judge_token(token, keys_of(provider), rules(), NOW)
+    person = verify_token(token, keys_of(provider), rules(), NOW)
     assert person.principal == "oidc:alice@corp"
     assert person.groups == ("group:noc@corp", "group:ops/night@corp")
     assert person.not_after == NOW + 11 * MINUTE, "its end, and what clocks may differ by"
@@ -94,15 +94,15 @@ def test_a_good_token_names_a_person_and_groups(algorithm: str) -> None:
 
 def test_one_of_several_audiences_may_be_meant(provider: Provider) -> None:
     token = provider.token(at=NOW, aud=["other", AUDIENCE])
-    assert judge_token(token, keys_of(provider), rules(), NOW)
+    assert verify_token(token, keys_of(provider), rules(), NOW)
 
 
 def test_other_claims_may_name_person_and_groups(provider: Provider) -> None:
     token = provider.token("u-17", at=NOW, preferred_username="bob", roles=["sre"])
     said = rules(name_claim="preferred_username", groups_claim="roles")
-    person = judge_token(token, keys_of(provider), said, NOW)
+    person = verify_token(token, keys_of(provider), said, NOW)
     assert (person.principal, person.groups) == ("oidc:bob@corp", ("group:sre@corp",))
-    without_groups = judge_token(token, keys_of(provider), rules(groups_claim=""), NOW)
+    without_groups = verify_token(token, keys_of(provider), rules(groups_claim=""), NOW)
     assert without_groups.groups == ()
 
 
@@ -119,7 +119,7 @@ def test_other_claims_may_name_person_and_groups(provider: Provider) -> None:
     ],
 )
 def test_names_are_taken_as_providers_make_them(provider: Provider, name: str) -> None:
-    person = judge_token(
+    person = verify_token(
         provider.token(name, at=NOW, groups=[name]), keys_of(provider), rules(), NOW
     )
     assert (person.principal, person.groups) == (f"oidc:{name}@corp", (f"group:{name}@corp",))
@@ -143,7 +143,7 @@ def test_names_are_taken_as_providers_make_them(provider: Provider, name: str) -
 def test_groups_that_cannot_be_read_cost_nobody_the_rest(
     provider: Provider, told: Any, groups: tuple[str, ...]
 ) -> None:
-    person = judge_token(signed(provider, groups=told), keys_of(provider), rules(), NOW)
+    person = verify_token(signed(provider, groups=told), keys_of(provider), rules(), NOW)
     assert (person.principal, person.groups) == ("oidc:alice@corp", groups)
 
 
@@ -158,7 +158,7 @@ def test_an_address_counts_only_when_the_provider_has_verified_it(provider: Prov
         token = provider.token(at=NOW, email=address, email_verified=verified)
         assert refusal(provider, token, name_claim="email") is TokenReason.NAMES_NOBODY
     token = provider.token(at=NOW, email=address, email_verified=True)
-    person = judge_token(token, keys_of(provider), rules(name_claim="email"), NOW)
+    person = verify_token(token, keys_of(provider), rules(name_claim="email"), NOW)
     assert person.principal == "oidc:alice@example.com@corp"
 
 
@@ -277,8 +277,8 @@ def test_a_name_that_no_binding_could_hold_names_nobody(provider: Provider, name
 def test_a_token_ends_when_it_says_and_clocks_may_differ_a_little(provider: Provider) -> None:
     token = provider.token(at=NOW)
     good = keys_of(provider)
-    assert judge_token(token, good, rules(), NOW + 11 * MINUTE)
-    assert judge_token(token, good, rules(), NOW - MINUTE)
+    assert verify_token(token, good, rules(), NOW + 11 * MINUTE)
+    assert verify_token(token, good, rules(), NOW - MINUTE)
     late = NOW + 11 * MINUTE + timedelta(seconds=1)
     assert refusal(provider, token, late) is TokenReason.EXPIRED
     early = NOW - MINUTE - timedelta(seconds=1)
@@ -288,7 +288,7 @@ def test_a_token_ends_when_it_says_and_clocks_may_differ_a_little(provider: Prov
 def test_a_token_is_not_good_before_it_says(provider: Provider) -> None:
     token = provider.token(at=NOW, nbf=int((NOW + 2 * MINUTE).timestamp()))
     assert refusal(provider, token) is TokenReason.NOT_YET_VALID
-    assert judge_token(token, keys_of(provider), rules(), NOW + MINUTE)
+    assert verify_token(token, keys_of(provider), rules(), NOW + MINUTE)
 
 
 def test_a_token_that_lasts_too_long_or_not_at_all_is_refused(provider: Provider) -> None:
@@ -385,7 +385,7 @@ def test_a_key_for_encryption_may_have_the_id_of_the_signing_key(order: int) -> 
     signing = provider.public("k1")
     listed = [signing, signing | {"use": "enc", "alg": "RSA-OAEP"}][::order]
     keys = parse_keys(json.dumps({"keys": listed}).encode())
-    assert judge_token(provider.token(at=NOW), keys, rules(), NOW)
+    assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
     assert len(keys.passed_over) == 1
 
 
@@ -393,7 +393,7 @@ def test_keys_of_several_kinds_may_share_an_id() -> None:
     providers = [Provider(rsa_key(), "RS256"), Provider(algorithm="ES256")]
     keys = parse_keys(json.dumps({"keys": [p.public("k1") for p in providers]}).encode())
     for provider in providers:
-        assert judge_token(provider.token(at=NOW), keys, rules(), NOW)
+        assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
     with pytest.raises(TokenRefused, match="RS256, ES256"):
         keys.of({"alg": "PS256", "kid": "k1"})
 
@@ -403,7 +403,7 @@ def test_a_key_that_cannot_be_used_costs_nobody_the_rest(provider: Provider) -> 
     other = Provider().public("k1") | {"kid": "k2"}
     listed = ["k1", None, doubled, other, provider.public("k1")]
     keys = parse_keys(json.dumps({"keys": listed}).encode())
-    assert judge_token(provider.token(at=NOW), keys, rules(), NOW)
+    assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
     assert "two keys for ES256 have the kid 'k2'" in keys.passed_over[-1]
     with pytest.raises(TokenRefused):
         keys.of({"alg": "ES256", "kid": "k2"})
@@ -419,11 +419,11 @@ def test_a_replaced_file_is_read_again_and_a_torn_one_is_not_used(
     next_one.write(path)
     assert held.reload()
     with pytest.raises(TokenRefused, match="signature"):
-        judge_token(provider.token(at=NOW), held.current, rules(), NOW)
+        verify_token(provider.token(at=NOW), held.current, rules(), NOW)
     path.write_bytes(b"torn")
     with pytest.raises(FilesUnusable, match=r"jwks\.json: no JSON"):
         held.reload()
-    assert judge_token(next_one.token(at=NOW), held.current, rules(), NOW)
+    assert verify_token(next_one.token(at=NOW), held.current, rules(), NOW)
     next_one.write(path)
     assert not held.reload(), "the same keys as before"
 

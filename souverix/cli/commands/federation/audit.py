@@ -12,7 +12,7 @@ from typing import Any
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.federation.bundle import fetch_export, read_public_key
-from souverix.cli.commands.federation.bundle_inspection import chain_in_words, not_intact
+from souverix.cli.commands.federation.bundle_inspection import format_chain, not_intact
 from souverix.cli.commands.federation.peers import STREAM
 from souverix.cli.errors import BadInput, CtlError, NotIntact
 from souverix.cli.options import FILE
@@ -62,7 +62,7 @@ VERDICTS: Columns = {
     "ERROR": "fault",
 }
 
-_WORDS = {
+_DESCRIPTIONS = {
     Standing.PROVED: "intact",
     Standing.VOID_AT_END: "void at end",
     Standing.UNPROVED: "unproved",
@@ -75,7 +75,7 @@ def _origin(report: StreamReport) -> str:
 
 
 EXPORT_COLUMNS: Columns = {
-    "VERDICT": lambda report: coloured(_WORDS[report.standing]),
+    "VERDICT": lambda report: coloured(_DESCRIPTIONS[report.standing]),
     "DOMAIN": lambda report: report.stream.domain,
     "ORIGIN": _origin,
     "LANE": lambda report: report.stream.lane.name.lower(),
@@ -264,7 +264,7 @@ def _show(session: Session, path: Path, report: AuditReport) -> None:
         f" {show_exact(report.manifest.create_time)}, with the log that it held then"
     )
     if report.manifest.root_chain:
-        session.output.line(chain_in_words(report.manifest))
+        session.output.line(format_chain(report.manifest))
     if report.uncovered:
         session.output.line(
             f"not covered, because there are no audit events from: {', '.join(report.uncovered)}"

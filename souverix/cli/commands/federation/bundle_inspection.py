@@ -123,10 +123,10 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
             size = f"{decimal(part.length)} of {size}, from byte {part.offset}"
         session.output.line(f"  payload {part.digest}, {size}")
     if manifest.root_chain:
-        session.output.line(f"  {chain_in_words(manifest)}")
+        session.output.line(f"  {format_chain(manifest)}")
 
 
-def chain_in_words(manifest: bundle_pb2.Manifest) -> str:
+def format_chain(manifest: bundle_pb2.Manifest) -> str:
     """Describes the chain of roots in a manifest."""
     first, *later = root_keys(manifest.root_chain)
     return f"roots: {first} signed the bootstrap record, followed by {', '.join(later)}"
@@ -168,7 +168,7 @@ def verify(
                 raise not_intact(path, error) from error
         session.output.line(f"{path}: valid, {counted(events, 'event')}")
         if reader.manifest.root_chain:
-            session.output.line(f"  {chain_in_words(reader.manifest)}")
+            session.output.line(f"  {format_chain(reader.manifest)}")
 
 
 @group.command(

@@ -166,19 +166,19 @@ def draw(
     return trees
 
 
-def storage_words(held: controller_pb2.LogStorage) -> list[str]:
+def format_storage(held: controller_pb2.LogStorage) -> list[str]:
     """Describes how much disk space a log uses."""
     used = held.store_bytes - held.store_free_bytes
     store, used_of_it, archive = (
         f"{count / (1 << 20):.1f} MiB" for count in (held.store_bytes, used, held.archive_bytes)
     )
-    words = [
+    parts = [
         f"store {used_of_it} used of {store} from commit {held.start_offset}",
         f"archive {archive} in {counted(held.archive_segments, 'file')} before commit {held.archived_offset}",
     ]
     if held.limit_gib:
-        words.append(f"{held.limit_used_share:.0%} of the limit of {held.limit_gib:g} GiB")
-    return words
+        parts.append(f"{held.limit_used_share:.0%} of the limit of {held.limit_gib:g} GiB")
+    return parts
 
 
 def _history_line(kept: controller_pb2.KeptHistory, domains: Container[str]) -> str:
@@ -228,7 +228,7 @@ def status(session: Session, domain: str) -> None:
         f"{counted(own.connected_nodes, 'node')} connected",
     )
     if own.HasField("log_storage"):
-        session.output.line(*storage_words(own.log_storage))
+        session.output.line(*format_storage(own.log_storage))
     shown = {each.id for each in topology.domains}
     for kept in own.kept_history:
         session.output.line(_history_line(kept, shown))
@@ -339,9 +339,9 @@ def sync_now(session: Session, wait: Duration) -> None:
             said = f"{field_word(last.parent, 'state').lower()}: {lag_text(last.parent.lag)}"
             progress.update(task, total=most or None, completed=most - left, description=said)
     # Some modes close the session after the sync. So the state of the link is shown only if the sync is not complete.
-    told = styled("in sync", "green") if last.in_sync else word(last.parent, "state")
+    text = styled("in sync", "green") if last.in_sync else word(last.parent, "state")
     owed = "both sides have the same events" if last.in_sync else lag_text(last.parent.lag)
-    present(session, last, lambda: session.output.line(told, owed))
+    present(session, last, lambda: session.output.line(text, owed))
     if not last.in_sync:
         raise WaitedTooLong(
             f"both sides were not in sync within {show_duration(seconds_of(wait))}",

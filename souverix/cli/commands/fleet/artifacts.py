@@ -57,8 +57,8 @@ group = Verbs(
 )
 
 
-def _state(judged: Any) -> Cell:
-    return coloured(field_word(judged, "state") or "not verified yet")
+def _state(verdict: Any) -> Cell:
+    return coloured(field_word(verdict, "state") or "not verified yet")
 
 
 def _proved(artifact: artifact_pb2.Artifact) -> str:
@@ -274,7 +274,7 @@ def create_artifact(
     elif payload:
         spec.digest = upload_file(session, payload, domain).digest
         session.output.note(f"{payload} is uploaded, for the nodes of {domain} and below")
-    _present_judged(session, send(session, request, given), f"artifact {domain}/{id} created")
+    _present_verdict(session, send(session, request, given), f"artifact {domain}/{id} created")
 
 
 @group.command("attach")
@@ -294,7 +294,7 @@ def attach_envelope(session: Session, **given: Any) -> None:
     request = artifact_pb2.AttachEnvelopeRequest()
     fill(request.envelope, given)
     reply = send(session, request, given)
-    _present_judged(session, reply, f"artifact {scoped_id(reply.artifact)} changed")
+    _present_verdict(session, reply, f"artifact {scoped_id(reply.artifact)} changed")
 
 
 @group.command("verify")
@@ -367,7 +367,7 @@ def upload(session: Session, path: str, domain: str) -> artifact_pb2.UploadSbomR
     return session.connection.call(pieces)
 
 
-def _present_judged(session: Session, reply: Any, done: str) -> None:
+def _present_verdict(session: Session, reply: Any, done: str) -> None:
     present_write(session, reply, done)
     if session.output.is_table:
         _show_verdict(session, reply.artifact.verdict)

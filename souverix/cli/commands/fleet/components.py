@@ -74,7 +74,7 @@ def who_runs(session: Session, **given: Any) -> None:
     request = artifact_pb2.FindAffectedNodesRequest()
     reply = send_list(session, request, given, AFFECTED, "no node is known to run it")
     if session.output.is_table:
-        _tell(session, reply)
+        _print_counts(session, reply)
         known = reply.counts.affected + reply.counts.not_affected
         if reply.counts.nodes > known and not given["include_unknown"]:
             session.output.note(
@@ -83,7 +83,7 @@ def who_runs(session: Session, **given: Any) -> None:
     note_freshness(session, reply)
 
 
-def _tell(session: Session, reply: artifact_pb2.FindAffectedNodesResponse) -> None:
+def _print_counts(session: Session, reply: artifact_pb2.FindAffectedNodesResponse) -> None:
     """Prints the counts, including what is unknown."""
     counts = reply.counts
     open_ = {
@@ -93,10 +93,10 @@ def _tell(session: Session, reply: artifact_pb2.FindAffectedNodesResponse) -> No
         "with a version that cannot be compared": counts.unknown_version,
         "with an SBOM that does not cover this kind of package": counts.unknown_not_covered,
     }
-    told = ", ".join(f"{number} {words}" for words, number in open_.items() if number)
+    text = ", ".join(f"{number} {label}" for label, number in open_.items() if number)
     session.output.line(
         f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} not;"
-        f" unknown: {told or 'none'}"
+        f" unknown: {text or 'none'}"
     )
     if reply.HasField("oldest_sbom_time"):
         session.output.note(f"the oldest SBOM is {age(reply, 'oldest_sbom_time')} old")

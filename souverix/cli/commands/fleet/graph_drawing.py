@@ -26,18 +26,18 @@ def start_of(edge: graph_pb2.Edge) -> str:
     return start
 
 
-def kind_words(vertex: graph_pb2.Vertex) -> list[str]:
+def kind_labels(vertex: graph_pb2.Vertex) -> list[str]:
     """Returns the kind and the state of a vertex: ["NODE", "LIVE"]."""
     domain_kind = field_word(vertex, "domain_kind")
-    words = [domain_kind or field_word(vertex, "kind"), field_word(vertex, "mode")]
+    parts = [domain_kind or field_word(vertex, "kind"), field_word(vertex, "mode")]
     if vertex.HasField("unreachable_since_time"):
-        words.append("UNKNOWN")
+        parts.append("UNKNOWN")
     health = field_word(vertex, "runtime_health")
     if health not in ("", "OK"):
-        words.append(health)
+        parts.append(health)
     if vertex.missing:
-        words.append("MISSING")
-    return [each for each in words if each]
+        parts.append("MISSING")
+    return [each for each in parts if each]
 
 
 def health_word(edge: graph_pb2.Edge) -> str:
@@ -86,7 +86,7 @@ def vertex_line(vertex: graph_pb2.Vertex) -> Text:
     text = styled(vertex.name, "bold")
     if vertex.display_name:
         text.append(f" {clean(vertex.display_name)}", style="dim")
-    for each in kind_words(vertex):
+    for each in kind_labels(vertex):
         text.append("  ").append_text(coloured(each))
     return text
 
@@ -121,7 +121,7 @@ def dot_lines(reply: graph_pb2.GetGraphResponse) -> Iterator[str]:
     yield "  rankdir=LR;"
     for vertex in reply.vertices:
         label = "\n".join(
-            [vertex.display_name or vertex.name.partition("/")[2], *kind_words(vertex)]
+            [vertex.display_name or vertex.name.partition("/")[2], *kind_labels(vertex)]
         )
         shape = _DOT_SHAPES.get(field_word(vertex, "kind"), "box")
         yield f"  {quoted(vertex.name)} [label={quoted(label)}, shape={shape}];"

@@ -74,15 +74,15 @@ def _time(event: history_pb2.NodeEvent) -> str:
     return age(event, "write_time")
 
 
-def _values(told: observation_pb2.LocalEvent) -> str:
-    return " ".join(f"{name}={value}" for name, value in sorted(told.values.items()))
+def _values(local_event: observation_pb2.LocalEvent) -> str:
+    return " ".join(f"{name}={value}" for name, value in sorted(local_event.values.items()))
 
 
 def _content(event: history_pb2.NodeEvent) -> str:
     """Returns the content of an event as short text."""
     if event.aspect == "local_event":
-        told = _local(event)
-        return f"{field_word(told, 'severity')} {told.program}: {told.type} {told.text}".strip()
+        local = _local(event)
+        return f"{field_word(local, 'severity')} {local.program}: {local.type} {local.text}".strip()
     parts = []
     for name, value in MessageToDict(event.document).items():
         if isinstance(value, (dict, list)):

@@ -86,8 +86,8 @@ def grant(session: Session, id: str | None, **given: Any) -> None:
     souverixctl access grant region-a operator user:alice group:noc@corp --reason "on call"
     souverixctl access grant region-a viewer 'oidc:auth0|5f3c@corp'
     """
-    told = "\0".join((given["role"], *sorted(given["members"]))).encode()
-    made = f"{given['role']}-{hashlib.sha256(told).hexdigest()[:MADE_ID_DIGITS]}"
+    preimage = "\0".join((given["role"], *sorted(given["members"]))).encode()
+    made = f"{given['role']}-{hashlib.sha256(preimage).hexdigest()[:MADE_ID_DIGITS]}"
     request = access_pb2.CreateRoleBindingRequest(binding_id=id or made)
     fill(request.spec, given)
     reply = send(session, request, given)

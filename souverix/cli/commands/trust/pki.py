@@ -165,7 +165,7 @@ def init(
     key_pem = key_to_pem(root.key, passphrase)
     make_directory(out)
     write_authority(out, root.certificates, key_pem)
-    _tell_made(session.output, out, root.certificate)
+    _print_certificate(session.output, out, root.certificate)
 
 
 @group.command("request")
@@ -246,7 +246,7 @@ def issue_ca(
     make_directory(out)
     key_pem = None if public_key else key_to_pem(key, new_passphrase)
     write_authority(out, (certificate, *issuer.certificates), key_pem)
-    _tell_made(session.output, out, certificate)
+    _print_certificate(session.output, out, certificate)
 
 
 @group.command("issue")
@@ -314,7 +314,7 @@ def issue(
     else:
         write_identity(out, key_to_pem(key), chain)
     add_roots(out, read_roots(above / ROOTS_FILE))
-    _tell_made(session.output, out, certificate)
+    _print_certificate(session.output, out, certificate)
 
 
 @group.command("inspect")
@@ -358,7 +358,7 @@ def inspect(session: Session, path: Path, roots: Path | None) -> None:
     session.output.note("valid now: the chain leads to a trusted root")
 
 
-def _tell_made(output: Output, directory: Path, certificate: x509.Certificate) -> None:
+def _print_certificate(output: Output, directory: Path, certificate: x509.Certificate) -> None:
     """Prints a new certificate and its directory."""
     document = {"directory": str(directory), **_plain(describe(certificate))}
     if not output.is_table:

@@ -98,10 +98,10 @@ class ScriptedForwarder:
     def link_up(self, controller: str) -> bool:
         return controller in self.up
 
-    def level_since_s(self, controller: str) -> float | None:
+    def in_sync_since_s(self, controller: str) -> float | None:
         return 0.0 if controller in self.up else None
 
-    def known_until_s(self, controller: str, told_after_s: float) -> float | None:
+    def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         return self.known_s.get(controller)
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
@@ -149,10 +149,10 @@ async def served(
     replica.add_duty(MarkEnding(replica, feed).run)
     lags = LagRecorder(replica, lambda: peers)
     values = ValueStore(directory / "values")
-    judge = ArtifactVerifier(replica, values)
+    verifier = ArtifactVerifier(replica, values)
     sboms = LiveSboms(replica, values, directory / "sboms.sqlite")
     replica.add_duty(sboms.lineage.run)
-    replica.add_duty(judge.run)
+    replica.add_duty(verifier.run)
     master = asyncio.Event()
 
     async def tell(_: Journal) -> None:
@@ -168,7 +168,7 @@ async def served(
     services = Services()
     nodes = NodeLinkService(replica, values, None)
     served: dict[ModuleType, list[Part]] = {
-        node_pb2: node_service(replica, values, nodes.desk),
+        node_pb2: node_service(replica, values, nodes.link_manager),
         domain_pb2: [
             DomainMethods(replica, lambda: peers, lags, NodeCountRecorder(replica)),
             DomainLags(replica, lags),
@@ -187,7 +187,7 @@ async def served(
         attention_pb2: [AttentionService(replica, feed)],
         artifact_pb2: [
             SupplyQueries(replica, sboms),
-            ArtifactMethods(replica, judge, values.owners.uploaded),
+            ArtifactMethods(replica, verifier, values.owners.uploaded),
             SupplyPolicyMethods(replica),
             SbomUploads(replica, values),
         ],

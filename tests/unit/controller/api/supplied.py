@@ -18,7 +18,9 @@ VERIFIED = artifact_pb2.VERIFICATION_STATE_VERIFIED
 UNVERIFIABLE = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
 
 
-async def believe(root: Served, *signers: artifact_pb2.TrustedSigner, **fields: Any) -> Any:
+async def verify_controller(
+    root: Served, *signers: artifact_pb2.TrustedSigner, **fields: Any
+) -> Any:
     request = artifact_pb2.UpdateSupplyPolicyRequest(
         policy=artifact_pb2.SupplyPolicy(
             name="domains/global/supply-policy",

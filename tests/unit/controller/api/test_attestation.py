@@ -15,7 +15,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.config.sections import AccessSection
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import Verdict, judge
+from controller.fleet.attestation.policy import Verdict, appraise
 from controller.fleet.attestation.record import next_record
 from controller.fleet.attestation.states import Evidence
 from souverix.v1 import (
@@ -88,7 +88,7 @@ async def record(
     """Records that the node measured a value, of which 1 is expected."""
     demands = expected("r")
     statement = said(r=number)
-    verdict = judge(statement, demands, Baseline({"r": value(1)}, KEY))
+    verdict = appraise(statement, demands, Baseline({"r": value(1)}, KEY))
     held = await read(controller, node)
     before = held.attestation if held.HasField("attestation") else None
     now_ms = time.time_ns() // 1_000_000

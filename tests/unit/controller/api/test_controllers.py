@@ -47,7 +47,7 @@ def view(**fields: Any) -> PeerView:
         "skew_ms": -20,
         "last_error": "",
         "next_attempt_ms": None,
-        "last_level_ms": 4_000,
+        "last_in_sync_ms": 4_000,
         **fields,
     }
     return PeerView(**given)

@@ -162,7 +162,7 @@ async def test_who_has_just_come_back_is_not_believed_about_those_behind_it(thre
     await until(lambda: "region-control" not in top.links.children, "the end of the link")
     cut_s = time.time()
     await region.start()
-    await until(lambda: top.links.level_since_s("region-control"), "the region's return")
+    await until(lambda: top.links.in_sync_since_s("region-control"), "the region's return")
     await read(top, "region")
     code, info, _ = await refusal(policy(top))
     assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT")

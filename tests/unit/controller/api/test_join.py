@@ -18,7 +18,7 @@ from controller.fleet.facts import body_of
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
 from souverix.node.errors import JoiningRefused
-from souverix.node.link.joining import Issued, Pinned, Waiting, believe, enroll, recover
+from souverix.node.link.joining import Issued, Pinned, Waiting, enroll, recover, verify_controller
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der, to_pem
 from souverix.trust.channels import ClientTls, open_channel
@@ -61,8 +61,8 @@ async def test_a_token_is_good_for_one_certificate_that_openssl_takes(
     verify = ["openssl", "verify", "-x509_strict", "-purpose", "sslclient"]
     verify += ["-CAfile", str(directory / "roots.pem")]
     verify += ["-untrusted", str(tmp_path / "between.pem"), str(tmp_path / "leaf.pem")]
-    judged = await asyncio.to_thread(subprocess.run, verify, capture_output=True, text=True)
-    assert judged.returncode == 0, judged.stderr
+    result = await asyncio.to_thread(subprocess.run, verify, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
 
     again = await enroll(zone.address, zone.pinned, token, "edge-7", key)
     assert isinstance(again, Issued)
@@ -211,15 +211,15 @@ async def test_who_fails_too_often_has_to_wait(zone: Enrolling) -> None:
 
 async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrolling) -> None:
     with pytest.raises(JoiningRefused, match="no root there has the fingerprint"):
-        await believe(zone.address, DOMAIN, Pinned(fingerprint="0" * 64))
+        await verify_controller(zone.address, DOMAIN, Pinned(fingerprint="0" * 64))
     with pytest.raises(JoiningRefused, match="not the controller of elsewhere"):
-        await believe(zone.address, "elsewhere", zone.pinned)
+        await verify_controller(zone.address, "elsewhere", zone.pinned)
     later = datetime.now(UTC) + timedelta(days=30)
     with pytest.raises(JoiningRefused, match="was valid until"):
-        await believe(zone.address, DOMAIN, zone.pinned, lambda: later)
+        await verify_controller(zone.address, DOMAIN, zone.pinned, lambda: later)
     files = zone.federation.certificates.leaf(DOMAIN, Kind.NODE, "n1")
     roots = Pinned(roots=TrustFiles.in_directory(files).read().roots)
-    assert (await believe(zone.address, DOMAIN, roots)).roots == roots.roots
+    assert (await verify_controller(zone.address, DOMAIN, roots)).roots == roots.roots
 
 
 async def test_what_it_serves_is_for_newcomers_alone(zone: Enrolling) -> None:

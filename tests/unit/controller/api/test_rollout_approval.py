@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from controller.errors.exceptions import AccessDenied
-from controller.features.attention.sources import judge_rollout
+from controller.features.attention.sources import check_rollout
 from controller.features.rollouts.api import RolloutMethods
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.demands import declaration_of
@@ -231,8 +231,8 @@ async def test_a_rollout_that_only_a_demand_below_holds_back_asks_for_attention(
     name = "domains/global/rollouts/r1"
 
     def told() -> list[str]:
-        judged = judge_rollout(served.replica.state, "global", "rollouts/r1")
-        return [each.words for each in judged.conditions if "approve" in each.words]
+        result = check_rollout(served.replica.state, "global", "rollouts/r1")
+        return [each.message for each in result.conditions if "approve" in each.message]
 
     await set_domain(served, "other", requires_approval=True)
     await set_domain(served, "zone", requires_approval=True)

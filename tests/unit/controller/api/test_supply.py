@@ -15,7 +15,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply import artifacts as supply_artifacts
 from controller.features.supply.envelopes import sign_summary
-from controller.features.supply.verdict import Judgement, judge
+from controller.features.supply.verdict import Verification, verify_artifact
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from souverix.v1 import artifact_pb2, authority_pb2
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
@@ -24,12 +24,12 @@ from tests.unit.controller.api.supplied import (
     NAME,
     UNVERIFIABLE,
     VERIFIED,
-    believe,
     bom,
     create,
     get,
     pieces,
     until,
+    verify_controller,
 )
 from tests.unit.controller.fleet.supply.signers import (
     DAY_MS,
@@ -47,7 +47,9 @@ from tests.unit.controller.fleet.supply.signers import (
 async def test_created_artifact_is_judged_and_its_verdict_is_a_fact(
     root: Served, builder: CryptoSigner
 ) -> None:
-    await believe(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE, slsa_build_level=2))
+    await verify_controller(
+        root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE, slsa_build_level=2)
+    )
 
     artifact = await create(root, spec(enveloped(builder, provenance())))
 
@@ -66,27 +68,27 @@ async def test_change_of_trust_is_judged_anew(root: Served, builder: CryptoSigne
     artifact = await create(root, spec(enveloped(builder, provenance())))
     assert artifact.verdict.state == UNVERIFIABLE
 
-    await believe(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     better = await until(root, lambda a: a.verdict.state == VERIFIED)
     assert not better.verdict_stale
 
-    await believe(root)
+    await verify_controller(root)
     worse = await until(root, lambda a: a.verdict.state == UNVERIFIABLE)
     assert (worse.etag, worse.verdict.summary) == (artifact.etag, b"")
 
 
 async def test_change_of_the_gate_alone_keeps_verdicts(root: Served, builder: CryptoSigner) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
-    before = await believe(root, entry)
+    before = await verify_controller(root, entry)
     artifact = await create(root, spec(enveloped(builder, provenance())))
-    after = await believe(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    after = await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     assert before.trust_digest == after.trust_digest
     assert before.etag != after.etag
     assert (await get(root)).verdict == artifact.verdict
 
 
 async def test_a_changed_artifact_is_judged_anew(root: Served, builder: CryptoSigner) -> None:
-    await believe(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     old = await create(root, spec(enveloped(builder, provenance())))
     assert old.verdict.state == VERIFIED
     old.spec.digest = "sha256:" + "0" * 64
@@ -102,7 +104,7 @@ async def test_a_changed_artifact_is_judged_anew(root: Served, builder: CryptoSi
 
 
 async def test_envelope_is_attached_once(root: Served, builder: CryptoSigner) -> None:
-    await believe(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     old = await create(root, spec())
     request = artifact_pb2.AttachEnvelopeRequest(
         name=NAME, envelope=enveloped(builder, provenance()), etag=old.etag
@@ -128,7 +130,7 @@ async def test_forgotten_certificates_are_added_to_an_envelope(
         root_certificate_pem=factory.pem,
         uses=[artifact_pb2.SIGNER_USE_PROVENANCE],
     )
-    await believe(root, entry)
+    await verify_controller(root, entry)
     envelope = enveloped(builder, provenance())
     forgotten = await create(root, spec(envelope))
     finding = forgotten.verdict.findings[0]
@@ -151,19 +153,19 @@ async def test_forgotten_certificates_are_added_to_an_envelope(
 async def test_artifact_that_cannot_be_judged_costs_no_other_its_verdict(
     root: Served, builder: CryptoSigner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await believe(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     odd = spec(enveloped(builder, provenance()))
     odd.component = "odd"
     looked = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def faulty(judged: artifact_pb2.ArtifactSpec, *rest: Any) -> Judgement:
-        if judged.component == "odd":
+    def faulty(result: artifact_pb2.ArtifactSpec, *rest: Any) -> Verification:
+        if result.component == "odd":
             loop.call_soon_threadsafe(looked.set)
             raise ArithmeticError("a fault of ours")
-        return judge(judged, *rest)
+        return verify_artifact(result, *rest)
 
-    monkeypatch.setattr("controller.features.supply.verifier.judge", faulty)
+    monkeypatch.setattr("controller.features.supply.verifier.verify_artifact", faulty)
     assert not (await create(root, odd, "odd")).HasField("verdict")
     looked.clear()
     async with asyncio.timeout(DEADLINE_S):
@@ -177,7 +179,7 @@ async def test_uploaded_sbom_counts_towards_the_verdict(
     data = bom(200)
     uploaded = await root.stub.UploadSbom(pieces(data))
     assert (uploaded.component_count, uploaded.spec_version) == (200, "1.6")
-    await believe(
+    await verify_controller(
         root,
         trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE),
         requirements=[artifact_pb2.REQUIREMENT_SBOM],

@@ -27,7 +27,7 @@ from souverix.v1 import (
     supply_chain_pb2,
 )
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
-from tests.unit.controller.api.supplied import DEADLINE_S, NAME, VERIFIED, believe, create
+from tests.unit.controller.api.supplied import DEADLINE_S, NAME, VERIFIED, create, verify_controller
 from tests.unit.controller.fleet.supply.signers import (
     DAY_MS,
     PAYLOAD,
@@ -70,7 +70,7 @@ async def test_closed_gate_admits_verified_versions_only(
     root: Served, builder: CryptoSigner
 ) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
-    await believe(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     await create(root, spec(enveloped(builder, provenance())))
     unsigned = spec()
     unsigned.version = "1.4.8"
@@ -130,7 +130,7 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
     root: Served, builder: CryptoSigner
 ) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
-    await believe(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     await create(root, spec(enveloped(builder, provenance())))
     await create_node(root, "n1", component="souverix-rempart")
 
@@ -158,7 +158,7 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
 async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
     root: Served, builder: CryptoSigner
 ) -> None:
-    await believe(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
+    await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     await create(root, spec(enveloped(builder, provenance())))
     await create_node(root, "n1", component="souverix-rempart")
     _, _, message = await refusal(command(root, target_version="1.4.7", payload_digest=UNSIGNED))
@@ -172,7 +172,7 @@ async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
 async def test_open_gate_admits_everything(
     root: Served, mode: artifact_pb2.EnforcementMode
 ) -> None:
-    await believe(root, enforcement=mode)
+    await verify_controller(root, enforcement=mode)
     await create_node(root, "n1", "9.9")
     assert (await effective_of(root, "n1")).desired_state.target_version == "9.9"
 
@@ -185,7 +185,7 @@ async def test_version_that_came_by_another_way_is_held_back_where_it_would_gove
     change.desired_state.components["agent"].target_version = "8.8"
     await root.stub.UpdateNode(node_pb2.UpdateNodeRequest(node=change))
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
-    await believe(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
 
     effective = await effective_of(root, "n1")
 
@@ -203,7 +203,7 @@ async def test_version_that_came_by_another_way_is_held_back_where_it_would_gove
     await create(root, declared)
     assert (await effective_of(root, "n1")).desired_state.target_version == "9.9"
 
-    await believe(root, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
+    await verify_controller(root, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     effective = await effective_of(root, "n1")
     assert effective.desired_state.target_version == ""
     assert "judged anew" in effective.held_back[0].reason or "UNVERIFIABLE" in (
@@ -282,7 +282,7 @@ async def test_nodes_that_run_what_is_not_verified_are_listed_and_raised(
     root: Served, builder: CryptoSigner
 ) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
-    await believe(root, entry)
+    await verify_controller(root, entry)
     await create(root, spec(enveloped(builder, provenance())))
     for node, version in (("good", "1.4.7"), ("bad", "1.4.8"), ("mute", "")):
         await create_node(root, node, component=spec().component)
@@ -298,13 +298,13 @@ async def test_nodes_that_run_what_is_not_verified_are_listed_and_raised(
     assert good.supply_chain.software.artifact == NAME
     assert good.supply_chain.software.container.provenance == "signed-by-build-system"
 
-    await believe(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_WARN)
+    await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_WARN)
     async with asyncio.timeout(DEADLINE_S):
         while not (items := await violations(root)):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
     assert [item.resource for item in items] == ["nodes/bad"]
 
-    await believe(root, entry)
+    await verify_controller(root, entry)
     async with asyncio.timeout(DEADLINE_S):
         while await violations(root):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
@@ -320,7 +320,7 @@ async def test_firmware_is_shown_with_the_chain_that_vouches_for_it(root: Served
         root_certificate_pem=factory.pem,
         uses=[artifact_pb2.SIGNER_USE_PAYLOAD],
     )
-    await believe(root, believed)
+    await verify_controller(root, believed)
     firmware = spec(
         payload_signature=artifact_pb2.PayloadSignature(
             signature=key.sign(PAYLOAD, ec.ECDSA(hashes.SHA256())), certificates=der(leaf)

@@ -265,17 +265,17 @@ def test_a_name_that_is_claimed_must_be_the_certificates(region: Region) -> None
 
 def refusal_of(region: Region, shown: Credentials, within: timedelta = timedelta(0)) -> str:
     with pytest.raises(ClientRefused) as refused:
-        region.bearers.of_shown(to_der(shown.leaf), within)
+        region.bearers.of_presented(to_der(shown.leaf), within)
     return refused.value.reason
 
 
 def test_a_certificate_that_ended_counts_for_as_long_as_it_is_let(region: Region) -> None:
     node = leaf(region, "region-a", Kind.NODE, "n1", life=timedelta(hours=1))
-    assert region.bearers.of_shown(to_der(node.leaf)).identity.name == "n1"
+    assert region.bearers.of_presented(to_der(node.leaf)).identity.name == "n1"
     region.now += timedelta(days=30)
     assert refusal_of(region, node) == "CERTIFICATE_EXPIRED"
     assert refusal_of(region, node, timedelta(days=29)) == "CERTIFICATE_EXPIRED"
-    assert region.bearers.of_shown(to_der(node.leaf), timedelta(days=31)).identity.name == "n1"
+    assert region.bearers.of_presented(to_der(node.leaf), timedelta(days=31)).identity.name == "n1"
 
 
 def test_a_certificate_made_by_a_clock_that_ran_ahead_counts_for_as_long_as_it_is_let(
@@ -285,7 +285,7 @@ def test_a_certificate_made_by_a_clock_that_ran_ahead_counts_for_as_long_as_it_i
     region.now -= timedelta(days=6)
     assert refusal_of(region, node) == "CERTIFICATE_NOT_YET_VALID"
     assert refusal_of(region, node, timedelta(days=5)) == "CERTIFICATE_NOT_YET_VALID"
-    assert region.bearers.of_shown(to_der(node.leaf), timedelta(days=7)).identity.name == "n1"
+    assert region.bearers.of_presented(to_der(node.leaf), timedelta(days=7)).identity.name == "n1"
 
 
 def test_one_that_ended_must_be_of_the_known_authority_all_the_same(region: Region) -> None:

@@ -39,7 +39,7 @@ def test_invented_streams_are_counted_together_beyond_a_bound() -> None:
     facts = PendingAudit(root_controller().state)
     for number in range(MAX_FACTS + 50):
         facts.take_note(Applied(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")]))
-    assert len(facts.untold) == MAX_FACTS + 1
+    assert len(facts.unaudited) == MAX_FACTS + 1
     rest = facts.records(MAX_FACTS + 1)[-1]
     assert (rest.reason, rest.suppressed_count) == ("MANY_STREAMS", 50)
 
@@ -49,5 +49,5 @@ def test_what_is_untold_outlasts_a_restart() -> None:
     facts.take_note(Applied(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
     again = PendingAudit(root_controller().state)
     again.restore(facts.stored())
-    assert again.untold == facts.untold
+    assert again.unaudited == facts.unaudited
     assert again.records(10) == facts.records(10)

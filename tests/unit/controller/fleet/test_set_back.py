@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from controller.fleet import set_back
-from controller.fleet.attention.controllers import judge_set_back
+from controller.fleet.attention.controllers import check_set_back
 from controller.fleet.attention.rules import Limits
 from federation.writes.proposal import Proposal
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -23,8 +23,8 @@ def go_on(controller: MemoryController, times: int) -> None:
 
 
 def said(controller: MemoryController) -> str:
-    [condition] = judge_set_back(controller.state, ROOT, Limits(), controller.now_ms).conditions
-    return condition.words
+    [condition] = check_set_back(controller.state, ROOT, Limits(), controller.now_ms).conditions
+    return condition.message
 
 
 def test_a_backup_that_was_put_back_is_repaired_at_once() -> None:

@@ -126,7 +126,7 @@ class ScriptedAgent:
 def proof_of(
     key: Ed25519Signer, vouching: Credentials | None, words: tuple[str, str, str, str], nonce: bytes
 ) -> nodelink_pb2.AgentProof:
-    """Returns the answer to a challenge. `words` are controller, node, source and run."""
+    """Returns the answer to a challenge. `message` are controller, node, source and run."""
     proof = nodelink_pb2.AgentProof(signature=key.sign(proof_message(*words, nonce)))
     if vouching is not None:
         proof.voucher.certificate = to_der(vouching.leaf)

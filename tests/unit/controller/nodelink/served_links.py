@@ -195,15 +195,17 @@ class Directory:
             )
             RevocationCheck(replica.revocations, replica.knocks).watch(bearers)
         service = NodeLinkService(replica, values, bearers)
-        relays = RelayLinkService(service.desk)
+        relays = RelayLinkService(service.link_manager)
         server = grpc.aio.server(
-            interceptors=[CallInterceptor(RefusalAudit(replica), proving=bearers)]
+            interceptors=[CallInterceptor(RefusalAudit(replica), authenticator=bearers)]
         )
         nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(service, server)
         relay_pb2_grpc.add_RelayLinkServiceServicer_to_server(relays, server)
         services = Services()
         services.add(command_pb2.DESCRIPTOR, CommandService(replica), to=[server])
-        services.add(node_pb2.DESCRIPTOR, *node_service(replica, values, service.desk), to=[server])
+        services.add(
+            node_pb2.DESCRIPTOR, *node_service(replica, values, service.link_manager), to=[server]
+        )
         services.add(attestation_pb2.DESCRIPTOR, AttestationService(replica), to=[server])
         port = (
             server.add_insecure_port("127.0.0.1:0")
@@ -233,7 +235,7 @@ class Directory:
         )
         try:
             if wait:
-                await until(lambda: replica.is_master and service.desk.is_serving)
+                await until(lambda: replica.is_master and service.link_manager.is_serving)
                 await self._begin(controller)
             yield controller
         finally:

@@ -11,8 +11,8 @@ from controller.nodelink.admission import (
     KEPT_S,
     LATE_SHARE,
     MAX_WAIT_S,
-    Admission,
     Calendar,
+    ReconnectLimiter,
 )
 
 
@@ -104,8 +104,8 @@ def test_places_beyond_the_bound_are_named_and_not_kept() -> None:
 
 
 def test_nodes_without_a_backlog_do_not_wait_for_those_with_one() -> None:
-    admission = Admission(1.0, 100.0, 100, lambda: 0.0)
+    reconnect_limiter = ReconnectLimiter(1.0, 100.0, 100, lambda: 0.0)
     for number in range(20):
-        admission.ask(f"b{number}", is_behind=True, now_s=0.0)
-    assert admission.deferred > 10
-    assert admission.ask("level", is_behind=False, now_s=0.0) == 0.0
+        reconnect_limiter.ask(f"b{number}", is_behind=True, now_s=0.0)
+    assert reconnect_limiter.deferred > 10
+    assert reconnect_limiter.ask("level", is_behind=False, now_s=0.0) == 0.0

@@ -163,14 +163,14 @@ async def test_reports_that_a_relay_took_in_custody_stay_with_the_node(
         batches.append((await anext(requests)).replay_chunk)
         yield Response(fence=FORGED, report_ack={"sequence": len(batches[0].reports)})
 
-    desk = served.service.desk
-    journal, desk.journal = desk.journal, None  # The controller is away.
+    link_manager = served.service.link_manager
+    journal, link_manager.journal = link_manager.journal, None  # The controller is away.
     async with thief(served, keep) as relay, node(served, tmp_path, relay) as database:
         await until(lambda: database.node(NODE)["frames_refused"])
         assert (batches[0].first_sequence, bool(batches[0].signature)) == (1, True)
         row = database.node(NODE)
         assert (row["acknowledged"], row["fence"], row["linked_program"]) == (0, None, None)
-        desk.journal = journal
+        link_manager.journal = journal
         await answers_its_controller(served)
 
 

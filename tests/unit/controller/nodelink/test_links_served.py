@@ -293,7 +293,7 @@ async def test_a_lost_mastership_ends_the_links_and_the_next_has_a_higher_fence(
     await served.log.leases[-1].release()
     end = await agent.hear("goodbye")
     assert end.goodbye.reason == nodelink_pb2.LINK_END_NOT_MASTER
-    await until(lambda: served.service.desk.is_serving)
+    await until(lambda: served.service.link_manager.is_serving)
     second = await ScriptedAgent(served).greet()
     assert second.fence.fencing_token > first.fence.fencing_token
 

@@ -47,7 +47,7 @@ async def test_an_agent_enrolls_reports_itself_and_carries_out_commands(tmp_path
         assert fact(served, "inventory").hostname == NODE
         chunks = chunks_of(fact(served, "inventory"))
         assert chunks
-        assert await served.service.desk.values.missing(chunks) == []
+        assert await served.service.link_manager.values.missing(chunks) == []
         await until(lambda: fact(served, "link_state").mode == LIVE)
 
         ping = await issue(served, NODE, semantics=AT_MOST_ONCE)
@@ -84,7 +84,7 @@ async def give_way(first: Served, second: Served) -> None:
     first.replica.lease_valid = lambda: False  # type: ignore[method-assign]
     first.replica.log.campaign = _never  # type: ignore[method-assign]
     await first.log.leases[-1].release()
-    await until(lambda: second.service.desk.is_serving)
+    await until(lambda: second.service.link_manager.is_serving)
 
 
 async def _never(candidate: str, ttl_s: float) -> Any:

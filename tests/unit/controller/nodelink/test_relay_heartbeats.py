@@ -62,9 +62,9 @@ def test_batches_equal_single_heartbeats(
         assert batched is not None
         assert alone is not None
         assert batched.rtt_s == pytest.approx(alone.rtt_s)
-        assert (batched.last_seen_s, batched.level_s, batched.backlog) == (
+        assert (batched.last_seen_s, batched.in_sync_s, batched.backlog) == (
             alone.last_seen_s,
-            alone.level_s,
+            alone.in_sync_s,
             alone.backlog,
         )
     due, one_by_one = next(table.sweep(99.0)), next(single.sweep(99.0))

@@ -224,7 +224,7 @@ async def test_a_node_that_is_no_relay_carries_none(served: Served) -> None:
 
 async def test_a_relay_that_reads_too_late_is_told_why_it_was_ended(served: Served) -> None:
     hello = relay_pb2.RelayHello(relay="relay-1", source="rs1")
-    stream = RelayStream(served.service.desk, hello, "ipv4:127.0.0.1:1", 0.0)
+    stream = RelayStream(served.service.link_manager, hello, "ipv4:127.0.0.1:1", 0.0)
     for number in range(MAX_ANSWERS + 1):
         assert not stream.is_over
         stream.take_heartbeats(relay_pb2.HeartbeatBatch(number=number), 0.0)

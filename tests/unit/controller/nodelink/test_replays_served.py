@@ -54,7 +54,7 @@ async def stage_three(controller: Served) -> ScriptedAgent:
     chunk = agent.chunk(1, *reports(3))
     chunk.ClearField("signature")
     await agent.say(replay_chunk=chunk)
-    await until(lambda: [each.staged for each in controller.service.desk.replays] == [3])
+    await until(lambda: [each.staged for each in controller.service.link_manager.replays] == [3])
     return agent
 
 

@@ -27,7 +27,7 @@ EXPECTED: dict[SessionState, dict[Step, SessionState]] = {
         T.LOST: S.ENDED,
     },
     S.CHALLENGED: {
-        T.PROVED_LEVEL: S.LIVE,
+        T.PROVED_IN_SYNC: S.LIVE,
         T.PROVED_BEHIND: S.ADMITTED,
         T.PROVED_ISOLATED: S.QUARANTINED,
         T.NOT_WELCOME: S.REFUSED,
@@ -70,7 +70,7 @@ def test_a_locked_session_is_unlocked_by_nothing_but_the_effect_of_its_backlog()
         for (before, step), edge in TRANSITIONS.items()
         if edge.to is S.LIVE and before is not S.LIVE
     }
-    assert ways == {(S.CHALLENGED, T.PROVED_LEVEL), (S.RECONCILING, T.IN_EFFECT)}
+    assert ways == {(S.CHALLENGED, T.PROVED_IN_SYNC), (S.RECONCILING, T.IN_EFFECT)}
     assert frozenset({S.LIVE, S.QUARANTINED}) == UNLOCKED
 
 

@@ -24,7 +24,7 @@ from controller.pki.issuing import Issuer
 from controller.pki.own_renewal import OwnRenewal
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import ReloadedCredentials, TrustFiles
-from souverix.trust.identity import Kind as Bearing
+from souverix.trust.identity import Kind as Principal
 from tests.certificates import CertificateTree
 from tests.federation_fixture import root_controller
 from tests.unit.controller.api.served import root_served
@@ -62,9 +62,9 @@ async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_ar
     certificate_tree: CertificateTree,
 ) -> None:
     held, bearers = held_by(certificate_tree.controller(DOMAIN))
-    older = certificate_tree.leaf(DOMAIN, Bearing.NODE, "n1", life=timedelta(hours=2))
-    newer = certificate_tree.leaf(DOMAIN, Bearing.NODE, "n1", life=timedelta(hours=9))
-    person = certificate_tree.leaf(DOMAIN, Bearing.USER, "alice")
+    older = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", life=timedelta(hours=2))
+    newer = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", life=timedelta(hours=9))
+    person = certificate_tree.leaf(DOMAIN, Principal.USER, "alice")
     async with contextlib.AsyncExitStack() as calls:
         for files in (newer, older, person):
             bearer = bearers.of_certificate(to_pem([files.read().leaf]))
@@ -93,7 +93,7 @@ async def test_a_certificate_that_ends_is_an_item_of_attention(
 ) -> None:
     # It begins five minutes before it is made.
     files = certificate_tree.leaf(
-        DOMAIN, Bearing.CONTROLLER, f"{DOMAIN}-control", life=timedelta(seconds=20)
+        DOMAIN, Principal.CONTROLLER, f"{DOMAIN}-control", life=timedelta(seconds=20)
     )
     held, _ = held_by(files)
     async with root_served(tmp_path / "root") as root:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.readmodel.columns import Interner, Judged
+from controller.readmodel.columns import CachedPredicate, Interner
 
 
 def test_each_value_is_judged_once_and_those_that_came_since_too() -> None:
@@ -12,16 +12,16 @@ def test_each_value_is_judged_once_and_those_that_came_since_too() -> None:
         asked.append(value)
         return len(value) > 3
 
-    values, judged = Interner(""), Judged(is_long)
+    values, predicate = Interner(""), CachedPredicate(is_long)
     values.code("north")
-    assert judged.where(values).tolist() == [False, True]
+    assert predicate.where(values).tolist() == [False, True]
     values.code("up")
-    assert judged.where(values).tolist() == [False, True, False]
+    assert predicate.where(values).tolist() == [False, True, False]
     assert asked == ["", "north", "up"]
 
 
 def test_other_columns_are_judged_anew() -> None:
-    judged = Judged[str](lambda value: len(value) > 3)
+    predicate = CachedPredicate[str](lambda value: len(value) > 3)
     values, others = Interner(""), Interner("")
     values.code("north")
     others.code("up")
@@ -30,4 +30,4 @@ def test_other_columns_are_judged_anew() -> None:
         (others, [False, False]),
         (values, [False, True]),
     ):
-        assert judged.where(held).tolist() == wanted
+        assert predicate.where(held).tolist() == wanted

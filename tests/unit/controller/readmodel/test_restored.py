@@ -20,7 +20,7 @@ from controller.fleet.twin.history import Histories
 from controller.readmodel import live_columns
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import READ
-from controller.readmodel.drift_cache import Basis, Grounds
+from controller.readmodel.drift_cache import Basis, DomainInputs
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary, pack, unpack
 from controller.readmodel.store import store
@@ -215,7 +215,7 @@ async def test_admission_that_came_while_nothing_ran_has_nodes_read_again(
         received_stamp=1,
     )
     assert await life.store.open(b"n" * 16, life.hash_before) is not None
-    life.state.admissions.put("edge-a1", capped)
+    life.state.timestamp_caps.put("edge-a1", capped)
     await life.live.restore(life.store.summaries())
     columns = life.live.columns
     in_domain = columns.in_domains({"edge-a1"})
@@ -229,7 +229,7 @@ async def test_admission_that_came_while_nothing_ran_has_nodes_read_again(
 
 def made_anew_with(controller: MemoryController, capped: facts_pb2.Admission) -> LiveColumns:
     state = controller.replayed()
-    assert state.admissions.put("edge-a1", capped).origin == Origin(controller.name, 1)
+    assert state.timestamp_caps.put("edge-a1", capped).origin == Origin(controller.name, 1)
     rebuilt = LiveColumns(state, Changes(), lambda: controller.now_ms)
     rebuilt.begin()
     while rebuilt.work(1000):
@@ -313,9 +313,9 @@ def test_summary_is_the_same_once_stored(fleet: RandomFleet) -> None:
         assert summary is not None
         assert unpack(summary.domain, pack(summary, basis)) == (summary, basis)
     full = NodeSummary._make(_DISTINCT)
-    assert unpack("d", pack(full, Basis(Grounds(b"p", b"a", is_gated=True), b"i"))) == (
+    assert unpack("d", pack(full, Basis(DomainInputs(b"p", b"a", is_gated=True), b"i"))) == (
         full,
-        Basis(Grounds(b"p", b"a", is_gated=True), b"i"),
+        Basis(DomainInputs(b"p", b"a", is_gated=True), b"i"),
     )
 
 

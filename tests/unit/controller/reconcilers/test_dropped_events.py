@@ -29,7 +29,9 @@ STREAM = StreamId(ZONE, Origin("zone", 1), Lane.CONTROL)
 def items(at: LiveController, later_ms: int = 0) -> list[Condition]:
     sources = FactSources(at.state, lambda *_: [], Limits(), at.domain)
     sources.begin(time.time_ns() // 1_000_000 + later_ms)
-    return [each for source in sources.everything() for each in sources.judge(source)[1].conditions]
+    return [
+        each for source in sources.everything() for each in sources.evaluate(source)[1].conditions
+    ]
 
 
 async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> None:
@@ -41,7 +43,7 @@ async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> 
         with contextlib.suppress(JournalError):  # The replica must replay its log.
             await top.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))
         await top.stop()
-        await top.start(top.state.grounds.to_foreknow())
+        await top.start(top.state.validity.to_preload())
 
         [audit] = await until(lambda: top.audited("events.dropped"), "the audit entry")
         named = "policy of policies/between, by user:alice at zone"
@@ -49,11 +51,11 @@ async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> 
         assert audit.details["event.01"].startswith(named)
         [item] = items(top)
         assert (item.kind, item.domain) == (Kind.EVENTS_DROPPED, ZONE)
-        assert named in item.words
+        assert named in item.message
         assert not items(top, DROPS_SHOWN_FOR_MS + 60_000)
 
         await top.stop()
-        await top.start(top.state.grounds.to_foreknow())
+        await top.start(top.state.validity.to_preload())
         await top.receive_from(zone)
         await until(lambda: top.audited("events.returned"), "the correction")
         assert not items(top)
@@ -71,7 +73,7 @@ def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.Monkey
     root.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))
 
     arguments = (root.name, root.state.keys.verifier, root.root_signer.public_key)
-    store, state = MemoryStore(), State(*arguments, root.state.grounds.foreknown)
+    store, state = MemoryStore(), State(*arguments, root.state.validity.preloaded)
     store.follow(state)
     for commit in root.commits:
         store.take_note(state.apply(commit.offset, commit))

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import grpc
 import pytest
 
-from controller.features.attention.sources import judge_rollout
+from controller.features.attention.sources import check_rollout
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.run import Run
 from controller.fleet.attention.conditions import Kind
@@ -128,8 +128,8 @@ async def test_a_failed_update_stops_the_rollout_until_there_is_a_better_target(
     told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
     assert told.advice == advice_pb2.ADVICE_UNSAFE
     assert (told.nodes[0].node, told.nodes[0].state) == (first, "failed")
-    judged = judge_rollout(controller.replica.state, ROOT, "rollouts/r1")
-    assert [each.kind for each in judged.conditions] == [Kind.ROLLOUT_HELD]
+    result = check_rollout(controller.replica.state, ROOT, "rollouts/r1")
+    assert [each.kind for each in result.conditions] == [Kind.ROLLOUT_HELD]
     spec = rollout_pb2.RolloutSpec(target=node_pb2.DesiredState(target_version="2.1"))
     await controller.stub.UpdateRollout(
         rollout_pb2.UpdateRolloutRequest(rollout=rollout_pb2.Rollout(name=NAME, spec=spec))

@@ -68,7 +68,7 @@ async def test_who_seals_is_answered_and_the_next_life_is_without_what_is_void(
     config = load_config(laid_out.config_path("global"))
     answers: list[str] = []
     zone = MemoryController("edge-a1-control", ZONE, Ed25519Signer.load(laid_out.root_key))
-    foreknown: KnownInvalidations | None = None
+    known_invalidations: KnownInvalidations | None = None
     try:
         async with running(config) as replica:
             await until(lambda: is_master_of_root(replica), "mastership")
@@ -84,18 +84,18 @@ async def test_who_seals_is_answered_and_the_next_life_is_without_what_is_void(
             answers.append((await journal.submit(lambda p: seal(p, zone))).value)
             await asyncio.Event().wait()
     except RebuildRequired as outdated:
-        foreknown = outdated.foreknown
+        known_invalidations = outdated.known_invalidations
         task = asyncio.current_task()
         assert task is not None
         task.uncancel()
     assert answers == ["sealed"]
-    assert foreknown is not None
+    assert known_invalidations is not None
 
-    async with running(config, foreknown) as replica:
+    async with running(config, known_invalidations) as replica:
         await until(lambda: is_master_of_root(replica), "mastership")
         state: State = replica.state
         assert state.winner(POLICY) is None
-        assert state.grounds.stand
+        assert state.validity.is_final
     # From now on what is kept beside the log says the same.
     async with running(config) as replica:
         await until(lambda: is_master_of_root(replica), "mastership")

@@ -43,10 +43,10 @@ class NoLinks:
     def link_up(self, controller: str) -> bool:
         return False
 
-    def level_since_s(self, controller: str) -> float | None:
+    def in_sync_since_s(self, controller: str) -> float | None:
         return None
 
-    def known_until_s(self, controller: str, told_after_s: float) -> float | None:
+    def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         return None
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from controller.scheduling.steady_clock import BELIEVED_AFTER_MS, PacedClock, SteadyClock
+from controller.scheduling.steady_clock import TRUSTED_AFTER_MS, PacedClock, SteadyClock
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000
@@ -55,7 +55,7 @@ def test_a_jump_ahead_is_believed_once_it_has_lasted() -> None:
     clocks = Clocks()
     clocks.wall_ms += DAY_MS
     assert clocks.steady.now_ms() == NOW_MS
-    clocks.go_on(BELIEVED_AFTER_MS)
+    clocks.go_on(TRUSTED_AFTER_MS)
     assert clocks.steady.now_ms() == clocks.wall_ms
     clocks.go_on(1)
     assert clocks.steady.now_ms() == clocks.wall_ms

@@ -5,7 +5,7 @@ import weakref
 
 import pytest
 
-from controller.scheduling.tasks import TELL_AGAIN_S, end, finish
+from controller.scheduling.tasks import CANCEL_AGAIN_S, end, finish
 
 
 async def test_tasks_are_cancelled_and_waited_for() -> None:
@@ -39,7 +39,7 @@ async def test_a_task_that_missed_its_cancellation_is_told_again() -> None:
 
     task = asyncio.create_task(deaf_once())
     await asyncio.sleep(0)
-    async with asyncio.timeout(100 * TELL_AGAIN_S):
+    async with asyncio.timeout(100 * CANCEL_AGAIN_S):
         await end(task)
     assert len(told) == 2
     assert task.cancelled()
@@ -62,7 +62,7 @@ async def test_work_that_must_not_be_broken_off_is_finished_however_often_its_ca
     done = []
 
     async def write() -> None:
-        await asyncio.sleep(3 * TELL_AGAIN_S)
+        await asyncio.sleep(3 * CANCEL_AGAIN_S)
         done.append(1)
 
     async def live() -> None:

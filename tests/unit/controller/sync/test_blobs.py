@@ -84,7 +84,7 @@ async def test_an_event_whose_chunk_cannot_be_stored_is_acknowledged_once_there_
     await until(lambda: top.knows("zone", "later"), "what comes later")
     assert acknowledged(zone, stream) == 1
     assert zone.links.parent is not None
-    assert not zone.links.parent.session.is_level
+    assert not zone.links.parent.session.is_in_sync
 
     session = zone.links.parent.session
     blocked.parent.unlink()

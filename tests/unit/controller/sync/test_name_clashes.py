@@ -78,7 +78,7 @@ async def in_sync(place: Place, mark: str) -> None:
     """Waits until the root has all that a controller wrote in its own domain, and its parent all that it takes."""
     reply = await place.write(place.domain, mark, durable_at="global")
     assert "global" in reply.receipt.durable_at
-    await until(lambda: place.links.parent and place.links.parent.session.is_level, "level")
+    await until(lambda: place.links.parent and place.links.parent.session.is_in_sync, "level")
 
 
 async def test_a_second_domain_with_an_id_is_declined_alone_and_the_way_out_ends_the_item(

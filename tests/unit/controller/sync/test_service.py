@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from controller.config.sections import SyncSection
-from controller.sync.service import MAX_REPLAYS, REPLAY_EVENTS, RETRY_AFTER_MS, ReplayAdmission
+from controller.sync.service import MAX_REPLAYS, REPLAY_EVENTS, RETRY_AFTER_MS, ReplayLimiter
 from federation.state.applied import Applied
 from souverix.internal.v1 import sync_pb2
 from tests.unit.controller.sync.tree import DEADLINE_S, PlayedChild, Tree, until
@@ -19,20 +19,20 @@ MANY = REPLAY_EVENTS + 1
 
 
 def test_a_bounded_number_of_children_replays_and_the_others_come_back_at_spread_times() -> None:
-    replaying: dict[str, ReplayAdmission] = {}
+    replaying: dict[str, ReplayLimiter] = {}
     for number in range(MAX_REPLAYS):
-        assert ReplayAdmission(replaying).try_admit(f"c{number}", MANY) is None
-    waits = {ReplayAdmission(replaying).try_admit("late", MANY) for _ in range(50)}
+        assert ReplayLimiter(replaying).try_admit(f"c{number}", MANY) is None
+    waits = {ReplayLimiter(replaying).try_admit("late", MANY) for _ in range(50)}
     assert len(waits) > 10
     assert all(w is not None and RETRY_AFTER_MS[0] <= w <= RETRY_AFTER_MS[1] for w in waits)
-    assert ReplayAdmission(replaying).try_admit("late", REPLAY_EVENTS - 1) is None
+    assert ReplayLimiter(replaying).try_admit("late", REPLAY_EVENTS - 1) is None
 
 
 def test_a_place_taken_over_by_a_newer_session_is_not_freed_by_the_earlier_one() -> None:
-    replaying: dict[str, ReplayAdmission] = {}
-    earlier, newer = ReplayAdmission(replaying), ReplayAdmission(replaying)
-    for admission in (earlier, newer):
-        assert admission.try_admit("c1", MANY) is None
+    replaying: dict[str, ReplayLimiter] = {}
+    earlier, newer = ReplayLimiter(replaying), ReplayLimiter(replaying)
+    for replay_limit in (earlier, newer):
+        assert replay_limit.try_admit("c1", MANY) is None
     earlier.replayed("c1")
     assert list(replaying) == ["c1"]
     newer.replayed("c1")

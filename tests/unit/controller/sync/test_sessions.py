@@ -40,7 +40,7 @@ async def test_a_sync_with_the_parent_tells_nothing_about_a_child_without_a_link
     await top.start()
     await region.start()
     await until(lambda: region.replica.state.authority.path_of("island"), "the child's domain")
-    await until(lambda: region.links.level_since_s("global-control"), "a sync with the parent")
+    await until(lambda: region.links.in_sync_since_s("global-control"), "a sync with the parent")
     await top.stop()
     await until(lambda: region.links.parent is None, "the end of the session")
     assert region.links.known_until_s("global-control", 0) is not None
@@ -222,11 +222,11 @@ async def test_a_link_stands_on_when_its_peer_changes_over_to_a_new_certificate(
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin(replica="r1")
     await child.send(heartbeat=sync_pb2.Heartbeat(level=True))
-    since_s = await until(lambda: links.level_since_s("zone-control"), "all that the child had")
+    since_s = await until(lambda: links.in_sync_since_s("zone-control"), "all that the child had")
     links.children["zone-control"].certificate = "earlier"
     successor = PlayedChild(childless["global"], "zone-control", "zone")
     await successor.begin(replica=replica)
-    assert links.level_since_s("zone-control") == (since_s if goes_on else None)
+    assert links.in_sync_since_s("zone-control") == (since_s if goes_on else None)
 
 
 async def test_a_gap_ends_the_session_so_that_positions_are_compared_anew(childless: Tree) -> None:

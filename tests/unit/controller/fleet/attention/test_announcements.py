@@ -42,21 +42,23 @@ class Told:
         """These nodes are disconnected, and no others."""
         for node in range(9):
             subject = f"nodes/n{node}"
-            told = Condition(Kind.NODE_DISCONNECTED, DOMAIN, subject, severity, 1, "", "", nodes=1)
-            self._conditions[subject] = [told] if node in nodes else []
+            messages = Condition(
+                Kind.NODE_DISCONNECTED, DOMAIN, subject, severity, 1, "", "", nodes=1
+            )
+            self._conditions[subject] = [messages] if node in nodes else []
             self.queue.put(subject, self._conditions[subject])
         self.queue.refresh()
 
     def look(self, *, complete: bool = True) -> None:
         """Looks for news, as the driver does."""
         due = self.announced.due(self.queue.items(), self.queue, self.now_s, complete=complete)
-        told = []
+        messages = []
         for news, id_ in due:
             item = self.queue.get(id_)
             ended = news is News.ENDED or item is None
             message = self.announced.open[id_] if ended else message_of(item)  # type: ignore[arg-type]
-            told.append((news, message, f"m{next(self._numbers)}"))
-        self.announced.tell(told, 1_000)
+            messages.append((news, message, f"m{next(self._numbers)}"))
+        self.announced.enqueue(messages, 1_000)
 
     def settle(self, **options: bool) -> None:
         """Lets everything last for long enough."""
@@ -79,74 +81,74 @@ class Told:
 
 
 def test_an_item_is_told_when_it_begins_gets_worse_and_ends() -> None:
-    told = Told()
-    told.put(1)
-    told.settle()
-    assert told.sent() == [(News.BEGAN, "nodes/n1")]
-    told.put(1, severity=Severity.CRITICAL)
-    told.settle()
-    assert told.sent() == [(News.ESCALATED, "nodes/n1")]
-    told.put()
-    told.settle()
-    assert told.sent() == [(News.ENDED, "nodes/n1")]
-    told.settle()
-    assert told.sent() == []
+    messages = Told()
+    messages.put(1)
+    messages.settle()
+    assert messages.sent() == [(News.BEGAN, "nodes/n1")]
+    messages.put(1, severity=Severity.CRITICAL)
+    messages.settle()
+    assert messages.sent() == [(News.ESCALATED, "nodes/n1")]
+    messages.put()
+    messages.settle()
+    assert messages.sent() == [(News.ENDED, "nodes/n1")]
+    messages.settle()
+    assert messages.sent() == []
 
 
 def test_what_is_over_soon_is_not_told() -> None:
-    told = Told()
-    told.put(1)
-    told.look()
-    told.now_s += DELAY_S - 1
-    told.put()
-    told.look()
-    told.put(1)
-    told.now_s += 2
-    told.look()
-    assert told.sent() == []
+    messages = Told()
+    messages.put(1)
+    messages.look()
+    messages.now_s += DELAY_S - 1
+    messages.put()
+    messages.look()
+    messages.put(1)
+    messages.now_s += 2
+    messages.look()
+    assert messages.sent() == []
 
 
 def test_a_restart_repeats_nothing_and_misses_no_end() -> None:
-    told = Told()
-    told.put(1, 2)
-    told.settle()
-    assert len(told.sent()) == 2
-    told.restart()
-    told.settle()
-    assert told.sent() == []
-    told.put(2)
-    told.restart()
+    messages = Told()
+    messages.put(1, 2)
+    messages.settle()
+    assert len(messages.sent()) == 2
+    messages.restart()
+    messages.settle()
+    assert messages.sent() == []
+    messages.put(2)
+    messages.restart()
     # The queue of the new master is not filled yet: nothing has ended.
-    told.settle(complete=False)
-    assert told.sent() == []
-    told.settle()
-    assert told.sent() == [(News.ENDED, "nodes/n1")]
+    messages.settle(complete=False)
+    assert messages.sent() == []
+    messages.settle()
+    assert messages.sent() == [(News.ENDED, "nodes/n1")]
 
 
 def test_a_message_keeps_its_id_until_it_is_accepted() -> None:
-    told = Told()
-    told.put(1)
-    told.settle()
-    message = told.announced.next()
-    told.restart()
+    messages = Told()
+    messages.put(1)
+    messages.settle()
+    message = messages.announced.next()
+    messages.restart()
     assert message is not None
-    assert told.announced.next() == message
+    assert messages.announced.next() == message
 
 
 def test_many_nodes_are_one_message_until_the_last_has_recovered() -> None:
-    told = Told()
-    told.put(1, 2, 3, 4)
-    told.settle()
-    assert told.sent() == [(News.BEGAN, f"domains/{DOMAIN}")]
-    told.put(1, 2)
-    told.settle()
-    assert told.sent() == []
-    told.put(1, 5, severity=Severity.CRITICAL)
-    told.settle()
-    assert told.sent() == [(News.BEGAN, "nodes/n1"), (News.BEGAN, "nodes/n5")]
-    told.put()
-    told.settle()
-    assert sorted(told.sent()) == [
+    messages = Told()
+    messages.put(1, 2, 3, 4)
+    messages.settle()
+    assert messages.sent() == [(News.BEGAN, f"domains/{DOMAIN}")]
+    messages.put(1, 2)
+    messages.settle()
+    assert messages.sent() == []
+    messages.put(1, 5, severity=Severity.CRITICAL)
+    messages.settle()
+    assert messages.sent() == [(News.BEGAN, "nodes/n1"), (News.BEGAN, "nodes/n5")]
+    messages.put()
+    messages.settle()
+    assert sorted(messages.sent()) == [
         (News.ENDED, f"domains/{DOMAIN}"),
         (News.ENDED, "nodes/n1"),
         (News.ENDED, "nodes/n5"),
@@ -154,29 +156,29 @@ def test_many_nodes_are_one_message_until_the_last_has_recovered() -> None:
 
 
 def test_what_ended_before_the_receiver_heard_of_it_is_not_told() -> None:
-    told = Told()
-    told.put(1, 2)
-    told.settle()
-    tried = told.announced.next()  # It may have arrived.
+    messages = Told()
+    messages.put(1, 2)
+    messages.settle()
+    tried = messages.announced.next()  # It may have arrived.
     assert tried is not None
-    told.put()
-    told.settle()
-    assert told.sent() == [(News.BEGAN, tried.item.resource), (News.ENDED, tried.item.resource)]
-    assert told.announced.record() == receivers_pb2.WebhookRecord()
+    messages.put()
+    messages.settle()
+    assert messages.sent() == [(News.BEGAN, tried.item.resource), (News.ENDED, tried.item.resource)]
+    assert messages.announced.record() == receivers_pb2.WebhookRecord()
 
 
 def test_a_postponed_message_lets_other_items_go_first() -> None:
-    told = Told()
-    told.put(1, 2)
-    told.settle()
-    first = told.announced.next()
+    messages = Told()
+    messages.put(1, 2)
+    messages.settle()
+    first = messages.announced.next()
     assert first is not None
-    told.put()
-    told.settle()
-    told.put(3)
-    told.settle()
-    told.announced.postpone(first)
-    assert told.sent() == [
+    messages.put()
+    messages.settle()
+    messages.put(3)
+    messages.settle()
+    messages.announced.postpone(first)
+    assert messages.sent() == [
         (News.BEGAN, "nodes/n3"),
         (News.BEGAN, first.item.resource),
         (News.ENDED, first.item.resource),
@@ -184,18 +186,18 @@ def test_a_postponed_message_lets_other_items_go_first() -> None:
 
 
 def test_without_room_a_beginning_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    told = Told()
-    told.put(1)
-    told.settle()
+    messages = Told()
+    messages.put(1)
+    messages.settle()
     monkeypatch.setattr(announcements, "MAX_RECORD_BYTES", 10)
-    told.put(1, 2)
-    told.settle()
-    assert told.sent() == [(News.BEGAN, "nodes/n1")]
-    told.put(2)
-    told.settle()
-    assert told.sent() == [(News.ENDED, "nodes/n1")]
-    told.look()
-    assert told.sent() == [(News.BEGAN, "nodes/n2")]
+    messages.put(1, 2)
+    messages.settle()
+    assert messages.sent() == [(News.BEGAN, "nodes/n1")]
+    messages.put(2)
+    messages.settle()
+    assert messages.sent() == [(News.ENDED, "nodes/n1")]
+    messages.look()
+    assert messages.sent() == [(News.BEGAN, "nodes/n2")]
 
 
 def test_a_more_severe_item_gets_through_a_full_record() -> None:
@@ -210,7 +212,7 @@ def test_a_more_severe_item_gets_through_a_full_record() -> None:
             for number in range(600)
         ]
         for _ in range(10):  # What was sent leaves room for more.
-            announced.tell(
+            announced.enqueue(
                 [(News.BEGAN, each, each.id) for each in items if each.id not in announced.open],
                 1_000,
             )

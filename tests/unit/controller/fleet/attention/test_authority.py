@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from controller.features.attention.sources import judge_conflict, judge_late_write, judge_transfer
-from controller.fleet.attention.conditions import Judgement, Kind, Severity
+from controller.features.attention.sources import check_conflict, check_late_write, check_transfer
+from controller.fleet.attention.conditions import CheckResult, Kind, Severity
 from controller.fleet.attention.rules import Limits
 from federation.events.identifiers import Key
 from federation.rules.authority import next_record
@@ -55,19 +55,19 @@ def test_a_conflict_is_one_once_it_is_recorded_and_until_it_is_over() -> None:
     root.write_policy(ZONE, "v1")
     zone.write_policy(ZONE, "v2")
     zone.receive_from(root)
-    assert judge_conflict(zone.state, key) == Judgement()
+    assert check_conflict(zone.state, key) == CheckResult()
     record_conflicts(zone)
-    (found,) = judge_conflict(zone.state, key).conditions
+    (found,) = check_conflict(zone.state, key).conditions
     assert (found.kind, found.severity, found.domain) == (
         Kind.CONFLICT_OPEN,
         Severity.MEDIUM,
         ZONE,
     )
-    assert "edge-a1-control and global-control wrote policy of policies/p1" in found.words
+    assert "edge-a1-control and global-control wrote policy of policies/p1" in found.message
     conflict_id = found.subject.partition("/")[2]
     assert found.next_step == f"souverixctl conflicts show {conflict_id}"
     zone.write_policy(ZONE, "v3")
-    assert judge_conflict(zone.state, key) == Judgement()
+    assert check_conflict(zone.state, key) == CheckResult()
 
 
 def test_a_conflict_with_a_deletion_says_whether_the_resource_exists() -> None:
@@ -80,8 +80,8 @@ def test_a_conflict_with_a_deletion_says_whether_the_resource_exists() -> None:
     zone.now_ms += 1
     zone.submit(show_lost_changes)
     record_conflicts(zone)
-    (found,) = judge_conflict(zone.state, key).conditions
-    assert found.words.endswith("was deleted, and changed or created at the same time; it exists")
+    (found,) = check_conflict(zone.state, key).conditions
+    assert found.message.endswith("was deleted, and changed or created at the same time; it exists")
 
 
 def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
@@ -95,10 +95,10 @@ def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
     move_authority(zone, cell, "two-control")
     zone.receive_from(root)
     record_conflicts(zone)
-    (found,) = judge_conflict(zone.state, Key(cell, f"domains/{cell}", "authority")).conditions
+    (found,) = check_conflict(zone.state, Key(cell, f"domains/{cell}", "authority")).conditions
     assert (found.kind, found.severity) == (Kind.AUTHORITY_MISMATCH, Severity.CRITICAL)
-    assert "one-control and two-control were each declared master-of-record" in found.words
-    assert found.words.endswith("one-control rules")
+    assert "one-control and two-control were each declared master-of-record" in found.message
+    assert found.message.endswith("one-control rules")
 
 
 def test_a_planned_transfer_hangs_after_a_while() -> None:
@@ -106,15 +106,15 @@ def test_a_planned_transfer_hangs_after_a_while() -> None:
     key = Key(ZONE, f"domains/{ZONE}", "authority")
     winner = root.state.winner(key)
     assert winner is not None
-    assert judge_transfer(root.state, ZONE, LIMITS, root.now_ms) == Judgement()
+    assert check_transfer(root.state, ZONE, LIMITS, root.now_ms) == CheckResult()
     record = winner.body()
     record.next_master = root.name
     root.submit(lambda p: p.write(*key, record, principal="user:x"))
     due_ms = root.now_ms + int(LIMITS.transfer_pending_after_s * 1000)
-    assert judge_transfer(root.state, ZONE, LIMITS, due_ms - 1) == Judgement((), due_ms)
-    (found,) = judge_transfer(root.state, ZONE, LIMITS, due_ms).conditions
+    assert check_transfer(root.state, ZONE, LIMITS, due_ms - 1) == CheckResult((), due_ms)
+    (found,) = check_transfer(root.state, ZONE, LIMITS, due_ms).conditions
     assert (found.kind, found.since_ms) == (Kind.AUTHORITY_TRANSFER_PENDING, root.now_ms)
-    assert "edge-a1-control has not handed over to global-control" in found.words
+    assert "edge-a1-control has not handed over to global-control" in found.message
 
 
 def test_late_writes_of_a_superseded_master_are_shown_for_a_time() -> None:
@@ -124,18 +124,18 @@ def test_late_writes_of_a_superseded_master_are_shown_for_a_time() -> None:
         details={"domain": ZONE, "controller": "old-control", "last": "policies/p1 policy 7"},
     )
     write = root.submit(lambda p: p.write(ROOT, "audit/x", "audit", told, principal="controller:x"))
-    judged = judge_late_write(ROOT, write, LIMITS, root.now_ms)
-    (found,) = judged.conditions
+    result = check_late_write(ROOT, write, LIMITS, root.now_ms)
+    (found,) = result.conditions
     assert (found.kind, found.domain, found.subject) == (
         Kind.AUTHORITY_MISMATCH,
         ZONE,
         "controllers/old-control",
     )
-    assert "policies/p1 policy 7" in found.words
-    assert judged.look_again_ms is not None
-    assert judge_late_write(ROOT, write, LIMITS, judged.look_again_ms) == Judgement()
+    assert "policies/p1 policy 7" in found.message
+    assert result.look_again_ms is not None
+    assert check_late_write(ROOT, write, LIMITS, result.look_again_ms) == CheckResult()
     before_ms = found.since_ms - 1
-    assert judge_late_write(ROOT, write, LIMITS, before_ms) == Judgement((), found.since_ms)
+    assert check_late_write(ROOT, write, LIMITS, before_ms) == CheckResult((), found.since_ms)
     other = audit_pb2.AuditRecord(action="about superseded.write", details=told.details)
     note = root.submit(lambda p: p.write(ROOT, "audit/x", "audit", other, principal="controller:x"))
-    assert judge_late_write(ROOT, note, LIMITS, root.now_ms) == Judgement()
+    assert check_late_write(ROOT, note, LIMITS, root.now_ms) == CheckResult()

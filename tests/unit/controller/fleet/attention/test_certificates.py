@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from controller.fleet.attention.conditions import Condition, Kind, Severity
-from controller.fleet.attention.controllers import HeldCertificate, judge_certificates
+from controller.fleet.attention.controllers import HeldCertificate, check_certificates
 from controller.fleet.attention.rules import Limits
 
 BEGIN = datetime(2026, 3, 1, tzinfo=UTC)
@@ -18,7 +18,7 @@ def judged(life: timedelta, at: timedelta, problem: str = "") -> list[Condition]
         "edge-a1", "nodes/n1", BEGIN, BEGIN + life, "souverixctl describe node n1", problem
     )
     now_ms = int((BEGIN + at).timestamp() * 1000)
-    return list(judge_certificates([held], Limits(), now_ms))
+    return list(check_certificates([held], Limits(), now_ms))
 
 
 @pytest.mark.parametrize(
@@ -32,12 +32,12 @@ def test_a_certificate_is_told_of_in_the_last_sixth_of_its_life_and_at_most_a_mo
     [found] = judged(life, life - notice + timedelta(minutes=1))
     assert (found.kind, found.severity, found.nodes) == (Kind.CERTIFICATE_ENDING, Severity.HIGH, 1)
     assert found.since_ms == int((BEGIN + life - notice).timestamp() * 1000)
-    assert f"ends at {BEGIN + life:%Y-%m-%dT%H:%M:%SZ}" in found.words
+    assert f"ends at {BEGIN + life:%Y-%m-%dT%H:%M:%SZ}" in found.message
     [over] = judged(life, life + timedelta(minutes=1))
     assert over.severity == Severity.CRITICAL
-    assert "ended at" in over.words
+    assert "ended at" in over.message
 
 
 def test_a_renewal_that_fails_is_told_of_at_once() -> None:
     [found] = judged(timedelta(days=7), timedelta(days=1), "tls cannot be written")
-    assert found.words.endswith("cannot be renewed: tls cannot be written")
+    assert found.message.endswith("cannot be renewed: tls cannot be written")

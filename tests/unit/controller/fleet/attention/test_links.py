@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.attention.conditions import Judgement, Kind, Severity
+from controller.fleet.attention.conditions import CheckResult, Kind, Severity
 from controller.fleet.attention.controllers import (
     BacklogSignal,
     LimitSignal,
     PeerSignals,
-    judge_backlog,
-    judge_hop,
-    judge_limits,
-    judge_peer,
-    judge_root,
-    judge_streams,
+    check_backlog,
+    check_hop,
+    check_limits,
+    check_peer,
+    check_root,
+    check_streams,
 )
 from controller.fleet.attention.rules import Limits
 from controller.fleet.facts import timestamp
@@ -51,14 +51,14 @@ def record_link(near: MemoryController, far: str, domain: str, *, down: bool) ->
     near.submit(lambda p: p.write(*key, body, principal=f"controller:{near.name}"))
 
 
-def hop(seen_by: MemoryController, domain: str, now_ms: int | None = None) -> Judgement:
+def hop(seen_by: MemoryController, domain: str, now_ms: int | None = None) -> CheckResult:
     now_ms = seen_by.now_ms if now_ms is None else now_ms
-    return judge_hop(seen_by.state, seen_by.identity.domain, domain, now_ms)
+    return check_hop(seen_by.state, seen_by.identity.domain, domain, now_ms)
 
 
 def test_a_link_that_is_down_is_told_of_at_every_distance_under_one_name() -> None:
     root, region, zone = tree()
-    assert hop(region, ZONE) == Judgement()
+    assert hop(region, ZONE) == CheckResult()
     record_link(region, zone.name, ZONE, down=True)
     root.receive_from(region)
     for seen_by in (region, root):
@@ -69,10 +69,10 @@ def test_a_link_that_is_down_is_told_of_at_every_distance_under_one_name() -> No
             f"controllers/{zone.name}",
         )
         assert found.since_ms == region.now_ms - 5000
-        assert "connection lost" in found.words
-    assert hop(root, REGION) == Judgement()
+        assert "connection lost" in found.message
+    assert hop(root, REGION) == CheckResult()
     record_link(region, zone.name, ZONE, down=False)
-    assert hop(region, ZONE) == Judgement()
+    assert hop(region, ZONE) == CheckResult()
 
 
 def test_below_the_cut_it_is_the_controller_above_that_is_missed() -> None:
@@ -80,7 +80,7 @@ def test_below_the_cut_it_is_the_controller_above_that_is_missed() -> None:
     record_link(zone, region.name, ZONE, down=True)
     (found,) = hop(zone, ZONE).conditions
     assert (found.domain, found.subject) == (ZONE, f"controllers/{region.name}")
-    assert hop(zone, REGION) == Judgement()
+    assert hop(zone, REGION) == CheckResult()
 
 
 def test_a_controller_that_syncs_at_intervals_is_missed_after_two_and_a_manual_one_never() -> None:
@@ -94,23 +94,23 @@ def test_a_controller_that_syncs_at_intervals_is_missed_after_two_and_a_manual_o
     region.submit(lambda p: p.write(*key, record, principal="user:x"))
     record_link(region, zone.name, ZONE, down=True)
     due_ms = region.now_ms - 5000 + 120_000
-    assert hop(region, ZONE) == Judgement((), due_ms)
+    assert hop(region, ZONE) == CheckResult((), due_ms)
     assert hop(region, ZONE, due_ms).conditions
     record.sync.mode = authority_pb2.SYNC_MODE_MANUAL
     region.submit(lambda p: p.write(*key, record, principal="user:x"))
-    assert hop(region, ZONE, due_ms * 2) == Judgement()
+    assert hop(region, ZONE, due_ms * 2) == CheckResult()
 
 
 def test_a_linked_controller_that_is_level_and_on_time_is_no_news() -> None:
-    assert judge_peer(PeerSignals("c", 1000, 10, 400), ROOT, LIMITS, 0) == []
+    assert check_peer(PeerSignals("c", 1000, 10, 400), ROOT, LIMITS, 0) == []
 
 
 def test_debt_and_clock_of_a_linked_controller() -> None:
     peer = PeerSignals("c", 60_000, 8 * LIMITS.controller_backlog + 5, -700)
-    debt, clock = judge_peer(peer, ROOT, LIMITS, 100_000)
+    debt, clock = check_peer(peer, ROOT, LIMITS, 100_000)
     assert (debt.kind, debt.since_ms, debt.extent) == (Kind.CONTROLLER_SYNC_DEBT, 40_000, 8.0)
     assert clock.kind is Kind.CONTROLLER_CLOCK_OFF
-    assert "behind" in clock.words
+    assert "behind" in clock.message
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_debt_and_clock_of_a_linked_controller() -> None:
 def test_a_child_near_its_limit_is_told_of_before_it_waits(
     signal: LimitSignal, severity: Severity | None
 ) -> None:
-    found = list(judge_limits(signal, REGION, 0))
+    found = list(check_limits(signal, REGION, 0))
     assert [each.severity for each in found] == ([severity] if severity else [])
     for each in found:
         assert (each.kind, each.domain, each.subject) == (
@@ -132,7 +132,7 @@ def test_a_child_near_its_limit_is_told_of_before_it_waits(
             REGION,
             f"domains/{ZONE}",
         )
-        assert all(reason in each.words for reason in signal.waits)
+        assert all(reason in each.message for reason in signal.waits)
 
 
 def test_a_stream_that_waits_for_its_key_is_told_of_after_a_while() -> None:
@@ -148,12 +148,12 @@ def test_a_stream_that_waits_for_its_key_is_told_of_after_a_while() -> None:
         for run in commit.runs:
             if run.stream.controller == stranger.name:
                 lonely.receive(stranger.name, run)
-    assert list(judge_streams(lonely.state, "region-b", LIMITS, lonely.now_ms)) == []
+    assert list(check_streams(lonely.state, "region-b", LIMITS, lonely.now_ms)) == []
     late_ms = lonely.now_ms + int(LIMITS.stream_waits_after_s * 1000)
-    found = list(judge_streams(lonely.state, "region-b", LIMITS, late_ms))
+    found = list(check_streams(lonely.state, "region-b", LIMITS, late_ms))
     assert {each.kind for each in found} == {Kind.STREAM_WAITING}
     assert {each.domain for each in found} == {"region-b"}
-    assert "waits" in found[0].words
+    assert "waits" in found[0].message
 
 
 def test_refused_runs_are_told_of() -> None:
@@ -163,21 +163,21 @@ def test_refused_runs_are_told_of() -> None:
         bytes([number]): snapshot_pb2.RefusedRun(reason="SEAL_INVALID", discarded=discarded)
         for number, discarded in enumerate((False, False, False, True))
     }
-    (found,) = judge_streams(root.state, ROOT, LIMITS, root.now_ms)
+    (found,) = check_streams(root.state, ROOT, LIMITS, root.now_ms)
     assert (found.kind, found.severity, found.extent) == (
         Kind.STREAM_QUARANTINED,
         Severity.HIGH,
         2.0,
     )
     held.quarantine_reason = "CHAIN_MISMATCH"
-    (found,) = judge_streams(root.state, ROOT, LIMITS, root.now_ms)
+    (found,) = check_streams(root.state, ROOT, LIMITS, root.now_ms)
     assert found.severity is Severity.CRITICAL
-    assert "CHAIN_MISMATCH" in found.words
-    assert stream.origin.controller in found.words
+    assert "CHAIN_MISMATCH" in found.message
+    assert stream.origin.controller in found.message
 
 
 def test_a_backlog_belongs_to_the_nodes_domain() -> None:
-    backlog = judge_backlog(BacklogSignal("n1", ZONE, 4000, 7), LIMITS)
+    backlog = check_backlog(BacklogSignal("n1", ZONE, 4000, 7), LIMITS)
     assert (backlog.kind, backlog.domain, backlog.since_ms, backlog.extent) == (
         Kind.NODE_SYNC_DEBT,
         ZONE,
@@ -189,18 +189,18 @@ def test_a_backlog_belongs_to_the_nodes_domain() -> None:
 def test_a_configured_root_that_was_followed_is_told_of_until_it_is_exchanged() -> None:
     root = root_controller()
     zone = controller_below(root, f"{ZONE}-control", ZONE)
-    assert not list(judge_root(zone.state, zone.name, ZONE, zone.now_ms))
+    assert not list(check_root(zone.state, zone.name, ZONE, zone.now_ms))
     new = Ed25519Signer.generate()
     root.rotate_root(new)
     zone.receive_from(root)
-    [found] = judge_root(zone.state, zone.name, ZONE, zone.now_ms)
+    [found] = check_root(zone.state, zone.name, ZONE, zone.now_ms)
     assert (found.kind, found.domain, found.subject) == (
         Kind.ROOT_SUPERSEDED,
         ZONE,
         f"controllers/{zone.name}",
     )
-    assert key_id_of(new.public_key) in found.words
+    assert key_id_of(new.public_key) in found.message
     chain = zone.state.keys.roots.successions
     again = MemoryController(zone.name, ZONE, new, root_chain=chain)
     again.receive_from(root)
-    assert not list(judge_root(again.state, again.name, ZONE, again.now_ms))
+    assert not list(check_root(again.state, again.name, ZONE, again.now_ms))

@@ -50,7 +50,7 @@ def test_a_condition_is_an_item_until_it_ends() -> None:
     put(queue, condition(1))
     (item,) = shown(queue)
     assert item.id == item_id(Cause(Kind.NODE_DRIFT, DOMAIN, "nodes/n001"))
-    assert (item.words, item.since_ms, item.nodes) == ("words of 1", 10, 1)
+    assert (item.message, item.since_ms, item.nodes) == ("words of 1", 10, 1)
     assert queue.stands(condition(1).cause)
     queue.put("nodes/n001", [])
     queue.refresh()
@@ -82,7 +82,7 @@ def test_many_are_one_item_dated_by_the_oldest_and_as_bad_as_the_worst() -> None
     )
     assert group.since_ms == 93
     assert group.examples == tuple(f"nodes/n{n:03}" for n in (7, 6, 5, 4, 3))
-    assert "9 nodes of edge-a1 drift" in group.words
+    assert "9 nodes of edge-a1 drift" in group.message
     assert queue.stands(condition(4).cause)
 
 
@@ -107,7 +107,11 @@ def test_a_group_that_shrinks_is_told_one_by_one_again() -> None:
     for node in (0, 1):
         queue.put(f"nodes/n{node:03}", [])
     queue.refresh()
-    assert sorted(item.words for item in shown(queue)) == ["words of 2", "words of 3", "words of 4"]
+    assert sorted(item.message for item in shown(queue)) == [
+        "words of 2",
+        "words of 3",
+        "words of 4",
+    ]
 
 
 def test_what_cannot_be_told_again_keeps_its_words() -> None:
@@ -128,7 +132,7 @@ def test_what_cannot_be_told_again_keeps_its_words() -> None:
     queue.refresh()
     queue.put("links", links[:2])
     queue.refresh()
-    assert sorted(item.words for item in shown(queue)) == ["debt 0", "debt 1"]
+    assert sorted(item.message for item in shown(queue)) == ["debt 0", "debt 1"]
 
 
 def test_what_no_fact_dates_keeps_the_time_it_was_first_seen() -> None:

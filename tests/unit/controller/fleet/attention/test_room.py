@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controller.fleet.attention.conditions import Kind, Severity
-from controller.fleet.attention.controllers import RoomSignal, judge_room
+from controller.fleet.attention.controllers import RoomSignal, check_disk_space
 
 GIB = 1024**3
 TOTAL = 100 * GIB
@@ -23,18 +23,18 @@ TOTAL = 100 * GIB
 def test_disk_that_is_full_or_soon_will_be_is_told_of(
     disk: RoomSignal, severity: Severity, words: str
 ) -> None:
-    [found] = judge_room("zone-control", "zone", disk, 7)
+    [found] = check_disk_space("zone-control", "zone", disk, 7)
     assert (found.kind, found.severity) == (Kind.DISK_FULL, severity)
-    assert words in found.words
+    assert words in found.message
 
 
 @pytest.mark.parametrize("disk", [RoomSignal(2 * GIB, TOTAL), RoomSignal(GIB // 2, GIB)])
 def test_disk_with_room_is_not_told_of(disk: RoomSignal) -> None:
-    assert not list(judge_room("zone-control", "zone", disk, 7))
+    assert not list(check_disk_space("zone-control", "zone", disk, 7))
 
 
 def test_store_of_the_log_speaks_for_itself() -> None:
     disk = RoomSignal(2 * GIB, TOTAL, log_refusal="its etcd has no room")
-    [found] = judge_room("zone-control", "zone", disk, 7)
+    [found] = check_disk_space("zone-control", "zone", disk, 7)
     assert found.subject == "controllers/zone-control/log"
-    assert "its etcd has no room" in found.words
+    assert "its etcd has no room" in found.message

@@ -82,7 +82,7 @@ def test_connectivity_is_dated_by_the_transition_else_by_its_event() -> None:
     put(root, "link_state", link)
     found = known(root)
     assert (found.mode, found.mode_since_ms, found.backlog) == (Mode.AUTONOMOUS, START_MS, 7)
-    assert found.mode_words == "connection_lost, no link for 12 s"
+    assert found.mode_reason == "connection_lost, no link for 12 s"
     link.since.CopyFrom(timestamp(START_MS - HOUR_MS))
     put(root, "link_state", link)
     assert known(root).mode_since_ms == START_MS - HOUR_MS
@@ -214,7 +214,7 @@ def test_an_agent_that_was_refused_is_told_of_until_it_is_put_right() -> None:
     )
     put(root, "return_incident", incident)
     found = known(root)
-    assert (found.refused_ms, found.refused_words) == (START_MS - 5, "WRONG_KEY, key ab")
+    assert (found.refused_ms, found.refusal_reason) == (START_MS - 5, "WRONG_KEY, key ab")
     incident.resolve_time.CopyFrom(timestamp(START_MS))
     put(root, "return_incident", incident)
     assert known(root).refused_ms is None

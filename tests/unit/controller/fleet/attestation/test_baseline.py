@@ -14,7 +14,7 @@ from controller.fleet.attestation.baseline import (
     with_installed,
     with_planned,
 )
-from controller.fleet.attestation.policy import accepted, judge
+from controller.fleet.attestation.policy import accepted, appraise
 from controller.fleet.attestation.statement import Measurements, digest_text
 from controller.fleet.attestation.states import Evidence
 from souverix.trust.agent_proofs import extended
@@ -72,9 +72,9 @@ def reports(version: int, config: int = 1, last: Any = "SUCCEEDED") -> node_pb2.
 
 
 def first_baseline() -> Baseline:
-    believed = judge(Host().says(), PINNED, Baseline()).believed
-    assert believed is not None
-    return believed
+    new_baseline = appraise(Host().says(), PINNED, Baseline()).new_baseline
+    assert new_baseline is not None
+    return new_baseline
 
 
 V1, V2, V3 = update(1), update(2), update(3)
@@ -115,19 +115,19 @@ def test_exactly_what_an_update_states_may_change(
     baseline = first_baseline()
     for each in sent:
         baseline = with_planned(baseline, each)
-    verdict = judge(host.says(), PINNED, with_installed(baseline, reported, NOW_MS))
+    verdict = appraise(host.says(), PINNED, with_installed(baseline, reported, NOW_MS))
     assert (verdict.evidence is Evidence.HOLDS) == holds
 
 
 def test_only_the_unexpected_files_are_findings() -> None:
     baseline = with_planned(first_baseline(), V2)
-    (finding,) = judge(Host(gateway=2, beside=7).says(), PINNED, baseline).findings
+    (finding,) = appraise(Host(gateway=2, beside=7).says(), PINNED, baseline).findings
     assert [(part.name, part.digest) for part in finding.parts] == [(BESIDE, value(7))]
 
 
 def test_an_installed_update_is_over() -> None:
     baseline = with_installed(with_planned(first_baseline(), V2), AT_2, NOW_MS)
-    assert judge(Host(gateway=1).says(), PINNED, baseline).evidence is Evidence.CONTRADICTS
+    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is Evidence.CONTRADICTS
     assert baseline.updates[0].HasField("accept_time")
     # The node gets it again with each new link.
     assert with_planned(baseline, V2) is baseline
@@ -159,10 +159,10 @@ def test_what_an_operator_accepts_stands_against_what_the_update_stated() -> Non
     baseline = with_installed(with_planned(first_baseline(), V2), AT_2, NOW_MS)
     said = Host(gateway=7).says()
     after = accepted(said.registers, KEY, PINNED, baseline)
-    verdict = judge(said, PINNED, with_installed(after, AT_2, NOW_MS))
+    verdict = appraise(said, PINNED, with_installed(after, AT_2, NOW_MS))
     assert verdict.evidence is Evidence.HOLDS
-    assert verdict.believed is not None
-    assert verdict.believed.files[GATEWAY] == value(7)
+    assert verdict.new_baseline is not None
+    assert verdict.new_baseline.files[GATEWAY] == value(7)
 
 
 @pytest.mark.parametrize(("back_to", "holds"), [("1.0", True), ("0.9", False)])
@@ -175,7 +175,7 @@ def test_the_version_before_is_known_though_no_artifact_states_it(
     baseline = with_planned(baseline, update(config=3))
     baseline = with_installed(baseline, reports(2, 3), NOW_MS)
     baseline = with_planned(baseline, Update(version=back_to))
-    verdict = judge(Host(config=3).says(), PINNED, baseline)
+    verdict = appraise(Host(config=3).says(), PINNED, baseline)
     assert (verdict.evidence is Evidence.HOLDS) == holds
 
 
@@ -183,7 +183,7 @@ def test_a_version_without_a_statement_of_its_own_is_not_known() -> None:
     baseline = with_planned(with_planned(first_baseline(), V2), V3)
     baseline = with_installed(baseline, reports(3), NOW_MS)
     baseline = with_planned(baseline, Update(version="2.0"))
-    assert judge(Host(gateway=1).says(), PINNED, baseline).evidence is Evidence.CONTRADICTS
+    assert appraise(Host(gateway=1).says(), PINNED, baseline).evidence is Evidence.CONTRADICTS
 
 
 def beside(version: int) -> Update:
@@ -199,12 +199,12 @@ def test_components_are_updated_and_accepted_separately() -> None:
     only_gateway.components.add(name="beside", version="1.0")
     baseline = with_installed(baseline, only_gateway, NOW_MS)
     for host, holds in ((Host(2, 1), True), (Host(2, 2), True), (Host(1, 2), False)):
-        assert (judge(host.says(), PINNED, baseline).evidence is Evidence.HOLDS) is holds
+        assert (appraise(host.says(), PINNED, baseline).evidence is Evidence.HOLDS) is holds
     both = reports(2)
     both.components.add(name="beside", version="2.0").updates.add(
         version="2.0", previous_version="1.0", state=node_pb2.UPDATE_STATE_SUCCEEDED
     )
     baseline = with_installed(baseline, both, NOW_MS)
-    assert judge(Host(2, 1).says(), PINNED, baseline).evidence is not Evidence.HOLDS
+    assert appraise(Host(2, 1).says(), PINNED, baseline).evidence is not Evidence.HOLDS
     back = with_planned(with_planned(baseline, Update(version="1.0")), beside(3))
-    assert judge(Host(1, 2).says(), PINNED, back).evidence is Evidence.HOLDS
+    assert appraise(Host(1, 2).says(), PINNED, back).evidence is Evidence.HOLDS

@@ -9,7 +9,7 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import DEFAULT_INTERVAL_MS, expected_in, judge
+from controller.fleet.attestation.policy import DEFAULT_INTERVAL_MS, appraise, expected_in
 from controller.fleet.attestation.states import Evidence
 from souverix.v1 import attestation_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -82,7 +82,7 @@ def test_levels_add_up_and_the_strictest_of_each_counts() -> None:
     # Twice within the time that a verification counts.
     assert below.interval_ms == 450_000
     for number in range(1, 5):
-        verdict = judge(
+        verdict = appraise(
             said(KEY, **{"kernel": number, "agent.program": 1, "files": 1}), below, Baseline()
         )
         assert (verdict.evidence is Evidence.HOLDS) == (number == 2)
@@ -105,5 +105,5 @@ def test_by_chance_whatever_holds_below_holds_above() -> None:
         baseline = Baseline({register: value(1) for register in registers}, KEY)
         for measured in itertools.product(range(4), repeat=3):
             statement = said(KEY, **dict(zip(registers, measured, strict=True)))
-            if judge(statement, below, baseline).evidence is Evidence.HOLDS:
-                assert judge(statement, above, baseline).evidence is not Evidence.CONTRADICTS
+            if appraise(statement, below, baseline).evidence is Evidence.HOLDS:
+                assert appraise(statement, above, baseline).evidence is not Evidence.CONTRADICTS

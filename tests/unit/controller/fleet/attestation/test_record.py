@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import Expected, Verdict, judge
+from controller.fleet.attestation.policy import Expected, Verdict, appraise
 from controller.fleet.attestation.record import (
     MAX_PARTS_SHOWN,
     next_record,
@@ -38,7 +38,7 @@ QUARANTINE = attestation_pb2.FAILURE_ACTION_QUARANTINE
 
 def came(number: int, demands: Expected | None = None) -> Verdict:
     statement = said(r=number)
-    return judge(statement, demands or expected("r"), PINNED)
+    return appraise(statement, demands or expected("r"), PINNED)
 
 
 def record(
@@ -129,7 +129,7 @@ def test_a_demanded_statement_is_recorded_whatever_it_says() -> None:
 
 def test_what_is_measured_anew_is_recorded_though_nothing_is_expected_of_it() -> None:
     statement = said(r=1, other=8)
-    verdict = judge(statement, expected("r"), PINNED)
+    verdict = appraise(statement, expected("r"), PINNED)
     made = record(verified(), verdict, NOW_MS + 1)
     assert {each.register for each in made.registers} == {"r", "other"}
     assert made.renewal
@@ -212,7 +212,7 @@ def test_what_a_node_measured_fills_no_log() -> None:
     statement = Measurements(registers, "ed25519", KEY, "run", NOW_MS, lambda name: parts)
     demands = expected(*names)
     baseline = Baseline({name: value(1) for name in names}, KEY)
-    verdict = judge(statement, demands, baseline)
+    verdict = appraise(statement, demands, baseline)
     made = next_record(None, verdict, demands, NOW_MS, "c", None)
     assert made is not None
     assert len(made.findings) == 20

@@ -27,7 +27,7 @@ def test_each_kind_of_evidence_at_each_state(state: Integrity, evidence: Evidenc
             assert after is Integrity.VERIFIED
         case Evidence.CONTRADICTS:
             assert after is Integrity.FAILED
-        case Evidence.NOT_JUDGED:
+        case Evidence.NOT_EVALUATED:
             assert after is (state if state is Integrity.FAILED else Integrity.UNKNOWN)
         case Evidence.SILENT:
             assert after is (Integrity.UNKNOWN if state is Integrity.NEVER_ATTESTED else state)

@@ -6,7 +6,7 @@ import itertools
 import random
 
 from controller.fleet.attestation.baseline import Baseline
-from controller.fleet.attestation.policy import accepted, forbidden, judge
+from controller.fleet.attestation.policy import accepted, appraise, forbidden
 from controller.fleet.attestation.states import Evidence
 from souverix.v1 import attestation_pb2
 from tests.unit.controller.fleet.attestation.attestations import (
@@ -54,18 +54,18 @@ def judge_register(
         *(["r"] if pinned else []), rules={"r": allowed} if allowed is not None else {}
     )
     held = Baseline({"r": value(baseline)} if baseline is not None else {}, KEY)
-    verdict = judge(statement, demands, held)
+    verdict = appraise(statement, demands, held)
     wrong = wrong_by_definition(measured, allowed, pinned=pinned, baseline=baseline)
     assert [finding.reason for finding in verdict.findings] == ([wrong] if wrong else [])
     if wrong:
         assert verdict.evidence is Evidence.CONTRADICTS
-        assert verdict.believed is None
+        assert verdict.new_baseline is None
     elif allowed is None and not pinned:
-        assert verdict.evidence is Evidence.NOT_JUDGED
+        assert verdict.evidence is Evidence.NOT_EVALUATED
     else:
         assert verdict.evidence is Evidence.HOLDS
         new = pinned and baseline is None
-        assert (verdict.believed is not None) == new
+        assert (verdict.new_baseline is not None) == new
 
 
 def test_a_chance_fleet_fails_by_exactly_the_registers_that_differ() -> None:
@@ -75,7 +75,7 @@ def test_a_chance_fleet_fails_by_exactly_the_registers_that_differ() -> None:
         pinned = {name: chance.randrange(4) for name in names}
         measured = {name: chance.randrange(4) for name in names if chance.random() < 0.9}
         baseline = Baseline({name: value(number) for name, number in pinned.items()}, KEY)
-        verdict = judge(said(KEY, **measured), expected(*names), baseline)
+        verdict = appraise(said(KEY, **measured), expected(*names), baseline)
         differing = sorted(n for n in names if measured.get(n) != pinned[n])
         assert [finding.register for finding in verdict.findings] == differing
         assert (verdict.evidence is Evidence.HOLDS) == (not differing)
@@ -90,32 +90,32 @@ def test_every_level_of_rules_must_hold() -> None:
         demands.max_age_ms,
         demands.on_failure,
     )
-    assert judge(said(r=1), demands, Baseline()).evidence is Evidence.HOLDS
-    assert judge(said(r=1), stricter, Baseline()).evidence is Evidence.CONTRADICTS
-    assert judge(said(r=2), stricter, Baseline()).evidence is Evidence.HOLDS
+    assert appraise(said(r=1), demands, Baseline()).evidence is Evidence.HOLDS
+    assert appraise(said(r=1), stricter, Baseline()).evidence is Evidence.CONTRADICTS
+    assert appraise(said(r=2), stricter, Baseline()).evidence is Evidence.HOLDS
 
 
 def test_the_first_key_is_believed_where_all_holds_and_another_contradicts() -> None:
-    first = judge(said(r=1), expected("r"), Baseline())
-    assert first.believed == Baseline({"r": value(1)}, KEY)
-    failed = judge(said(r=2), expected(rules={"r": {1}}), Baseline())
-    assert failed.believed is None
-    other = judge(said(OTHER_KEY, r=1), expected("r"), Baseline({"r": value(1)}, KEY))
+    first = appraise(said(r=1), expected("r"), Baseline())
+    assert first.new_baseline == Baseline({"r": value(1)}, KEY)
+    failed = appraise(said(r=2), expected(rules={"r": {1}}), Baseline())
+    assert failed.new_baseline is None
+    other = appraise(said(OTHER_KEY, r=1), expected("r"), Baseline({"r": value(1)}, KEY))
     reason = attestation_pb2.FINDING_REASON_OTHER_KEY
     assert [(finding.register, finding.reason) for finding in other.findings] == [("key", reason)]
 
 
 def test_a_key_that_was_given_up_is_believed_anew_and_the_rest_stays_pinned() -> None:
     held = Baseline({"r": value(1)}, b"")
-    assert judge(said(OTHER_KEY, r=1), expected("r"), held).believed == Baseline(
+    assert appraise(said(OTHER_KEY, r=1), expected("r"), held).new_baseline == Baseline(
         {"r": value(1)}, OTHER_KEY
     )
-    assert judge(said(OTHER_KEY, r=2), expected("r"), held).evidence is Evidence.CONTRADICTS
+    assert appraise(said(OTHER_KEY, r=2), expected("r"), held).evidence is Evidence.CONTRADICTS
 
 
 def test_a_register_pinned_later_is_believed_at_the_next_statement() -> None:
     held = Baseline({"r": value(1)}, KEY)
-    assert judge(said(r=1, s=5), expected("r", "s"), held).believed == Baseline(
+    assert appraise(said(r=1, s=5), expected("r", "s"), held).new_baseline == Baseline(
         {"r": value(1), "s": value(5)}, KEY
     )
 

@@ -342,8 +342,10 @@ def test_timers_of_finished_deliveries_do_not_pile_up(monkeypatch: pytest.Monkey
 
 
 def test_a_node_that_takes_no_command_is_sent_none_linked_or_not() -> None:
-    barred = {"n1", "n2"}
-    core = Deliverer(TOKEN, None, lambda: 0.0, lambda domain, node, action: node not in barred)
+    signing_blocked = {"n1", "n2"}
+    core = Deliverer(
+        TOKEN, None, lambda: 0.0, lambda domain, node, action: node not in signing_blocked
+    )
     core.step(LinkOpened("n1", "zone"), NOW_MS)
     effects = core.step(seen(command(nodes=("n1", "n2", "n3"))), NOW_MS)
     assert states(effects) == [
@@ -351,7 +353,7 @@ def test_a_node_that_takes_no_command_is_sent_none_linked_or_not() -> None:
         ("n2", S.REJECTED, "NODE_ISOLATED"),
         ("n3", S.PENDING, "NODE_NOT_LINKED"),
     ]
-    barred.add("n3")
+    signing_blocked.add("n3")
     effects = core.step(LinkOpened("n3", "zone"), NOW_MS)
     assert states(effects) == [("n3", S.REJECTED, "NODE_ISOLATED")]
     assert sent(effects) == []

@@ -38,7 +38,7 @@ def sent(controller: MemoryController) -> command_pb2.Action:
     return action_for(controller.state, ROOT, "n1", DESIRED)
 
 
-def judge(
+def evaluate(
     controller: MemoryController, spec: artifact_pb2.ArtifactSpec, state: Any, name: str = "a"
 ) -> None:
     """Declares an artifact with a verdict."""
@@ -103,7 +103,7 @@ def test_a_version_comes_with_its_content_and_one_that_is_not_admitted_does_not_
         version="1.4.7",
         digest=f"sha256:{'0' * 64}",
     )
-    judge(root, spec, artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
+    evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
     expected = command_pb2.ApplyConfig(target_version="1.4.7", payload_digest=spec.digest)
     assert sent(root).apply_config == expected
     enforced = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
@@ -117,7 +117,7 @@ def test_a_node_without_a_type_gets_the_content_of_its_only_component_or_none() 
     digests = {"camera": f"sha256:{'0' * 64}", "gateway": f"sha256:{'1' * 64}"}
     for name, digest in digests.items():
         spec = artifact_pb2.ArtifactSpec(component=name, version="2.0", digest=digest)
-        judge(root, spec, artifact_pb2.VERIFICATION_STATE_VERIFIED, name)
+        evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_VERIFIED, name)
 
     def content_for(*components: str) -> str:
         reported = node_pb2.ActualState(components=[{"name": name} for name in components])
@@ -181,7 +181,7 @@ def test_other_components_come_with_the_content_of_their_own_versions() -> None:
     desired.components["agent"].configuration.update({"log": "debug"})
     write(root, "nodes/n1", desired_state=desired, node_spec=node_pb2.NodeSpec(component_type="gw"))
     spec = artifact_pb2.ArtifactSpec(component="agent", version="1.5", digest=f"sha256:{'0' * 64}")
-    judge(root, spec, artifact_pb2.VERIFICATION_STATE_VERIFIED)
+    evaluate(root, spec, artifact_pb2.VERIFICATION_STATE_VERIFIED)
     apply = sent(root).apply_config
     assert (apply.target_version, apply.payload_digest) == ("1.5", "")
     agent = apply.components["agent"]

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from controller.fleet.connectivity.peer_links import (
     MAX_SPANS,
-    LevelSpan,
+    InSyncPeriod,
     known_until_s,
     with_latest,
 )
 
 
 def test_what_lies_behind_a_link_is_known_by_the_last_span_that_was_long_enough() -> None:
-    spans = [LevelSpan(0, 100), LevelSpan(110, 115)]
+    spans = [InSyncPeriod(0, 100), InSyncPeriod(110, 115)]
     assert known_until_s(spans, 0) == 115
     assert known_until_s(spans, 12) == 88
     assert known_until_s(spans, 200) is None
 
 
 def test_a_flapping_link_does_not_push_out_what_tells_most() -> None:
-    spans: list[LevelSpan] = [LevelSpan(0, 100)]
+    spans: list[InSyncPeriod] = [InSyncPeriod(0, 100)]
     for start_s in range(200, 300, 2):
-        spans = with_latest(spans, LevelSpan(start_s, start_s + 1 - start_s / 1000))
+        spans = with_latest(spans, InSyncPeriod(start_s, start_s + 1 - start_s / 1000))
     assert len(spans) == MAX_SPANS
     assert known_until_s(spans, 12) == 88
     assert known_until_s(spans, 0) == spans[-1].until_s
-    assert with_latest(spans, LevelSpan(300, 500)) == [LevelSpan(300, 500)]
+    assert with_latest(spans, InSyncPeriod(300, 500)) == [InSyncPeriod(300, 500)]

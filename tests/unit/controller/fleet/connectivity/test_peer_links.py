@@ -20,7 +20,7 @@ E = PeerEvidence
 LIMIT_S = 10.0
 CHILD = "edge-zone-a1-control"
 
-EXPECTED = {(UP, E.LOST): DOWN, (DOWN, E.VISITED): DOWN, (DOWN, E.LEVEL): UP}
+EXPECTED = {(UP, E.LOST): DOWN, (DOWN, E.VISITED): DOWN, (DOWN, E.IN_SYNC): UP}
 
 
 @pytest.mark.parametrize("state", PeerLinkState)
@@ -46,8 +46,8 @@ def watched(state: PeerLinkState = UP, heard_s: float | None = 0.0) -> PeerLinks
     return links
 
 
-def linked(links: PeerLinks, now_s: float, *, level: bool = True) -> PeerChange | None:
-    return links.look(CHILD, Contact(now_s, level), LIMIT_S, now_s)
+def linked(links: PeerLinks, now_s: float, *, in_sync: bool = True) -> PeerChange | None:
+    return links.look(CHILD, Contact(now_s, in_sync), LIMIT_S, now_s)
 
 
 def gone(links: PeerLinks, now_s: float) -> PeerChange | None:
@@ -85,24 +85,24 @@ def test_a_short_gap_is_no_news() -> None:
 
 def test_it_is_up_again_when_what_waited_has_arrived() -> None:
     links = watched(DOWN)
-    assert linked(links, 1.0, level=False) is None
-    change = linked(links, 2.0, level=True)
+    assert linked(links, 1.0, in_sync=False) is None
+    change = linked(links, 2.0, in_sync=True)
     assert change is not None
     assert (change.state, change.reason) == (UP, "connection_detected")
 
 
 def test_a_link_that_is_never_idle_is_up_after_a_while() -> None:
     links = watched(DOWN)
-    assert linked(links, 1.0, level=False) is None
-    assert linked(links, 10.9, level=False) is None
-    change = linked(links, 11.0, level=False)
+    assert linked(links, 1.0, in_sync=False) is None
+    assert linked(links, 10.9, in_sync=False) is None
+    change = linked(links, 11.0, in_sync=False)
     assert change is not None
     assert change.state is UP
 
 
 def test_a_visit_too_short_to_be_a_link_moves_the_time_since_when_nothing_is_known() -> None:
     links = watched(DOWN)
-    assert linked(links, 20.0, level=False) is None
+    assert linked(links, 20.0, in_sync=False) is None
     assert gone(links, 21.0) is None
     change = gone(links, 31.0)
     assert change is not None

@@ -47,7 +47,7 @@ class Zone:
         if self.controller.last_applied is not None:
             self.waiting.note(self.controller.last_applied)
 
-    def token(self, name: str = "t1", **spec: Any) -> tokens.Shown:
+    def token(self, name: str = "t1", **spec: Any) -> tokens.PresentedToken:
         record = tokens.Record(secret_hash=tokens.hash_of(SECRET), create_principal="user:test")
         record.spec.CopyFrom(
             enrollment_pb2.JoinTokenSpec(
@@ -56,12 +56,16 @@ class Zone:
                 **spec,
             )
         )
-        shown = tokens.read(tokens.written(ROOT, name, SECRET))
-        self.write(shown.subject, tokens.ASPECT, record)
-        return shown
+        presented = tokens.read(tokens.written(ROOT, name, SECRET))
+        self.write(presented.subject, tokens.ASPECT, record)
+        return presented
 
     def comes(
-        self, token: tokens.Shown, node: str = "n1", key: bytes = b"k" * 32, pending: int = 0
+        self,
+        token: tokens.PresentedToken,
+        node: str = "n1",
+        key: bytes = b"k" * 32,
+        pending: int = 0,
     ) -> Outcome:
         """A machine comes, and what follows is written."""
         newcomer = Newcomer(node, token, key, "ipv4:192.0.2.7:4711")

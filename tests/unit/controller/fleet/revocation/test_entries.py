@@ -15,7 +15,7 @@ from controller.fleet.revocation.targets import (
     subject_of_identity,
 )
 from federation.errors import InvalidWrite
-from federation.writes.due_records import admissions_due
+from federation.writes.due_records import timestamp_caps_due
 from federation.writes.proposal import Proposal
 from souverix.v1 import revocation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -128,7 +128,7 @@ def test_what_was_revoked_by_a_clock_that_ran_ahead_takes_nothing_from_what_is_i
     assert index.find((), ROOT, "node:n1", in_an_hour_s) is not None
 
     def admit(proposal: Proposal) -> None:
-        for key, record in admissions_due(root.state, ROOT, true_ms):
+        for key, record in timestamp_caps_due(root.state, ROOT, true_ms):
             proposal.write(*key, record, principal="controller:test")
 
     root.submit(admit)

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply.envelopes import SummaryKey, sign_summary
-from controller.features.supply.verdict import Judgement, judge
+from controller.features.supply.verdict import Verification, verify_artifact
 from controller.fleet.facts import timestamp
 from controller.fleet.supply.certificates import chain_of
 from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
@@ -62,7 +62,7 @@ def trust(*signers: artifact_pb2.TrustedSigner, **fields: Any) -> Trust:
     return replace(plain, **fields)
 
 
-def reasons(judgement: Judgement) -> list[str]:
+def reasons(judgement: Verification) -> list[str]:
     return [finding.reason for finding in judgement.findings]
 
 
@@ -79,7 +79,7 @@ def reasons(judgement: Judgement) -> list[str]:
 def test_provenance_by_a_believed_builder_verifies(signer: CryptoSigner) -> None:
     believed = trust(trusted(signer, PROVENANCE, slsa_build_level=3))
 
-    found = judge(spec(enveloped(signer, provenance())), believed, None, NOW_MS)
+    found = verify_artifact(spec(enveloped(signer, provenance())), believed, None, NOW_MS)
 
     assert (found.state, found.slsa_build_level, found.expire_ms) == (VERIFIED, 3, None)
     assert found.fulfilled == {
@@ -90,13 +90,13 @@ def test_provenance_by_a_believed_builder_verifies(signer: CryptoSigner) -> None
 
 
 def test_nothing_signed_is_unsigned(builder: CryptoSigner) -> None:
-    found = judge(spec(), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
+    found = verify_artifact(spec(), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
     assert (found.state, reasons(found)) == (UNSIGNED, ["REQUIREMENT_MISSING"])
 
 
 def test_strangers_signature_proves_nothing(builder: CryptoSigner) -> None:
     envelope = enveloped(CryptoSigner.generate_ed25519(), provenance())
-    found = judge(spec(envelope), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
+    found = verify_artifact(spec(envelope), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
     assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SIGNER_UNKNOWN")
 
 
@@ -104,7 +104,7 @@ def test_key_id_of_a_believed_key_proves_nothing(builder: CryptoSigner) -> None:
     envelope = json.loads(enveloped(CryptoSigner.generate_ed25519(), provenance()).document)
     envelope["signatures"][0]["keyid"] = builder.public_key.keyid
     forged = artifact_pb2.SignedEnvelope(document=json.dumps(envelope).encode())
-    found = judge(spec(forged), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
+    found = verify_artifact(spec(forged), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
     assert reasons(found)[0] == "SIGNER_UNKNOWN"
 
 
@@ -113,13 +113,13 @@ def test_changed_payload_and_changed_type_break_the_signature(builder: CryptoSig
     other = json.loads(enveloped(builder, provenance(builder="https://evil")).document)
     for changes in ({"payload": other["payload"]}, {"payloadType": "text/plain"}):
         forged = artifact_pb2.SignedEnvelope(document=json.dumps(good | changes).encode())
-        found = judge(spec(forged), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
+        found = verify_artifact(spec(forged), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
         assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SIGNER_UNKNOWN")
 
 
 def test_statement_about_another_payload_contradicts(builder: CryptoSigner) -> None:
     good, other = enveloped(builder, provenance()), enveloped(builder, provenance("0" * 64))
-    found = judge(spec(good, other), trust(trusted(builder, PROVENANCE)), None, NOW_MS)
+    found = verify_artifact(spec(good, other), trust(trusted(builder, PROVENANCE)), None, NOW_MS)
     assert (found.state, reasons(found)) == (FAILED, ["HOLDS", "SUBJECT_MISMATCH"])
 
 
@@ -131,15 +131,15 @@ def test_signer_is_believed_only_about_what_it_is_named_for(builder: CryptoSigne
         (trusted(builder, PROVENANCE, builder_ids=["https://other"]), "BUILDER_UNKNOWN"),
         (trusted(builder, PROVENANCE, expire_time=timestamp(NOW_MS)), "SIGNER_UNKNOWN"),
     ):
-        found = judge(artifact, trust(entry), None, NOW_MS)
+        found = verify_artifact(artifact, trust(entry), None, NOW_MS)
         assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, reason)
     allowed = trusted(builder, PROVENANCE, components=["souverix-*"], builder_ids=[BUILDER])
-    assert judge(artifact, trust(allowed), None, NOW_MS).state == VERIFIED
+    assert verify_artifact(artifact, trust(allowed), None, NOW_MS).state == VERIFIED
 
 
 def test_verdict_ends_with_the_signer_it_rests_on(builder: CryptoSigner) -> None:
     entry = trusted(builder, PROVENANCE, expire_time=timestamp(NOW_MS + DAY_MS))
-    found = judge(spec(enveloped(builder, provenance())), trust(entry), None, NOW_MS)
+    found = verify_artifact(spec(enveloped(builder, provenance())), trust(entry), None, NOW_MS)
     assert (found.state, found.expire_ms) == (VERIFIED, NOW_MS + DAY_MS)
 
 
@@ -148,7 +148,7 @@ def test_demands_beyond_a_signature_must_be_met(builder: CryptoSigner) -> None:
     demanded = LEAST_DEMAND | {artifact_pb2.REQUIREMENT_PROVENANCE, artifact_pb2.REQUIREMENT_SBOM}
     strict = trust(entry, requirements=demanded, min_slsa_build_level=3)
 
-    found = judge(spec(enveloped(builder, provenance())), strict, None, NOW_MS)
+    found = verify_artifact(spec(enveloped(builder, provenance())), strict, None, NOW_MS)
 
     assert found.state == UNVERIFIABLE
     assert reasons(found) == ["HOLDS", "REQUIREMENT_MISSING", "LEVEL_TOO_LOW"]
@@ -169,10 +169,10 @@ def test_sbom_is_proved_by_a_statement_that_names_it(builder: CryptoSigner, way:
     artifact = spec(enveloped(builder, payload), sbom=BOM_REFERENCE)
     believed = trust(trusted(builder, *ALL_USES))
 
-    found = judge(artifact, believed, BOM, NOW_MS)
+    found = verify_artifact(artifact, believed, BOM, NOW_MS)
 
     assert artifact_pb2.REQUIREMENT_SBOM in found.fulfilled
-    not_held = judge(artifact, believed, None, NOW_MS)
+    not_held = verify_artifact(artifact, believed, None, NOW_MS)
     assert artifact_pb2.REQUIREMENT_SBOM not in not_held.fulfilled
     assert "SBOM_NOT_HELD" in reasons(not_held)
 
@@ -180,12 +180,14 @@ def test_sbom_is_proved_by_a_statement_that_names_it(builder: CryptoSigner, way:
 def test_sbom_that_is_not_the_one_named_contradicts(builder: CryptoSigner) -> None:
     believed = trust(trusted(builder, *ALL_USES))
     other = statement("https://cyclonedx.org/bom", {"bomFormat": "CycloneDX"}, DIGEST)
-    held = judge(spec(enveloped(builder, other), sbom=BOM_REFERENCE), believed, BOM, NOW_MS)
+    held = verify_artifact(
+        spec(enveloped(builder, other), sbom=BOM_REFERENCE), believed, BOM, NOW_MS
+    )
     assert (held.state, reasons(held)) == (
         FAILED,
         ["HOLDS", "SBOM_MISMATCH", "REQUIREMENT_MISSING"],
     )
-    changed = judge(spec(sbom=BOM_REFERENCE), believed, BOM + b" ", NOW_MS)
+    changed = verify_artifact(spec(sbom=BOM_REFERENCE), believed, BOM + b" ", NOW_MS)
     assert (changed.state, reasons(changed)[0]) == (FAILED, "SBOM_MISMATCH")
 
 
@@ -194,7 +196,9 @@ def test_invalid_sbom_is_no_sbom(builder: CryptoSigner) -> None:
     digest = hashlib.sha256(data).hexdigest()
     reference = observation_pb2.BlobRef(digest=f"sha256:{digest}", size_bytes=len(data))
     envelope = enveloped(builder, provenance(DIGEST, digest))
-    found = judge(spec(envelope, sbom=reference), trust(trusted(builder, *ALL_USES)), data, NOW_MS)
+    found = verify_artifact(
+        spec(envelope, sbom=reference), trust(trusted(builder, *ALL_USES)), data, NOW_MS
+    )
     assert reasons(found)[0] == "SBOM_INVALID"
     assert artifact_pb2.REQUIREMENT_SBOM not in found.fulfilled
 
@@ -216,7 +220,7 @@ def test_invalid_sbom_is_no_sbom(builder: CryptoSigner) -> None:
 )
 def test_hostile_envelopes_prove_nothing(builder: CryptoSigner, document: bytes) -> None:
     envelope = artifact_pb2.SignedEnvelope(document=document, certificates=[b"\x30", b""])
-    found = judge(spec(envelope), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
+    found = verify_artifact(spec(envelope), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
     assert found.state == UNVERIFIABLE
 
 
@@ -238,7 +242,7 @@ def test_hostile_envelopes_prove_nothing(builder: CryptoSigner, document: bytes)
 def test_odd_statements_of_a_believed_signer_prove_nothing(
     builder: CryptoSigner, payload: bytes
 ) -> None:
-    found = judge(
+    found = verify_artifact(
         spec(enveloped(builder, payload)), trust(trusted(builder, *ALL_USES)), None, NOW_MS
     )
     assert found.state == UNVERIFIABLE
@@ -282,7 +286,7 @@ def test_firmware_signature_is_followed_to_the_factorys_root(key: Any) -> None:
     _, line, entry = factory()
     artifact = spec(payload_signature=signed_by_factory(line, key))
 
-    found = judge(artifact, trust(entry), None, NOW_MS)
+    found = verify_artifact(artifact, trust(entry), None, NOW_MS)
 
     assert (found.state, found.findings[0].signer) == (VERIFIED, "factory-ca")
     assert found.expire_ms == NOW_MS + 30 * DAY_MS
@@ -312,10 +316,10 @@ def test_broken_chains_prove_nothing_and_broken_signatures_contradict() -> None:
     for reason, chains in cases.items():
         for chain in chains:
             signature = artifact_pb2.PayloadSignature(signature=good.signature, certificates=chain)
-            found = judge(spec(payload_signature=signature), trust(entry), None, NOW_MS)
+            found = verify_artifact(spec(payload_signature=signature), trust(entry), None, NOW_MS)
             assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, reason), len(chain)
     broken = signed_by_factory(line, key, b"other firmware")
-    found = judge(spec(payload_signature=broken), trust(entry), None, NOW_MS)
+    found = verify_artifact(spec(payload_signature=broken), trust(entry), None, NOW_MS)
     assert (found.state, reasons(found)[0]) == (FAILED, "SIGNATURE_BROKEN")
 
 
@@ -324,7 +328,7 @@ def test_certificates_count_only_while_they_are_valid() -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     artifact = spec(payload_signature=signed_by_factory(line, key))
     for now_ms in (NOW_MS - 60 * DAY_MS, NOW_MS + 31 * DAY_MS):
-        found = judge(artifact, trust(entry), None, now_ms)
+        found = verify_artifact(artifact, trust(entry), None, now_ms)
         assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "CHAIN_BROKEN")
 
 
@@ -337,7 +341,7 @@ def test_damaged_certificate_costs_its_own_evidence_only(builder: CryptoSigner) 
     signature.certificates[0] = damaged
     artifact = spec(enveloped(builder, provenance()), payload_signature=signature)
 
-    found = judge(artifact, trust(trusted(builder, PROVENANCE), entry), None, NOW_MS)
+    found = verify_artifact(artifact, trust(trusted(builder, PROVENANCE), entry), None, NOW_MS)
 
     assert (found.state, reasons(found)) == (VERIFIED, ["HOLDS", "CHAIN_BROKEN"])
     assert [each.subject for each in chain_of(signature.certificates)] == ["CN=line-1"]
@@ -350,11 +354,11 @@ def test_envelope_may_come_with_its_signers_certificates() -> None:
     envelope = enveloped(signer, provenance())
     leaf = line.issue("builder", public_key(signer))
     envelope.certificates.extend(der(leaf, line.certificate))
-    assert judge(spec(envelope), trust(entry), None, NOW_MS).state == VERIFIED
+    assert verify_artifact(spec(envelope), trust(entry), None, NOW_MS).state == VERIFIED
 
     other = enveloped(CryptoSigner.generate_ecdsa(), provenance())
     other.certificates.extend(envelope.certificates)
-    found = judge(spec(other), trust(entry), None, NOW_MS)
+    found = verify_artifact(spec(other), trust(entry), None, NOW_MS)
     assert (found.state, reasons(found)[0]) == (FAILED, "SIGNATURE_BROKEN")
 
 
@@ -386,21 +390,21 @@ def test_summary_by_a_controller_above_is_enough() -> None:
     believed = trust(requirements=demanded, min_slsa_build_level=2)
     artifact = spec(summarised(spec(), region))
 
-    found = judge(artifact, believed, None, NOW_MS, keys, {URI: "sha256:" + "a" * 64})
+    found = verify_artifact(artifact, believed, None, NOW_MS, keys, {URI: "sha256:" + "a" * 64})
 
     assert (found.state, found.slsa_build_level) == (VERIFIED, 2)
     assert found.findings[0].signer == "region-a-control"
-    assert judge(artifact, believed, None, NOW_MS).state == UNVERIFIABLE
+    assert verify_artifact(artifact, believed, None, NOW_MS).state == UNVERIFIABLE
 
 
 def test_summary_by_an_outdated_trust_or_past_its_end_counts_no_more() -> None:
     region = Ed25519Signer.generate()
     keys = [SummaryKey("region-a-control", Ed25519PublicKey.from_public_bytes(region.public_key))]
     artifact = spec(summarised(spec(), region))
-    found = judge(artifact, trust(), None, NOW_MS, keys, {URI: "sha256:" + "b" * 64})
+    found = verify_artifact(artifact, trust(), None, NOW_MS, keys, {URI: "sha256:" + "b" * 64})
     assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SUMMARY_OUTDATED")
     ended = spec(summarised(spec(), region, end_ms=NOW_MS))
-    found = judge(ended, trust(), None, NOW_MS, keys)
+    found = verify_artifact(ended, trust(), None, NOW_MS, keys)
     assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SUMMARY_OUTDATED")
 
 
@@ -418,12 +422,12 @@ def test_summary_by_a_named_verifier_counts_and_one_that_failed_contradicts(
         return spec(enveloped(builder, payload))
 
     believed = trust(trusted(builder, SUMMARY))
-    passed = judge(told("PASSED"), believed, None, NOW_MS)
+    passed = verify_artifact(told("PASSED"), believed, None, NOW_MS)
     assert (passed.state, passed.slsa_build_level) == (VERIFIED, 3)
-    assert judge(told("FAILED"), believed, None, NOW_MS).state == FAILED
-    elsewhere = judge(told("PASSED", "pkg:oci/other"), believed, None, NOW_MS)
+    assert verify_artifact(told("FAILED"), believed, None, NOW_MS).state == FAILED
+    elsewhere = verify_artifact(told("PASSED", "pkg:oci/other"), believed, None, NOW_MS)
     assert (elsewhere.state, reasons(elsewhere)[0]) == (UNVERIFIABLE, "RESOURCE_MISMATCH")
-    unnamed = judge(told("PASSED"), trust(trusted(builder, PROVENANCE)), None, NOW_MS)
+    unnamed = verify_artifact(told("PASSED"), trust(trusted(builder, PROVENANCE)), None, NOW_MS)
     assert reasons(unnamed)[0] == "USE_NOT_ALLOWED"
 
 

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from nacl import bindings as sodium
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.features.supply.verdict import Judgement, judge
+from controller.features.supply.verdict import Verification, verify_artifact
 from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
 from souverix.v1 import artifact_pb2, observation_pb2
 from tests.unit.controller.fleet.supply.signers import (
@@ -58,7 +58,7 @@ def believing(*signers: artifact_pb2.TrustedSigner) -> Trust:
     return Trust("zone", read, LEAST_DEMAND, 0, "sha256:t")
 
 
-def reasons(judgement: Judgement) -> list[str]:
+def reasons(judgement: Verification) -> list[str]:
     return [finding.reason for finding in judgement.findings]
 
 
@@ -83,8 +83,8 @@ def test_statement_that_names_no_sha256_neither_proves_nor_contradicts(
     believed = believing(trusted(builder, PROVENANCE))
     vague = enveloped(builder, about(*digests))
 
-    alone = judge(spec(vague), believed, None, NOW_MS)
-    beside = judge(spec(enveloped(builder, provenance()), vague), believed, None, NOW_MS)
+    alone = verify_artifact(spec(vague), believed, None, NOW_MS)
+    beside = verify_artifact(spec(enveloped(builder, provenance()), vague), believed, None, NOW_MS)
 
     assert (alone.state, reasons(alone)[0]) == (UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")
     assert (beside.state, reasons(beside)) == (VERIFIED, ["HOLDS", "SUBJECT_NOT_COMPARABLE"])
@@ -93,7 +93,7 @@ def test_statement_that_names_no_sha256_neither_proves_nor_contradicts(
 def test_statement_about_another_sha256_still_contradicts(builder: CryptoSigner) -> None:
     other = enveloped(builder, about({"sha256": OTHER, **SHA512}))
     artifact = spec(enveloped(builder, provenance()), other)
-    found = judge(artifact, believing(trusted(builder, PROVENANCE)), None, NOW_MS)
+    found = verify_artifact(artifact, believing(trusted(builder, PROVENANCE)), None, NOW_MS)
     assert (found.state, reasons(found)) == (FAILED, ["HOLDS", "SUBJECT_MISMATCH"])
 
 
@@ -113,7 +113,9 @@ def test_reference_contradicts_an_sbom_only_where_it_names_another(
     names = "https://in-toto.io/attestation/reference/v0.1"
     refers = enveloped(builder, statement(names, {"references": [reference]}, DIGEST))
     artifact = spec(enveloped(builder, provenance()), refers, sbom=held)
-    found = judge(artifact, believing(trusted(builder, PROVENANCE, SBOM_USE)), bom, NOW_MS)
+    found = verify_artifact(
+        artifact, believing(trusted(builder, PROVENANCE, SBOM_USE)), bom, NOW_MS
+    )
     assert (found.state, reasons(found)[-1]) == (state, reason)
 
 
@@ -122,10 +124,10 @@ def test_reference_contradicts_an_sbom_only_where_it_names_another(
 
 def test_sigstore_bundle_is_read_by_its_envelope(builder: CryptoSigner) -> None:
     believed = believing(trusted(builder, PROVENANCE))
-    found = judge(spec(bundled(enveloped(builder, provenance()))), believed, None, NOW_MS)
+    found = verify_artifact(spec(bundled(enveloped(builder, provenance()))), believed, None, NOW_MS)
     assert (found.state, reasons(found)) == (VERIFIED, ["HOLDS"])
     stranger = bundled(enveloped(CryptoSigner.generate_ecdsa(), provenance()))
-    assert judge(spec(stranger), believed, None, NOW_MS).state == UNVERIFIABLE
+    assert verify_artifact(spec(stranger), believed, None, NOW_MS).state == UNVERIFIABLE
 
 
 @pytest.mark.parametrize("form", ["certificate", "x509CertificateChain"])
@@ -138,7 +140,7 @@ def test_sigstore_bundle_brings_its_certificates(builder: CryptoSigner, form: st
         name="factory-ca", root_certificate_pem=root.pem, uses=[PROVENANCE]
     )
     artifact = spec(bundled(enveloped(builder, provenance()), **material))
-    assert judge(artifact, believing(signer), None, NOW_MS).state == VERIFIED
+    assert verify_artifact(artifact, believing(signer), None, NOW_MS).state == VERIFIED
 
 
 @pytest.mark.parametrize(
@@ -156,11 +158,11 @@ def test_model_signature_is_about_each_of_the_models_files(
     whole = hashlib.sha256(b"".join(bytes.fromhex(each["digest"]) for each in files)).hexdigest()
     signed = enveloped(builder, statement(MODEL, {"resources": files}, whole))
     believed = believing(trusted(builder, PAYLOAD_USE))
-    found = judge(spec(bundled(signed)), believed, None, NOW_MS)
+    found = verify_artifact(spec(bundled(signed)), believed, None, NOW_MS)
     assert (found.state, reasons(found)[0]) == (state, reason)
     model = spec(bundled(signed))
     model.digest = f"sha256:{whole}"
-    assert judge(model, believed, None, NOW_MS).state == VERIFIED
+    assert verify_artifact(model, believed, None, NOW_MS).state == VERIFIED
 
 
 def signed_message(payload: bytes) -> bytes:
@@ -200,8 +202,8 @@ def test_schemes_of_cosign_count_for_the_keys_they_are_made_with() -> None:
             name="b", public_key_pem=pem_of(key.public_key()), uses=[PROVENANCE]
         )
         good, changed = (enveloped_as(payload, sign(data)) for data in (message, message + b" "))
-        assert judge(spec(good), believing(entry), None, NOW_MS).state == VERIFIED
-        found = judge(spec(changed), believing(entry), None, NOW_MS)
+        assert verify_artifact(spec(good), believing(entry), None, NOW_MS).state == VERIFIED
+        found = verify_artifact(spec(changed), believing(entry), None, NOW_MS)
         assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SIGNER_UNKNOWN")
 
 
@@ -215,7 +217,7 @@ def test_payload_may_be_signed_by_either_padding_of_rsa() -> None:
         for data, state in ((PAYLOAD, VERIFIED), (b"another payload", UNVERIFIABLE)):
             signature = key.sign(data, scheme, hashes.SHA256())
             artifact = spec(payload_signature=artifact_pb2.PayloadSignature(signature=signature))
-            assert judge(artifact, believing(entry), None, NOW_MS).state == state
+            assert verify_artifact(artifact, believing(entry), None, NOW_MS).state == state
 
 
 # Who is believed.
@@ -230,7 +232,9 @@ def test_certificates_that_lead_nowhere_take_nothing_from_a_believed_key(
     factory = artifact_pb2.TrustedSigner(
         name="factory-ca", root_certificate_pem=Authority("factory-ca").pem, uses=[PAYLOAD_USE]
     )
-    found = judge(spec(signed), believing(trusted(builder, PROVENANCE), factory), None, NOW_MS)
+    found = verify_artifact(
+        spec(signed), believing(trusted(builder, PROVENANCE), factory), None, NOW_MS
+    )
     assert (found.state, found.findings[0].signer) == (VERIFIED, "build-system")
 
 
@@ -247,9 +251,9 @@ def test_every_root_and_every_key_of_one_pem_is_believed() -> None:
     )
     for root, key in zip(roots, keys, strict=True):
         signed = enveloped(key, provenance())
-        assert judge(spec(signed), believing(by_key), None, NOW_MS).state == VERIFIED
+        assert verify_artifact(spec(signed), believing(by_key), None, NOW_MS).state == VERIFIED
         signed.certificates.extend(der(root.issue("builder", public_key(key))))
-        assert judge(spec(signed), believing(by_root), None, NOW_MS).state == VERIFIED
+        assert verify_artifact(spec(signed), believing(by_root), None, NOW_MS).state == VERIFIED
 
 
 def test_a_weak_key_and_too_many_are_refused_with_the_policy(builder: CryptoSigner) -> None:

@@ -14,7 +14,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 from controller.features.supply.documents import BadDocument
 from controller.features.supply.envelopes import read_envelope
 from controller.features.supply.sbom import read_sbom
-from controller.features.supply.verdict import judge
+from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
 from souverix.v1 import artifact_pb2
 from tests.unit.controller.fleet.supply.signers import (
@@ -84,10 +84,12 @@ def test_mutated_envelopes_are_never_verified(is_bundle: bool) -> None:
         leaf = Authority().issue("builder", public_key(signer))
         good = bundled(good, certificate={"rawBytes": base64.b64encode(der(leaf)[0]).decode()})
     meaning = read_envelope(good.document)
-    assert judge(spec(good), trust, None, NOW_MS).state == VERIFIED
+    assert verify_artifact(spec(good), trust, None, NOW_MS).state == VERIFIED
     for _ in range(ROUNDS):
         document = mutated(good.document, chance)
-        found = judge(spec(artifact_pb2.SignedEnvelope(document=document)), trust, None, NOW_MS)
+        found = verify_artifact(
+            spec(artifact_pb2.SignedEnvelope(document=document)), trust, None, NOW_MS
+        )
         if found.state == VERIFIED:
             same = read_envelope(document)
             assert (same.payload_type, same.payload) == (meaning.payload_type, meaning.payload)
@@ -115,6 +117,6 @@ def test_mutated_certificates_and_signatures_are_never_verified() -> None:
             signature=signature if of_chain else mutated(signature, chance),
             certificates=[mutated(chain[0], chance)] if of_chain else chain,
         )
-        found = judge(spec(payload_signature=evidence), trust, None, NOW_MS)
+        found = verify_artifact(spec(payload_signature=evidence), trust, None, NOW_MS)
         unchanged = evidence.signature == signature and list(evidence.certificates) == chain
         assert unchanged or found.state != VERIFIED

@@ -71,19 +71,19 @@ def test_what_is_no_package_url_is_none(text: str) -> None:
 )
 def test_ranges_follow_the_scheme_of_the_type(text: str, inside: str, outside: str) -> None:
     range_ = read_range(text, OPENSSL)
-    assert (range_.judge(inside), range_.judge(outside)) == (InRange.YES, InRange.NO)
+    assert (range_.evaluate(inside), range_.evaluate(outside)) == (InRange.YES, InRange.NO)
 
 
 def test_every_version_is_in_the_range_of_all() -> None:
     for text in ("", "*", "vers:deb/*", "vers:bogus/*"):
-        assert read_range(text, Package("unheard-of", "", "x")).judge("odd one") is InRange.YES
+        assert read_range(text, Package("unheard-of", "", "x")).evaluate("odd one") is InRange.YES
 
 
 @pytest.mark.parametrize("kind", ["generic", "oci", "unheard-of"])
 def test_unknown_scheme_is_unknown_and_never_outside(kind: str) -> None:
     range_ = read_range("<1", Package(kind, "", "x"))
     assert range_.scheme == ""
-    assert range_.judge("2") is InRange.UNKNOWN
+    assert range_.evaluate("2") is InRange.UNKNOWN
 
 
 @pytest.mark.parametrize("text", ["pkg:github/a/b@234fd47e", "pkg:oci/x@sha256:12"])
@@ -91,8 +91,8 @@ def test_a_version_without_order_is_itself_and_nothing_more_is_known(text: str) 
     purl = read_purl(text)
     assert purl is not None
     range_ = named_range(purl)
-    assert range_.judge(purl.version) is InRange.YES
-    assert range_.judge("sha256:13") is InRange.UNKNOWN
+    assert range_.evaluate(purl.version) is InRange.YES
+    assert range_.evaluate("sha256:13") is InRange.UNKNOWN
 
 
 def test_a_range_of_another_scheme_is_refused() -> None:
@@ -102,9 +102,9 @@ def test_a_range_of_another_scheme_is_refused() -> None:
 
 def test_version_that_is_none_of_its_scheme_is_unknown() -> None:
     range_ = read_range("<2", Package("pypi", "", "x"))
-    assert range_.judge("not a version") is InRange.UNKNOWN
-    assert range_.judge("1" * 1000) is InRange.UNKNOWN
-    assert range_.judge("") is InRange.UNKNOWN
+    assert range_.evaluate("not a version") is InRange.UNKNOWN
+    assert range_.evaluate("1" * 1000) is InRange.UNKNOWN
+    assert range_.evaluate("") is InRange.UNKNOWN
 
 
 @pytest.mark.parametrize(

@@ -67,8 +67,8 @@ def test_ranges_are_read_as_their_kind_of_package_means_them(
     scheme: str, text: str, inside: str, outside: str
 ) -> None:
     range_ = parse_range(text, SCHEMES[scheme])
-    judged = {version: range_.judge(version) for version in f"{inside} {outside}".split()}
-    assert judged == dict.fromkeys(inside.split(), InRange.YES) | dict.fromkeys(
+    result = {version: range_.evaluate(version) for version in f"{inside} {outside}".split()}
+    assert result == dict.fromkeys(inside.split(), InRange.YES) | dict.fromkeys(
         outside.split(), InRange.NO
     )
 
@@ -118,8 +118,8 @@ def test_what_cannot_be_translated_is_refused_with_its_place(
 )
 def test_constraints_are_judged_as_vers_defines_them(text: str, inside: str, outside: str) -> None:
     range_ = parse_constraints(text, SCHEMES["deb"])
-    assert {range_.judge(version) for version in inside.split()} == {InRange.YES}
-    assert {range_.judge(version) for version in outside.split()} == {InRange.NO}
+    assert {range_.evaluate(version) for version in inside.split()} == {InRange.YES}
+    assert {range_.evaluate(version) for version in outside.split()} == {InRange.NO}
 
 
 @pytest.mark.parametrize(
@@ -150,4 +150,4 @@ def test_constraints_that_vers_forbids_are_refused_with_their_place(text: str, p
     ],
 )
 def test_a_version_that_is_none_of_its_scheme_is_unknown(scheme: str, version: str) -> None:
-    assert parse_range("<9.0.0", SCHEMES[scheme]).judge(version) is InRange.UNKNOWN
+    assert parse_range("<9.0.0", SCHEMES[scheme]).evaluate(version) is InRange.UNKNOWN

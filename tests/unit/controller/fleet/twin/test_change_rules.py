@@ -13,7 +13,7 @@ from controller.fleet.twin.change_rules import (
     Level,
     Verdict,
     allowed_span,
-    judge_change,
+    check_change_allowed,
     usual_update_s,
 )
 from controller.fleet.twin.effective import effective_state
@@ -76,7 +76,7 @@ def write(controller: MemoryController, subject: str, **aspects: Any) -> None:
 
 def judged(controller: MemoryController, now: str) -> Verdict:
     effective = effective_state(controller.state, ROOT, "nodes/n1")
-    return judge_change(controller.state, ROOT, "nodes/n1", effective, ms(now))
+    return check_change_allowed(controller.state, ROOT, "nodes/n1", effective, ms(now))
 
 
 def test_a_node_and_its_domain_must_both_allow_a_change() -> None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from controller.fleet.connectivity.peer_links import LevelSpan, known_until_s
+from controller.fleet.connectivity.peer_links import InSyncPeriod, known_until_s
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.twin.freshness import ON_ITS_WAY_S, Freshness, LiveView
@@ -27,25 +27,25 @@ class Seen:
     seconds before now. The link stands while the latest span lasts.
     """
 
-    spans: list[LevelSpan] = field(default_factory=list)
+    spans: list[InSyncPeriod] = field(default_factory=list)
     stands: bool = True
 
     def link_up(self, controller: str) -> bool:
         return self.stands
 
-    def level_since_s(self, controller: str) -> float | None:
+    def in_sync_since_s(self, controller: str) -> float | None:
         return self.spans[-1].since_s if self.stands and self.spans else None
 
-    def known_until_s(self, controller: str, told_after_s: float) -> float | None:
-        return known_until_s(self.spans, told_after_s)
+    def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
+        return known_until_s(self.spans, report_delay_s)
 
 
 def linked(since_s: float = 3600.0, until_s: float = 0.0) -> Seen:
-    return Seen([LevelSpan(-since_s, -until_s)])
+    return Seen([InSyncPeriod(-since_s, -until_s)])
 
 
 def cut(since_s: float) -> Seen:
-    return Seen([LevelSpan(-since_s - 3600.0, -since_s)], stands=False)
+    return Seen([InSyncPeriod(-since_s - 3600.0, -since_s)], stands=False)
 
 
 @dataclass
@@ -221,7 +221,7 @@ def test_how_old_knowledge_is_does_not_jump_when_a_link_breaks_and_comes_back(
     three: Three,
 ) -> None:
     three.top.now_ms += 11 * MINUTE_MS
-    for now in (Seen([LevelSpan(-3600, -5)]), Seen([LevelSpan(-3600, -5)], stands=False)):
+    for now in (Seen([InSyncPeriod(-3600, -5)]), Seen([InSyncPeriod(-3600, -5)], stands=False)):
         told = freshness(three.top, now)
         assert told.as_of_ms("region-a") == three.top.now_ms - 5_000
         assert told.as_of_ms("edge-a1") == three.top.now_ms - 5_000 - TOLD_AFTER_MS
@@ -232,14 +232,14 @@ def test_a_controller_that_has_just_come_back_says_nothing_yet_of_who_is_behind_
     three: Three,
 ) -> None:
     now_ms = three.top.now_ms = three.top.now_ms + 11 * MINUTE_MS
-    back = Seen([LevelSpan(-3600, -60), LevelSpan(-5, 0)])
+    back = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-5, 0)])
     told = freshness(three.top, back)
     assert told.unreachable_since_ms("region-a") is None
     assert told.as_of_ms("region-a") == now_ms
     assert told.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS - TOLD_AFTER_MS
     assert told.as_of_ms("edge-a1") == told.unreachable_since_ms("edge-a1")
     assert told.reachable("edge-a1") is False
-    settled = Seen([LevelSpan(-3600, -60), LevelSpan(-TOLD_AFTER_MS / 1000, 0)])
+    settled = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-TOLD_AFTER_MS / 1000, 0)])
     assert freshness(three.top, settled).unreachable_since_ms("edge-a1") is None
 
 

@@ -12,7 +12,7 @@ from controller.fleet.twin.value_limits import (
     MAX_VALUE_LIMITS,
     NEVER_MS,
     check_value_limits,
-    limit_words,
+    format_limit,
     within_until_ms,
 )
 from federation.errors import InvalidWrite
@@ -37,7 +37,7 @@ def limit(**fields: Any) -> policy_pb2.ValueLimit:
 def test_numbers_and_words(
     fields: dict[str, Any], words: str, within: list[str], outside: list[str | None]
 ) -> None:
-    assert limit_words(limit(**fields)) == words
+    assert format_limit(limit(**fields)) == words
     assert {within_until_ms(limit(**fields), value) for value in within} == {FOREVER_MS}
     assert {within_until_ms(limit(**fields), value) for value in outside} == {NEVER_MS}
 
@@ -47,7 +47,7 @@ def test_dates_are_within_until_a_time() -> None:
         return int(datetime(*date, tzinfo=UTC).timestamp() * 1000)  # type: ignore[misc, arg-type]
 
     ahead, recent = limit(min_time_left=10 * DAY), limit(max_age=DAY / 2)
-    assert (limit_words(ahead), limit_words(recent)) == ("at least 10d ahead", "at most 12h old")
+    assert (format_limit(ahead), format_limit(recent)) == ("at least 10d ahead", "at most 12h old")
     assert within_until_ms(ahead, "2027-03-11") == ms(2027, 3, 1)
     assert within_until_ms(ahead, "2027-03-11T02:00:00+02:00") == ms(2027, 3, 1)
     assert within_until_ms(recent, "2027-03-01 00:00:00Z") == ms(2027, 3, 1, 12)

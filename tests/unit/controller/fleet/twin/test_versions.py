@@ -11,18 +11,18 @@ LOW = drift_pb2.DRIFT_SEVERITY_LOW
 MEDIUM = drift_pb2.DRIFT_SEVERITY_MEDIUM
 HIGH = drift_pb2.DRIFT_SEVERITY_HIGH
 
-words = st.from_regex(r"[a-z]{1,5}", fullmatch=True)
+message = st.from_regex(r"[a-z]{1,5}", fullmatch=True)
 numbers = st.integers(0, 10**6)
 versions = st.builds(
     lambda c, a, b, p, pre, build: (
         f"{c + '-' if c else ''}{a}.{b}.{p}{'-' + pre if pre else ''}{'+' + build if build else ''}"
     ),
-    st.none() | words,
+    st.none() | message,
     numbers,
     numbers,
     numbers,
-    st.none() | words,
-    st.none() | words,
+    st.none() | message,
+    st.none() | message,
 )
 
 
