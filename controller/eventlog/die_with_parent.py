@@ -16,7 +16,10 @@ _PR_SET_PDEATHSIG = 1
 
 
 def run(parent_pid: int, command: list[str]) -> None:
-    """Replace this process by `command`. The kernel kills it when its parent dies (on Linux only)."""
+    """Replace this process by `command`. The kernel kills it when its parent dies (on Linux only).
+
+    Raises `OSError` if that cannot be arranged.
+    """
     if sys.platform == "linux":
         libc = ctypes.CDLL(None, use_errno=True)
         if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL) != 0:

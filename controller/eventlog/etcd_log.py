@@ -108,7 +108,7 @@ class EtcdLog:
         return await self.create(Head(0, EMPTY_HASH, fresh_nonce))
 
     async def create(self, head: Head) -> Head:
-        """Implements StoredLog.create."""
+        """Implements StoredLog.create. Raises `LogCorrupt` if the prefix holds commits but no head."""
         fresh = encode_head(head)
         key, commits = self._layout.head, self._layout.commits
         with as_log_errors():
@@ -138,7 +138,7 @@ class EtcdLog:
         await self._etcd.close()
 
     async def head(self) -> Head:
-        """Implements Log.head."""
+        """Implements Log.head. Raises `LogCorrupt` if the head is missing."""
         with as_log_errors():
             reply = await self._etcd.range(self._layout.head)
         if not reply.kvs:
@@ -146,7 +146,7 @@ class EtcdLog:
         return decode_head(reply.kvs[0].value)
 
     async def append(self, mastership: Mastership, expected: Head, commit: bytes) -> Head:
-        """Implements Log.append."""
+        """Implements Log.append. Raises `CommitTooLarge` above `MAX_COMMIT_BYTES`."""
         if len(commit) > MAX_COMMIT_BYTES:
             raise CommitTooLarge(
                 f"a commit of {len(commit)} bytes exceeds {MAX_COMMIT_BYTES}; split it"
@@ -226,7 +226,10 @@ class EtcdLog:
             return await self._reader.read(first_offset, max_bytes)
 
     async def hash_before(self, offset: int) -> bytes:
-        """Implements Log.hash_before."""
+        """Implements Log.hash_before.
+
+        Raises `IndexError` beyond the head, and `LogCorrupt` if the commit is missing.
+        """
         # Read the head first: a commit appended between the two reads must not look like a missing one.
         head = await self.head()
         if offset == head.next_offset:
@@ -249,7 +252,7 @@ class EtcdLog:
         return Head(0, EMPTY_HASH, (await self.head()).nonce)
 
     async def trim(self, mastership: Mastership, expected: Head, start: Head) -> None:
-        """Implements StoredLog.trim."""
+        """Implements StoredLog.trim. Raises `HeadMoved` if the log does not start at `expected`."""
         key, fresh = self._layout.start, encode_head(start)
         untrimmed = expected.next_offset == 0
         compare = [

@@ -183,7 +183,7 @@ class CommitReader:
         return kvs[skipped:] if 0 <= skipped < len(kvs) else ()
 
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
-        """Implements Log.follow."""
+        """Implements Log.follow. Raises `LogRefused` if etcd refuses the request."""
         chain = Chain(first_offset)
         pauses = Pauses()
         while True:

@@ -125,7 +125,7 @@ class SqliteLog:
 
     @property
     def identity(self) -> str:
-        """The file's uuid; known once opened."""
+        """The file's uuid; known once opened. Raises `LogUnavailable` before that."""
         if self._identity is None:
             raise LogUnavailable("the log is not open yet")
         return self._identity
@@ -157,7 +157,7 @@ class SqliteLog:
         return await self._run(self._head)
 
     async def append(self, mastership: Mastership, expected: Head, commit: bytes) -> Head:
-        """Implements Log.append."""
+        """Implements Log.append. Raises `CommitTooLarge` above `MAX_COMMIT_BYTES`."""
         if len(commit) > MAX_COMMIT_BYTES:
             raise CommitTooLarge(
                 f"a commit of {len(commit)} bytes exceeds {MAX_COMMIT_BYTES}; split it"

@@ -137,6 +137,7 @@ class LinkManager:
         Rejects a second agent of a node while the first one is alive, and any agent if the table is full. If the same
         run of the same agent connects again, the new link replaces the old one. The agent uses one stream at a time,
         directly or through a relay, so it has already left the old one.
+        Raises `ConnectionRejected` if the limit of links is reached, or if another agent of the node is linked.
         """
         held, now_s = self.links.get(hello.node), newcomer.at_s
         if held is not None:

@@ -66,7 +66,10 @@ class ValueStore:
         return await asyncio.to_thread(self._read, self._path(digest), digest)
 
     async def get_owned(self, chunk: Owned) -> bytes:
-        """Returns a chunk that a domain has reported. Raises like `get`, also if only others have reported it."""
+        """Returns a chunk that a domain has reported.
+
+        Raises like `get`, and `ChunkMissing` if only others have reported it.
+        """
         if await self.owners.reported.unproven([chunk]):
             raise ChunkMissing(f"chunk {chunk.digest} is not here")
         return await self.get(chunk.digest)

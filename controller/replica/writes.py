@@ -165,6 +165,7 @@ class Writer:
         """Makes the write, or forwards it to the master-of-record.
 
         Raises core errors, journal errors, `ServiceError`, `ForwardedStatus`.
+        Raises `InvalidWrite` if `request_id` or `durable_at` is invalid.
         """
         if len(call.request_id.encode()) > MAX_REQUEST_ID_BYTES:
             raise InvalidWrite(f"request_id is longer than {MAX_REQUEST_ID_BYTES} bytes")

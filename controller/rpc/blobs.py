@@ -31,7 +31,10 @@ class BlobDownloads(Part):
     async def download_blob(
         self, request: node_pb2.DownloadBlobRequest, caller: Caller
     ) -> AsyncIterator[node_pb2.DownloadBlobResponse]:
-        """Yields a blob in pieces."""
+        """Yields a blob in pieces.
+
+        Raises `NotFound` if the blob is not here, and `InvalidField` if the offset is beyond its end.
+        """
         check_digest(request.digest, "digest")
         check_reader(self._replica, caller, BLOBS)
         sees = self._replica.gate.sees(caller)

@@ -81,7 +81,10 @@ class ResourceMethods(Part, Generic[M]):
     # The standard methods.
 
     async def create(self, request: Any, caller: Caller) -> Any:
-        """Creates a resource. The id of a deleted one can be used again."""
+        """Creates a resource. The id of a deleted one can be used again.
+
+        Raises `InvalidField` without a spec, and `AlreadyExists` if the id is in use.
+        """
         domain = check_id(request.domain, "domain")
         field = f"{self._field_of(response_to(request))}_id"
         subject = self.kind.subject(check_id(getattr(request, field), field))

@@ -74,6 +74,7 @@ class StreamComparison:
         """Handles a peer's question, answer or demand to truncate streams.
 
         Raises the errors of `compare`, and `DataKept` if the peer asks for observations that a domain keeps from it.
+        Raises `PeerError` if the peer may not send the frame.
         """
         state = self._replica.state
         if frame.HasField("find_fork"):

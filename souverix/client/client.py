@@ -185,6 +185,7 @@ class AsyncClient:
 
         The next page token is that of the last page; it is set if the list continues. All other fields are those of
         the last page that has them.
+        Raises `ClientError` if the controller repeats a page token.
         """
         sent = _copy(request)
         whole: Any = None

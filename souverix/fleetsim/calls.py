@@ -94,7 +94,10 @@ class PassageCall:
             return grpc.aio.EOF
 
     async def write(self, request: nodelink_pb2.ConnectRequest) -> None:
-        """Sends a frame; the first is the hello."""
+        """Sends a frame; the first is the hello.
+
+        Raises `asyncio.InvalidStateError` if the stream has ended or the relay is full.
+        """
         if self._passage.is_over:
             raise asyncio.InvalidStateError("the stream is over")
         await self._upstream.room()

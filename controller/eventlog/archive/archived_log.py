@@ -152,7 +152,7 @@ class ArchivedLog:
         return content.from_offset(first_offset, max_bytes)
 
     async def hash_before(self, offset: int) -> bytes:
-        """Implements Log.hash_before."""
+        """Implements Log.hash_before. Raises `HashUnknown` if the commits around the offset were removed."""
         if offset == self._start.next_offset:
             return self._start.hash
         if offset > self._start.next_offset:

@@ -120,7 +120,7 @@ class Connection:
 
     @property
     def cluster_id(self) -> int:
-        """The cluster's id; known once a member was reached."""
+        """The cluster's id; known once a member was reached. Raises `EtcdUnavailable` before that."""
         if self._cluster_id is None:
             raise EtcdUnavailable("not connected to etcd yet")
         return self._cluster_id

@@ -60,7 +60,7 @@ class AccessChecks(Part):
     async def check_access(
         self, request: access_pb2.CheckAccessRequest, caller: Caller
     ) -> access_pb2.CheckAccessResponse:
-        """Tells whether a call is allowed."""
+        """Tells whether a call is allowed. Raises `InvalidField` if the method or the principal is invalid."""
         method = f"/{request.method.lstrip('/')}"
         rule = METHODS.get(method)
         if rule is not None and rule.machines and rule.role is Role.ANYBODY:

@@ -57,7 +57,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
     async def revoke_certificate(
         self, request: revocation_pb2.RevokeCertificateRequest, caller: Caller
     ) -> revocation_pb2.RevokeCertificateResponse:
-        """Revokes one certificate, or all certificates of an identity."""
+        """Revokes one certificate, or all certificates of an identity. Raises `InvalidField` without a reason."""
         domain = check_id(request.domain or self._own_domain, "domain")
         check_text(request.reason, "reason", MAX_REASON_BYTES)
         if not request.reason.strip():

@@ -38,7 +38,10 @@ def frame(severity: int, time_ms: int, host: str, text: str) -> bytes:
 
 
 async def deliver(address: str, tls: ssl.SSLContext | None, frames: bytes) -> None:
-    """Sends a batch, and returns when the receiver has read it. Raises `OSError`, also for a timeout."""
+    """Sends a batch, and returns when the receiver has read it.
+
+    Raises `OSError`, also for a timeout, and `ConnectionResetError` if the receiver closes early.
+    """
     host, _, port = address.rpartition(":")
     async with asyncio.timeout(TIMEOUT_S):
         reader, writer = await asyncio.open_connection(host.strip("[]"), int(port), ssl=tls)

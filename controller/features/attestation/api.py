@@ -94,7 +94,10 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
     async def accept_measurements(
         self, request: attestation_pb2.AcceptMeasurementsRequest, caller: Caller
     ) -> attestation_pb2.AcceptMeasurementsResponse:
-        """Accepts a node's current measurements as the expected ones."""
+        """Accepts a node's current measurements as the expected ones.
+
+        Raises `InvalidField` without a reason, and `WrongState` if the policy forbids a value.
+        """
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
         check_digest(request.measurements_digest, "measurements_digest")
         check_text(request.reason, "reason")

@@ -138,7 +138,10 @@ class AuditService(Part):
     async def verify_audit(
         self, request: audit_pb2.VerifyAuditRequest, caller: Caller
     ) -> AsyncIterator[audit_pb2.VerifyAuditResponse]:
-        """Verifies the log from its beginning. Streams progress, then the verdicts, then a summary."""
+        """Verifies the log from its beginning. Streams progress, then the verdicts, then a summary.
+
+        Raises `ServiceError` if too many verifications are running.
+        """
         if self._verifications >= MAX_VERIFICATIONS:
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,

@@ -43,7 +43,11 @@ class BackupMethods(Part):
     async def export_backup(
         self, request: backup_pb2.ExportBackupRequest, caller: Caller
     ) -> AsyncIterator[backup_pb2.ExportBackupResponse]:
-        """Makes a backup and sends it."""
+        """Makes a backup and sends it.
+
+        Raises `InvalidField` if the recipient's key is invalid, and `ServiceError` if another backup is being sent or a
+        file cannot be read.
+        """
         self._replica.journal()
         check_reader(self._replica, caller, BLOBS)  # Who keeps observations keeps their blobs.
         if not request.without_payloads:

@@ -167,7 +167,7 @@ class CommandService(Part):
     async def list_deliveries(
         self, request: command_pb2.ListDeliveriesRequest, caller: Caller
     ) -> command_pb2.ListDeliveriesResponse:
-        """Returns a page of deliveries, by node."""
+        """Returns a page of deliveries, by node. Raises `NotFound` if the command is unknown."""
         command_id = id_in_name(request.name, "commands")
         targets = {each.node: each for each in targets_of(self._state, command_id)}
         if not targets:

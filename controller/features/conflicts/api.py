@@ -88,7 +88,10 @@ class ConflictService(Part):
     async def restore_conflict_value(
         self, request: conflict_pb2.RestoreConflictValueRequest, caller: Caller
     ) -> conflict_pb2.RestoreConflictValueResponse:
-        """Writes one of the concurrent values again. The new write replaces all of them."""
+        """Writes one of the concurrent values again. The new write replaces all of them.
+
+        Raises `InvalidField` without a controller, and `WrongState` if values of this kind cannot be restored.
+        """
         state = self._state
         conflict_id, key = self._recorded(request.name)
         if not request.controller:

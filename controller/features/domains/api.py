@@ -198,7 +198,7 @@ class DomainMethods(Part):
     async def get_domain(
         self, request: domain_pb2.GetDomainRequest, caller: Caller
     ) -> domain_pb2.GetDomainResponse:
-        """Returns one domain."""
+        """Returns one domain. Raises `NotFound` if it is deleted or unknown."""
         domain = id_in_name(request.name, "domains")
         reader = await self._reader(request, [domain])
         resource = reader.show(domain)
@@ -251,7 +251,10 @@ class DomainMethods(Part):
     async def create_domain(
         self, request: domain_pb2.CreateDomainRequest, caller: Caller
     ) -> domain_pb2.CreateDomainResponse:
-        """Creates a domain. It has no controller of its own yet, so the writer becomes its master-of-record."""
+        """Creates a domain. It has no controller of its own yet, so the writer becomes its master-of-record.
+
+        Raises `InvalidField` if the kind is GLOBAL.
+        """
         domain = check_id(request.domain_id, "domain_id")
         spec = request.spec
         parent = check_id(spec.parent, "spec.parent")
@@ -316,7 +319,7 @@ class DomainMethods(Part):
     async def delete_domain(
         self, request: domain_pb2.DeleteDomainRequest, caller: Caller
     ) -> domain_pb2.DeleteDomainResponse:
-        """Deletes a domain."""
+        """Deletes a domain. Raises `WrongState` for the root domain."""
         domain = id_in_name(request.name, "domains")
         check_text(request.reason, "reason")
         record = self._state.authority.records.get(domain)
@@ -338,7 +341,10 @@ class DomainMethods(Part):
     async def transfer_authority(
         self, request: domain_pb2.TransferAuthorityRequest, caller: Caller
     ) -> domain_pb2.TransferAuthorityResponse:
-        """Begins, cancels or forces a transfer of the authority over a domain."""
+        """Begins, cancels or forces a transfer of the authority over a domain.
+
+        Raises the error of `unknown_target` if the caller may not see the target.
+        """
         domain = check_id(request.domain, "domain")
         target = check_id(request.to_controller, "to_controller")
         check_text(request.reason, "reason")

@@ -58,7 +58,10 @@ class AvailabilityReports(Part):
     async def report_availability(
         self, request: availability_pb2.ReportAvailabilityRequest, caller: Caller
     ) -> AsyncIterator[availability_pb2.ReportAvailabilityResponse]:
-        """Streams progress, the availability of each node, and a summary."""
+        """Streams progress, the availability of each node, and a summary.
+
+        Raises `InvalidField` if the period is invalid, and `ServiceError` while another report is running.
+        """
         domains = Scope(self._replica, request).domains()
         now_ms = wall_clock_ms()
         start_ms = optional_ms(request, "start_time")

@@ -40,7 +40,7 @@ class DomainLags(Part):
     async def get_domain_lag(
         self, request: domain_pb2.GetDomainLagRequest, caller: Caller
     ) -> domain_pb2.GetDomainLagResponse:
-        """Returns how far a domain was behind."""
+        """Returns how far a domain was behind. Raises `InvalidField` if `max_points` is negative."""
         check_domain(self._state, check_id(request.domain, "domain"))
         if request.max_points < 0:
             raise InvalidField("max_points", f"is negative; leave it out for {DEFAULT_POINTS}")

@@ -164,7 +164,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
     async def reject_enrollment(
         self, request: enrollment_pb2.RejectEnrollmentRequest, caller: Caller
     ) -> enrollment_pb2.RejectEnrollmentResponse:
-        """Rejects a machine."""
+        """Rejects a machine. Raises `InvalidField` without a reason."""
         if not request.reason:
             raise InvalidField(
                 "reason", "is required: whoever stands before the machine is told it"

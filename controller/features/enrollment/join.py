@@ -121,7 +121,7 @@ class JoinService(Part):
     async def recover_certificate(
         self, request: join_pb2.RecoverCertificateRequest, caller: Caller
     ) -> join_pb2.RecoverCertificateResponse:
-        """Renews an expired certificate."""
+        """Renews an expired certificate. Raises `EnrollmentRefused` if it expired too long ago."""
         with self._attempt(caller):
             self._nonces.check(request.nonce, wall_clock_ms())
             self._nonces.use(request.nonce, wall_clock_ms())

@@ -145,7 +145,10 @@ class RenewalService(Part):
     async def renew_certificate(
         self, request: renewal_pb2.RenewCertificateRequest, caller: Caller
     ) -> renewal_pb2.RenewCertificateResponse:
-        """Issues a certificate for the same identity and a new key."""
+        """Issues a certificate for the same identity and a new key.
+
+        Raises `EnrollmentRefused` if renewal is not due yet, and `ServiceError` if this controller holds no authority.
+        """
         if self._issuer is None or self._bearers is None or self._renewals is None:
             # UNIMPLEMENTED is not audited as a refusal. Where certificates are renewed by files, every
             # machine makes this call, and the caller does nothing wrong.

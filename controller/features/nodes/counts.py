@@ -22,7 +22,10 @@ class NodeCounting(Part):
     async def count_nodes(
         self, request: node_pb2.CountNodesRequest, caller: Caller
     ) -> node_pb2.CountNodesResponse:
-        """Returns the numbers of nodes by the values of a field, now or at a past time."""
+        """Returns the numbers of nodes by the values of a field, now or at a past time.
+
+        Raises `InvalidField` if `max_groups` is negative.
+        """
         replica, selected = self._replica, NodeSelection(self._replica, request)
         grouping = Grouping(request.group_by)
         if request.max_groups < 0:

@@ -36,7 +36,10 @@ class NodeHistory(Part):
     async def list_node_events(
         self, request: node_pb2.ListNodeEventsRequest, caller: Caller
     ) -> node_pb2.ListNodeEventsResponse:
-        """Returns a page of the events behind a node, which may be deleted."""
+        """Returns a page of the events behind a node, which may be deleted.
+
+        Raises `InvalidField` if the period or an aspect is invalid.
+        """
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
         page = page_of(request)
         start_ms = request.start_time.ToMilliseconds()

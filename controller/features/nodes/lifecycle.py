@@ -30,7 +30,7 @@ class NodeLifecycle(Part):
     async def transition_node(
         self, request: node_pb2.TransitionNodeRequest, caller: Caller
     ) -> node_pb2.TransitionNodeResponse:
-        """Moves a node to another lifecycle stage."""
+        """Moves a node to another lifecycle stage. Raises `InvalidField` if the transition is unknown."""
         check_text(request.reason, "reason")
         check_text(request.exit_condition, "exit_condition")
         if int(request.transition) not in set(Transition):
@@ -83,7 +83,10 @@ class NodeLifecycle(Part):
     async def reset_agent_key(
         self, request: node_pb2.ResetAgentKeyRequest, caller: Caller
     ) -> node_pb2.ResetAgentKeyResponse:
-        """Removes the key binding of a node's agent."""
+        """Removes the key binding of a node's agent.
+
+        Raises `InvalidWrite` without a reason, and `WrongState` if no key is pinned.
+        """
         check_text(request.reason, "reason")
         if not request.reason:
             raise InvalidWrite("giving a key up needs a reason", field="reason")

@@ -99,7 +99,10 @@ class NodeWrites(Part):
     async def move_node(
         self, request: node_pb2.MoveNodeRequest, caller: Caller
     ) -> node_pb2.MoveNodeResponse:
-        """Moves a node to another domain. The common ancestor of both domains decides."""
+        """Moves a node to another domain. The common ancestor of both domains decides.
+
+        Raises `InvalidWrite` if the node is in the target domain already.
+        """
         target = check_id(request.domain, "domain")
         check_text(request.reason, "reason")
         state = self._replica.state
@@ -160,7 +163,7 @@ class NodeWrites(Part):
     async def revoke_drift_waiver(
         self, request: node_pb2.RevokeDriftWaiverRequest, caller: Caller
     ) -> node_pb2.RevokeDriftWaiverResponse:
-        """Revokes a waiver."""
+        """Revokes a waiver. Raises `InvalidField` if the request names no field."""
         if not request.field:
             raise InvalidField("field", "is required: name the waiver by its field")
 

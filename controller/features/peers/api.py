@@ -135,7 +135,10 @@ class ControllerService(Part):
     async def sync_now(
         self, request: controller_pb2.SyncNowRequest, caller: Caller
     ) -> AsyncIterator[controller_pb2.SyncNowResponse]:
-        """Opens a session with the parent now, and streams its progress."""
+        """Opens a session with the parent now, and streams its progress.
+
+        Raises `InvalidField` if the timeout is not positive, and `WrongState` at the root, which has no parent.
+        """
         timeout_s = DEFAULT_SYNC_TIMEOUT_S
         if request.HasField("timeout"):
             timeout_s = min(request.timeout.ToTimedelta().total_seconds(), MAX_SYNC_TIMEOUT_S)

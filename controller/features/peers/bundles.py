@@ -153,7 +153,7 @@ class BundleMethods(Part):
     async def import_bundle(
         self, request_iterator: AsyncIterator[controller_pb2.ImportBundleRequest], caller: Caller
     ) -> AsyncIterator[controller_pb2.ImportBundleResponse]:
-        """Imports one volume."""
+        """Imports one volume. Raises `ServiceError` if it is too large."""
         self._replica.journal()
         async with _alone(self._importing, "import"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)

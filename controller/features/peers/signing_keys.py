@@ -41,7 +41,10 @@ class SigningKeyService(Part):
     async def rotate_signing_key(
         self, request: signing_key_pb2.RotateSigningKeyRequest, caller: Caller
     ) -> signing_key_pb2.RotateSigningKeyResponse:
-        """Replaces this controller's signing key by the next one. Creates the next key if none is prepared."""
+        """Replaces this controller's signing key by the next one. Creates the next key if none is prepared.
+
+        Raises `WrongState` if signing is blocked, or if the file of the next key is unusable.
+        """
         replica, keys = self._replica, self._replica.signer
         journal = replica.journal()
         me = replica.config.controller.id

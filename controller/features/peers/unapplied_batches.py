@@ -51,7 +51,10 @@ class UnappliedBatchMethods(Part):
     async def decide_unapplied_batch(
         self, request: controller_pb2.DecideUnappliedBatchRequest, caller: Caller
     ) -> controller_pb2.DecideUnappliedBatchResponse:
-        """Accepts or discards the events, as the master-of-record of the parent domain."""
+        """Accepts or discards the events, as the master-of-record of the parent domain.
+
+        Raises `InvalidField` without a reason.
+        """
         check_text(request.reason, "reason")
         if not request.reason:
             raise InvalidField("reason", "is required: it is what the audit log will say")

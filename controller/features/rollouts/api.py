@@ -77,7 +77,10 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
     async def control_rollout(
         self, request: rollout_pb2.ControlRolloutRequest, caller: Caller
     ) -> rollout_pb2.ControlRolloutResponse:
-        """Notes what a person wants. The reconciler of the domain follows it."""
+        """Notes what a person wants. The reconciler of the domain follows it.
+
+        Raises `InvalidField` without an action.
+        """
         domain, subject = self.kind.named(request.name)
         check_text(request.reason, "reason")
         if not request.action:

@@ -124,7 +124,7 @@ class SupplyQueries(Part):
     async def get_sbom_lineage(
         self, request: artifact_pb2.GetSbomLineageRequest, caller: Caller
     ) -> artifact_pb2.GetSbomLineageResponse:
-        """Returns the SBOMs that a node had."""
+        """Returns the SBOMs that a node had. Raises `InvalidWrite` if `compare_with` is not among them."""
         subject = f"nodes/{check_id(request.node, 'node')}"
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")

@@ -117,7 +117,10 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     async def verify_artifact(
         self, request: artifact_pb2.VerifyArtifactRequest, caller: Caller
     ) -> artifact_pb2.VerifyArtifactResponse:
-        """Verifies an artifact now. Writes nothing."""
+        """Verifies an artifact now. Writes nothing.
+
+        Raises `InvalidWrite` if `for_domain` is not within the artifact's domain.
+        """
         artifact, state = self.required(request.name), self._state
         trust_domain = domain = artifact.domain
         if request.for_domain:

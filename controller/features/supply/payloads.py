@@ -48,6 +48,7 @@ class PayloadMethods(Part):
         """Takes a payload, from the position on at which an earlier upload ended.
 
         What is here already need not be sent. The caller may download it: its role is in this controller's domain.
+        Raises `InvalidField` if the stream is empty or a piece is too large, and `ServiceError` if the offset is wrong.
         """
         first = await _next(requests)
         if first is None:
@@ -143,7 +144,7 @@ class PayloadMethods(Part):
     async def delete_payload(
         self, request: payload_pb2.DeletePayloadRequest, caller: Caller
     ) -> payload_pb2.DeletePayloadResponse:
-        """Deletes what is here of a payload."""
+        """Deletes what is here of a payload. Raises `NotFound` if nothing is here."""
         check_digest(request.digest, "digest")
         if not (await self._payloads.look(request.digest)).held_bytes:
             raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)

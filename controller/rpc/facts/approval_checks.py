@@ -37,6 +37,7 @@ def check_node(change: FactChange) -> None:
     """Refuses a description or a desired state that brings a node under another version.
 
     A new node gets what policies and rollouts declare for it, but no version of its own.
+    Raises `WrongState`.
     """
     domain, subject, aspect = change.key
     demanding = _demanding(change, domain)
@@ -65,13 +66,13 @@ def check_move(change: FactChange) -> None:
 
 
 def check_command(change: FactChange) -> None:
-    """Refuses a command that names a version or its content."""
+    """Refuses a command that names a version or its content. Raises `WrongState`."""
     if names_software(change.new.action) and (demanding := _demanding(change, change.key.domain)):
         raise _refused(demanding, "the command names a version or its content")
 
 
 def check_policy(change: FactChange) -> None:
-    """Refuses a policy, or its deletion, that could bring a node under another version."""
+    """Refuses a policy, or its deletion, that could bring a node under another version. Raises `WrongState`."""
     domain, subject, _ = change.key
     demanding = _demanding(change, domain)
     if not demanding:
@@ -91,7 +92,10 @@ def check_policy(change: FactChange) -> None:
 
 
 def check_named_policy(change: FactChange) -> None:
-    """Refuses to change a policy that an approved rollout of its domain, or of one above, still brings to nodes."""
+    """Refuses to change a policy that an approved rollout of its domain, or of one above, still brings to nodes.
+
+    Raises `WrongState`.
+    """
     domain, subject, _ = change.key
     for rollout in _approved_rollouts(change.before, domain) if change.old != change.new else ():
         if subject != f"policies/{rollout.spec.target.policy}":
@@ -106,7 +110,10 @@ def check_named_policy(change: FactChange) -> None:
 
 
 def check_artifact(change: FactChange) -> None:
-    """Refuses other content for a version that was approved, or that has had content where approval is demanded."""
+    """Refuses other content for a version that was approved, or that has had content where approval is demanded.
+
+    Raises `WrongState`.
+    """
     new, domain = change.new, change.key.domain
     if new is None or (change.old is not None and _content(change.old) == _content(new)):
         return

@@ -19,7 +19,10 @@ def read_document_text(text: str, where: str) -> Any:
 
 
 def read_documents_text(text: str, where: str) -> list[Any]:
-    """Does the same for a text with several YAML documents, separated by `---`."""
+    """Does the same for a text with several YAML documents, separated by `---`.
+
+    Raises `BadInput` if the text is invalid.
+    """
     try:
         return [_read_json(text)]
     except (json.JSONDecodeError, RecursionError):

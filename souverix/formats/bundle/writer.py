@@ -114,6 +114,7 @@ class BundleWriter:
         """Writes the volumes, numbered from 1, and returns their paths.
 
         An export without events has one empty volume.
+        Raises `BundleRefused` if there are too many volumes.
         """
         self._flush()
         if not self._volumes:

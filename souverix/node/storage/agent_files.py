@@ -50,7 +50,10 @@ class AgentFiles:
         return False
 
     def open(self, name: str, *, create: bool = False) -> BinaryIO:
-        """Opens a regular file for reading. `create` makes an empty one if there is none."""
+        """Opens a regular file for reading. `create` makes an empty one if there is none.
+
+        Raises `OSError`, also for a special file or one with several links.
+        """
         # Without O_NONBLOCK, opening a named pipe would wait for ever.
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | (os.O_CREAT if create else 0)
         with self._entered() as directory:
@@ -63,7 +66,7 @@ class AgentFiles:
         return os.fdopen(descriptor, "rb")
 
     def read(self, name: str) -> bytes:
-        """Returns the content of a regular file of at most `MAX_FILE_BYTES`."""
+        """Returns the content of a regular file of at most `MAX_FILE_BYTES`. Raises `OSError`."""
         with self.open(name) as file:
             if os.fstat(file.fileno()).st_size > MAX_FILE_BYTES:
                 raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), str(self.path / name))

@@ -117,7 +117,7 @@ def _event(line: bytes) -> observation_pb2.LocalEvent:
 
 
 def send_event(path: str, **fields: object) -> None:
-    """Tells an event to the agent that listens on the socket. Raises EventNotTold."""
+    """Sends an event to the agent that listens on the socket. Raises `EventNotAccepted`."""
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(ANSWER_TIMEOUT_S)

@@ -84,7 +84,10 @@ def key_in_request(path: str) -> EllipticCurvePublicKey:
 
 
 def certificates_at(path: str) -> tuple[x509.Certificate, ...]:
-    """Returns the certificates in a file, PEM or DER, or those in the most informative file of a directory."""
+    """Returns the certificates in a file, PEM or DER, or those in the most informative file of a directory.
+
+    Raises `FilesUnusable` if a directory holds no such file.
+    """
     file = Path(path)
     if file.is_dir():
         names = (IDENTITY_FILE, CHAIN_FILE, AUTHORITY_FILE, ROOTS_FILE)
