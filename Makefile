@@ -94,10 +94,9 @@ demo-check: setup $(TOOLS) ## run the demonstration as a test, and exit; STEPS=1
 pictures: setup $(TOOLS) ## make a picture of every page of the console: make pictures TO=build/pictures
 	$(BIN)/python -m tests.pictures $(TO)
 
-docs: setup ## generate docs/api/, docs/state-machines.md and docs/settings.md
-	$(BIN)/python -m tools.api_reference
-	$(BIN)/python -m tools.diagrams
-	$(BIN)/python -m tools.settings_reference
+docs: setup ## build the documentation, with its generated reference, into build/docs/site; needs npm
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ./client -e '.[docs]'
+	$(BIN)/python -m tools.docs
 
 constraints: setup ## update constraints.txt with the versions in .venv
 	{ sed -n 1p constraints.txt; $(BIN)/pip freeze --exclude-editable; } > constraints.new

@@ -37,7 +37,7 @@ OFFLINE = Path("offline")
 KINDS = {"regional": "region", "local": "edge-zone", "autonomous": "air-gap-island"}
 
 SETTINGS = """\
-# The controller of {domain}. All settings: /usr/share/doc/souverix-controller/settings.md
+# The controller of {domain}. All settings: /usr/share/doc/souverix-controller/reference/settings.md
 [controller]
 id = "{domain}-control"
 domain = "{domain}"

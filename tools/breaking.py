@@ -1,5 +1,5 @@
 """Checks that the protobuf contract can still read and write what the released one does, and that the released one has
-all facts that decide about other events (docs/upgrading.md).
+all facts that decide about other events (docs/develop/change-the-contract.md).
 
 `proto/RELEASED` names the commit of the released contract. Move it at a release only:
 `git rev-parse HEAD > proto/RELEASED`.

@@ -36,8 +36,14 @@ def main() -> int:
             "npm is not installed: pages of the console will not update by themselves\n"
         )
         return 0
-    VENDOR.mkdir(exist_ok=True)
-    for package, files in FILES.items():
+    fetch(FILES, VENDOR)
+    return 0
+
+
+def fetch(packages: dict[str, dict[str, str]], directory: Path) -> None:
+    """Copies files of npm packages, given like `FILES`, into a directory. Raises `CalledProcessError` if npm fails."""
+    directory.mkdir(exist_ok=True)
+    for package, files in packages.items():
         with tempfile.TemporaryDirectory() as scratch:
             subprocess.run(
                 ["npm", "pack", package, "--silent"],
@@ -49,8 +55,7 @@ def main() -> int:
             with tarfile.open(archive) as packed:
                 packed.extractall(scratch, filter="data")
             for source, name in files.items():
-                shutil.copyfile(Path(scratch) / "package" / source, VENDOR / name)
-    return 0
+                shutil.copyfile(Path(scratch) / "package" / source, directory / name)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,8 @@ from email.utils import format_datetime
 from pathlib import Path, PurePosixPath
 from zipfile import ZipFile
 
+from tools.docs.pages import write_pages
+
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGING = ROOT / "deploy"
 OUT = ROOT / "build" / "packages"
@@ -25,9 +27,6 @@ SOURCE = OUT / "source"
 
 #: The interpreter of the installed programs.
 INTERPRETER = Path("/usr/bin/python3")
-
-#: What debian/*.install takes besides the environments.
-INSTALLED = ("deploy", "docs")
 
 TOOLS = {"dpkg-buildpackage": "dpkg-dev", "dh": "debhelper", "help2man": "help2man"}
 
@@ -75,8 +74,11 @@ def main() -> None:
         _make_programs(name, {each: project["scripts"][each] for each in environment["programs"]})
 
     shutil.copytree(PACKAGING / "debian", SOURCE / "debian", symlinks=True)
-    for name in INSTALLED:
-        shutil.copytree(ROOT / name, SOURCE / name, ignore=shutil.ignore_patterns("__pycache__"))
+    # What debian/*.install and debian/*.docs take besides the environments.
+    shutil.copytree(
+        ROOT / "deploy", SOURCE / "deploy", ignore=shutil.ignore_patterns("__pycache__")
+    )
+    write_pages(SOURCE / "docs")
     debian = SOURCE / "debian"
     debian.joinpath("changelog").write_text(
         CHANGELOG.format(version=version, date=format_datetime(built))

@@ -1,4 +1,4 @@
-"""How many bytes each node may add to the logs (docs/agent.md, decision 92).
+"""How many bytes each node may add to the logs (docs/concepts/reports.md, decision 92).
 
 An account is one time: until when the node's steady rate has paid for what it sent. A node may be ahead of the present
 by its burst. If it is behind, it has credit, and this lapses whenever nothing waits at the node. So the credit of an

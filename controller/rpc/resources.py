@@ -1,8 +1,8 @@
 """Handles create, get, list, watch, update and delete for all kinds of resources (`controller/fleet/resource.py`).
 
 A subclass names its kind, and adds what is special about it. The messages have the fields that the contract uses
-everywhere: `domain`, `{resource}_id`, `spec`, `name`, `etag`, `update_mask`, `resume_token`. docs/extending.md shows
-how to add a kind of resource.
+everywhere: `domain`, `{resource}_id`, `spec`, `name`, `etag`, `update_mask`, `resume_token`.
+docs/develop/add-a-resource.md shows how to add a kind of resource.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """All metrics of a controller: name, unit, description and attributes.
 
-Names follow OpenTelemetry's semantic conventions where these exist. docs/telemetry.md has the same table. No attribute
-ever names a node, so the number of time series depends only on methods, domains and peers.
+Names follow OpenTelemetry's semantic conventions where these exist. docs/reference/metrics.md is generated from them.
+No attribute ever names a node, so the number of time series depends only on methods, domains and peers.
 """
 
 from __future__ import annotations

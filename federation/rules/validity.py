@@ -3,7 +3,7 @@
 Some facts invalidate events, whether these events arrive before or after the fact. If such a fact is found after its
 events took effect, the state is `needs_rebuild`: a rebuild is required. The log is then replayed with the invalidations
 already known (`preloaded`). The result is final once the invalidations known beforehand equal those found in the log
-(see docs/protocol.md).
+(see docs/develop/protocol/events.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Encrypts secret values for the node that gets them (docs/secrets.md)."""
+"""Encrypts secret values for the node that gets them (docs/how-to/use-secrets.md)."""
 
 from __future__ import annotations
 

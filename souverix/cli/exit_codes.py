@@ -7,7 +7,7 @@ from typing import Self
 
 
 class ExitCode(IntEnum):
-    """The exit codes of the program, with their meanings. docs/cli.md has the same list."""
+    """The exit codes of the program, with their meanings. docs/how-to/use-the-command-line.md has the same list."""
 
     meaning: str
 

@@ -88,7 +88,7 @@ yes_option = option(
 )
 filter_option = option(
     "--filter FILTER",
-    "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7' (docs/queries.md).",
+    "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7' (docs/reference/queries.md).",
 )
 scope_options = combined(
     option("--domain DOMAIN", "Only this domain. Default: all domains that the controller knows."),

@@ -1,6 +1,7 @@
 """Gives the kinds of resources their verbs: list, get, describe, watch, create, set and delete.
 
-A kind is declared by its message, the columns of its table and its options. docs/extending.md shows how to add one.
+A kind is declared by its message, the columns of its table and its options. docs/develop/add-a-resource.md shows how to
+add one.
 """
 
 from __future__ import annotations

@@ -165,7 +165,9 @@ def read_context(name: str = "") -> dict[str, Any]:
     except KeyError as error:
         raise BadInput(f"{path} has no entry {error}") from error
     except (OSError, ValueError, TypeError) as error:
-        raise BadInput(f"{path}: {error}", "write the file as in docs/client.md") from error
+        raise BadInput(
+            f"{path}: {error}", "write the file as in docs/how-to/use-the-python-client.md"
+        ) from error
     types = {field.name: _TYPES[field.type] for field in fields(Context) if field.name != "token"}
     for entry, value in context.items():
         if not isinstance(value, types.get(entry, ())):

@@ -84,7 +84,7 @@ node_options = combined(
     option("--software-version TEXT", "Version of the software the node runs, as reported."),
     option(
         "--measure PATH",
-        "File whose content the node attests (docs/attestation.md). May be repeated.",
+        "File whose content the node attests (docs/how-to/attest-nodes.md). May be repeated.",
         "measured_files",
         multiple=True,
     ),

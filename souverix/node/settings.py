@@ -121,14 +121,14 @@ class Settings:
     software_version: _Word = ""
     #: Files that the node attests besides its own program: those that decide what it does, not a directory tree.
     measured_files: Annotated[tuple[_File, ...], _FEW] = ()
-    #: What the fleet configures and updates on this node (docs/components.md).
+    #: What the fleet configures and updates on this node (docs/how-to/manage-components.md).
     components: Components = field(default_factory=dict)
     #: True: a service of its own updates the components (deploy/systemd/souverix-updates.service). Otherwise the agent
     #: starts this process.
     updates_by_service: bool = False
     uplink: LinkLimits = field(default_factory=LinkLimits)
     decommissioning: DecommissioningSettings = field(default_factory=DecommissioningSettings)
-    #: Scripts that operators may run on this node, by name (docs/agent.md).
+    #: Scripts that operators may run on this node, by name (docs/how-to/send-commands.md).
     scripts: Annotated[dict[_Id, _File], _FEW] = field(default_factory=dict)
     #: Logs that operators may collect: paths of files, and names of systemd units.
     logs: Annotated[tuple[_Log, ...], max_entries(16)] = ()

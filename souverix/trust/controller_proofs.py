@@ -1,4 +1,5 @@
-"""How a controller authenticates its frames to an agent, through any relay. docs/return.md describes the formats.
+"""How a controller authenticates its frames to an agent, through any relay. docs/develop/protocol/node-link.md
+describes the formats.
 
 The controller signs the first frame of a stream, the challenge, with the key of its certificate. The hello and the
 challenge each contain a new X25519 key. Both sides derive a key from them, for the tags of all later frames.

@@ -1,5 +1,5 @@
-"""The real `souverixctl` against real controllers: every verb does what docs/cli.md says, prints what people and
-programs can read, and ends with the documented exit code.
+"""The real `souverixctl` against real controllers: every verb does what docs/how-to/use-the-command-line.md says,
+prints what people and programs can read, and ends with the documented exit code.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The present release beside the last one: in either order, in one log, and on the way back (docs/upgrading.md)."""
+"""The present release beside the last one: in either order, in one log, and on the way back (docs/how-to/upgrade.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/production.md, played as it is written: four machines with systemd, whose operator reaches them by SSH."""
+"""docs/start/production.md, played as it is written: four machines with systemd, whose operator reaches them by SSH."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.small_disk import may_mount
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "production.md"
+PAGE = ROOT / "docs" / "start" / "production.md"
 
 #: The addresses on the page.
 HOSTS = ("192.0.2.1", "192.0.2.2", "192.0.2.7")

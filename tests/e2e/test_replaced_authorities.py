@@ -1,5 +1,6 @@
-"""The root of certificates and every authority replaced in a running federation, by the ceremony of docs/security.md
-and the command line: nothing is restarted, no write is refused, no node is lost, and what came before counts nowhere.
+"""The root of certificates and every authority replaced in a running federation, by the ceremony of
+docs/how-to/replace-authorities.md and the command line: nothing is restarted, no write is refused, no node is lost, and
+what came before counts nowhere.
 """
 
 from __future__ import annotations

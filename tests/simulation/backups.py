@@ -252,7 +252,7 @@ class Backups:
 
     def transfer_again(self) -> bool:
         """An operator sees a stream that waits for a term, and repeats the transfer that a second restore has lost
-        (docs/operating.md). Returns whether there was one.
+        (docs/how-to/back-up.md). Returns whether there was one.
         """
         masters = [each.master for each in self._fleet.controllers if each.master is not None]
         waiting = {

@@ -1,7 +1,8 @@
-"""The documentation can be followed: generated pages are up to date, links resolve, and the commands shown exist."""
+"""The documentation can be followed: the reference is complete, links resolve, and the commands shown exist."""
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import itertools
 import re
@@ -12,51 +13,90 @@ from pathlib import Path
 import click
 import pytest
 
-import controller.main
 import souverix.cli.program
-import souverix.console.main
-import souverix.fleetsim.main
-import souverix.node.main
+from controller.config.sections import ControllerConfig
 from souverix.cli.session import ShowingVerbs
+from souverix.console.settings import ConsoleSettings
+from souverix.node.settings import Settings
 from tests.simulation.planted import PLANTED
-from tools import api_reference, diagrams, settings_reference
+from tools.docs import api, errors, log_lines, state_machines
+from tools.docs.commands import PROGRAMS
+from tools.docs.pages import reference_pages
+from tools.docs.sources import DOCS, ROOT, explanations
 
-ROOT = Path(__file__).resolve().parents[2]
-DOCS = ROOT / "docs"
-PAGES = sorted([ROOT / "README.md", *DOCS.rglob("*.md"), *ROOT.glob("examples/*/*.md")])
-GENERATED = sorted((DOCS / "api").glob("*.md"))
-WRITTEN = [page for page in PAGES if page not in GENERATED]
+WRITTEN = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("deploy/examples/*/*.md")])
+GUIDES = [page for page in DOCS.rglob("*.md") if page.parent.name != "decisions"]
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
-PROGRAMS: dict[str, click.Command] = {
-    "souverix-console": souverix.console.main.main,
-    "souverix-controller": controller.main.main,
-    "souverix-node": souverix.node.main.main,
-    "souverix-fleetsim": souverix.fleetsim.main.main,
-    "souverixctl": souverix.cli.program.program,
-}
 #: What the fences of shell sessions are called.
 SHELL = ("sh", "shell", "bash", "console")
 
 
-# Generated pages.
+MAX_WORDS = 2500
 
 
-@pytest.mark.usefixtures("outside")
-def test_api_reference_is_up_to_date() -> None:
-    assert {page.name: page.read_text() for page in GENERATED} == api_reference.pages(
-        api_reference.compile_contract()
-    )
+# The reference.
 
 
-def test_state_machines_are_drawn_as_they_move() -> None:
-    assert diagrams.OUTPUT.read_text() == diagrams.page(diagrams.machines())
+@functools.cache
+def generated() -> dict[Path, str]:
+    return {DOCS / name: text for name, text in reference_pages().items()}
 
 
-def test_settings_are_listed_as_they_are_declared() -> None:
-    assert settings_reference.OUTPUT.read_text() == settings_reference.page()
+@pytest.fixture
+def reference(outside: None) -> dict[Path, str]:
+    """The generated pages, at the places that they have in the site."""
+    return generated()
 
 
-# Links and commands.
+def test_the_reference_has_what_the_code_declares_and_is_not_committed(
+    reference: dict[Path, str],
+) -> None:
+    text = "\n".join(reference.values())
+    for file in api.compile_contract().files:
+        for message in file.message_type:
+            assert f"### {message.name}\n" in text
+            assert all(f"| `{field.name}` = {field.number} |" in text for field in message.field)
+        for service in file.service:
+            assert all(f"| `{method.name}` | " in text for method in service.method)
+    for machine in state_machines.machines():
+        assert all(f"    {move.before} --> {move.after}" in text for move in machine.moves)
+    for settings in (ControllerConfig, Settings, ConsoleSettings):
+        for setting in dataclasses.fields(settings):
+            assert re.search(rf"`\[*{setting.name}\]*`", reference[DOCS / "reference/settings.md"])
+    assert "### souverixctl rollout undo\n" in text
+    assert "| `souverix.log.age` | gauge |" in text
+    assert "| `serving` | `address` |" in text
+    assert not [page for page in reference if page.exists()]
+
+
+def test_a_reason_without_an_explanation_fails_the_build(monkeypatch: pytest.MonkeyPatch) -> None:
+    explained = explanations("errors.toml")
+    del explained["Bundles"]["BUNDLE_BUSY"]
+    monkeypatch.setattr(errors, "explanations", lambda _: explained)
+    with pytest.raises(ValueError, match="BUNDLE_BUSY"):
+        errors.page()
+
+
+def test_advice_for_a_line_that_nothing_logs_fails_the_build(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    advice = {"Controller": {"no such line": "do nothing"}}
+    monkeypatch.setattr(log_lines, "explanations", lambda _: advice)
+    with pytest.raises(ValueError, match="no such line"):
+        log_lines.page()
+
+
+# Written pages.
+
+
+def test_no_guide_is_too_long() -> None:
+    words = {page: len(re.findall(r"\S*\w\S*", page.read_text())) for page in GUIDES}
+    assert not {page: count for page, count in words.items() if count > MAX_WORDS}
+
+
+def test_every_guide_is_in_the_navigation() -> None:
+    listed = re.findall(r"(\S+\.md)$", (DOCS / "mkdocs.yml").read_text(), re.MULTILINE)
+    assert not set(GUIDES) - {DOCS / name for name in listed}
 
 
 def anchor_of(heading: str) -> str:
@@ -65,33 +105,36 @@ def anchor_of(heading: str) -> str:
     return re.sub(r"[^\w\- ]", "", plain).replace(" ", "-")
 
 
-@functools.cache
-def anchors_of(page: Path) -> frozenset[str]:
-    text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
-    return frozenset(map(anchor_of, re.findall(r"^#+ (.*)$", text, re.MULTILINE)))
+def anchors_in(text: str) -> set[str]:
+    text = re.sub(r"```.*?```", "", text, flags=re.DOTALL)
+    return set(map(anchor_of, re.findall(r"^#+ (.*)$", text, re.MULTILINE)))
 
 
-def links() -> Iterator[tuple[Path, str]]:
-    """Pages with the targets of their links, but for those to other sites."""
-    for page in PAGES:
-        text = re.sub(r"```.*?```|`[^`\n]*`", "", page.read_text(), flags=re.DOTALL)
-        for target in re.findall(r"(?<!\\)\]\(([^)\s]+)\)", text):
-            if not target.startswith(("http:", "https:")):
-                yield page, target
+def links_in(text: str) -> list[str]:
+    """The targets of links, but for those to other sites."""
+    text = re.sub(r"```.*?```|`[^`\n]*`", "", text, flags=re.DOTALL)
+    return re.findall(r"(?<!\\)\]\((?!https?:)([^)\s]+)\)", text)
 
 
-def test_links_lead_somewhere() -> None:
-    for page, target in links():
-        path, _, anchor = target.partition("#")
-        led_to = (page.parent / path).resolve() if path else page
-        assert led_to.exists(), (page, target)
-        assert not anchor or anchor in anchors_of(led_to), (page, target)
+def test_links_lead_somewhere(reference: dict[Path, str]) -> None:
+    pages = {page: page.read_text() for page in WRITTEN} | reference
+    anchors = {page: anchors_in(text) for page, text in pages.items()}
+    broken = []
+    for page, text in pages.items():
+        for target in links_in(text):
+            path, _, anchor = target.partition("#")
+            led_to = (page.parent / path).resolve() if path else page
+            exists = led_to in pages or led_to.exists()
+            leaves_site = page.is_relative_to(DOCS) and not led_to.is_relative_to(DOCS)
+            if not exists or leaves_site or (anchor and anchor not in anchors[led_to]):
+                broken.append(f"{page.relative_to(ROOT)}: {target}")
+    assert not broken
 
 
 def named_tests() -> Iterator[tuple[Path, str]]:
     """What the last columns of some pages name in backticks: files of tests, and after each the tests in it."""
     file = ROOT
-    for page in (DOCS / "promises.md", DOCS / "reliability.md"):
+    for page in (DOCS / "concepts/promises.md", *DOCS.glob("develop/faults/*.md")):
         for cell in re.findall(r"^\|.*(?<!\\)\|(.+)\|$", page.read_text(), re.MULTILINE):
             for name in re.findall(r"`([^` ]+)`", cell):
                 if "/" in name:
@@ -115,7 +158,7 @@ def test_tests_that_are_named_exist() -> None:
 
 def shell_lines(page: Path) -> list[str]:
     """Command lines of the page's shell sessions, continued ones joined, prompts and comments dropped."""
-    fences = re.findall(r"^```(\w+)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+    fences = re.findall(r"^ *```(\w+)\n(.*?)^ *```", page.read_text(), re.DOTALL | re.MULTILINE)
     lines = [
         line
         for language, text in fences

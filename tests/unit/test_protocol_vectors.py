@@ -1,4 +1,4 @@
-"""The worked example of docs/protocol.md, recomputed: every number it shows is what the code makes.
+"""The worked example of docs/develop/protocol/example.md, recomputed: every number it shows is what the code makes.
 
 Two domains, `global` and `edge-zone-a1` below it, each with its controller. Keys are made of repeated bytes and time is
 given, so that everything is the same every time.
@@ -30,7 +30,7 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2
 
-PROTOCOL = Path(__file__).resolve().parents[2] / "docs" / "protocol.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "develop" / "protocol" / "example.md"
 
 ZONE, GLOBAL = "edge-zone-a1", "global"
 BEGIN_MS = 1_800_000_000_000
@@ -175,9 +175,8 @@ def record_siblings(zone: Controller, due: DueConflict) -> str:
 
 
 def shown_example() -> dict[str, str]:
-    """The rows of the document's tables below "A worked example"."""
-    text = PROTOCOL.read_text().split("## A worked example\n", 1)[1].split("\n## ", 1)[0]
-    rows = re.findall(r"^\| ([^|`]+) \| `([^`|]*)` \|$", text, re.MULTILINE)
+    """The rows of the page's tables."""
+    rows = re.findall(r"^\| ([^|`]+) \| `([^`|]*)` \|$", PAGE.read_text(), re.MULTILINE)
     assert len(rows) == len(dict(rows)), "a label stands twice"
     return dict(rows)
 

@@ -1,8 +1,8 @@
 """A link between two controllers, as one end sees it: its state machine (up or down), and when it was in sync.
 
 A controller cannot see whether a link below its child is up. So each end of a link records the link's transitions, and
-the records travel like all other events (docs/connectivity.md). A link without any record counts as up, so a federation
-without failures writes no records.
+the records travel like all other events (docs/concepts/connectivity.md). A link without any record counts as up, so a
+federation without failures writes no records.
 
 Times are monotonic seconds, given as arguments. None means "never".
 """

@@ -7,7 +7,7 @@ from souverix.trust.errors import CertificateRefused
 
 
 class EnrollmentRefused(FederationError):
-    """The machine needs another token, or an operator. `reason` is listed in docs/operating.md."""
+    """The machine needs another token, or an operator. `reason` is listed in docs/reference/errors.md."""
 
     def __init__(self, reason: str, message: str, **metadata: str) -> None:
         super().__init__(message, **metadata)

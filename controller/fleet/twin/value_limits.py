@@ -1,4 +1,5 @@
-"""Limits that policies set for measured values: those that the components of a node report (docs/components.md).
+"""Limits that policies set for measured values: those that the components of a node report
+(docs/how-to/manage-components.md).
 
 This module checks new limits, and decides which limit applies to a value and for how long the value is within it. Drift
 itself is computed in `drift.py`.

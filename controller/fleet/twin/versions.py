@@ -38,7 +38,7 @@ class VersionDifference(NamedTuple):
     """How severe it is that a node runs another version than the desired one."""
 
     severity: drift_pb2.DriftSeverity
-    #: A short, stable word (docs/drift.md).
+    #: A short, stable word (docs/concepts/twins.md).
     impact: str
 
 

@@ -1,4 +1,4 @@
-# One controller of a federation. docs/containers.md shows how to make the Secrets, and complete examples.
+# One controller of a federation. docs/how-to/run-on-kubernetes.md shows how to make the Secrets, and complete examples.
 
 image:
   repository: souverix
@@ -14,7 +14,7 @@ controller:
   tlsSecret: ""                    # identity.pem and roots.pem: you renew them
   serverName: ""                   # required: name in its certificate, such as region-a.global.fleet.example
 
-  # The settings of docs/settings.md. The chart sets addresses, directories and the files of the Secrets.
+  # The settings of docs/reference/settings.md. The chart sets addresses, directories and the files of the Secrets.
   settings:
     controller:
       id: ""                       # required, such as region-a-control
@@ -61,7 +61,7 @@ console:
   enabled: false
   tlsSecret: ""                    # tls.crt and tls.key, for browsers
   signInSecret: ""                 # client-secret of the OpenID provider, if there is one
-  # The settings of docs/settings.md#shared-console. The chart sets the rest.
+  # The settings of docs/reference/settings.md#shared-console. The chart sets the rest.
   settings:
     public_url: ""                 # such as https://console.example.net
     # sign_in:

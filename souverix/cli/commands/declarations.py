@@ -1,4 +1,4 @@
-"""Reads and writes resources in the files of a directory (docs/fleet-files.md)."""
+"""Reads and writes resources in the files of a directory (docs/how-to/manage-the-fleet-as-files.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The fleet as files: compares a directory with the fleet, applies it, and writes it (docs/fleet-files.md)."""
+"""The fleet as files: compares a directory with the fleet, applies it, and writes it
+(docs/how-to/manage-the-fleet-as-files.md).
+"""
 
 from __future__ import annotations
 

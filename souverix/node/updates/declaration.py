@@ -1,4 +1,4 @@
-"""The components in the agent's settings file (docs/components.md)."""
+"""The components in the agent's settings file (docs/how-to/manage-components.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Calls the programs that the node's owner named for its decommissioning (docs/lifecycle.md).
+"""Calls the programs that the node's owner named for its decommissioning (docs/how-to/decommission-a-node.md).
 
-They are called like updaters (docs/components.md), with the step as the verb. A program may be called again, because
-the node may have lost its power in the middle of it.
+They are called like updaters (docs/how-to/write-an-updater.md), with the step as the verb. A program may be called
+again, because the node may have lost its power in the middle of it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ _Program = Annotated[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DecommissioningSettings:
-    """Programs that run when the node is decommissioned (docs/lifecycle.md). Without one, a person does the step."""
+    """Programs that run when the node is decommissioned (docs/how-to/decommission-a-node.md). Without one, a person
+    does the step.
+    """
 
     #: Moves the node's workload to other nodes.
     move_workload: _Program = ""

@@ -1,7 +1,8 @@
 """The Unix socket on which programs of the node tell events to the agent.
 
 A program sends an event as one line of JSON. The agent answers each with one line: "ok" once the event is durable, or
-"error: " and the reason. An event that is refused does not affect others. docs/agent.md describes the fields.
+"error: " and the reason. An event that is refused does not affect others. docs/how-to/report-events.md describes the
+fields.
 """
 
 from __future__ import annotations

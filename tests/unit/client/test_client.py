@@ -15,7 +15,7 @@ from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, Silence
 from tools.lab.tcp_proxy import TcpProxy
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "client.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "use-the-python-client.md"
 UNAVAILABLE = Fail(grpc.StatusCode.UNAVAILABLE, "link is down", reason="LINK_DOWN")
 DONE = command_pb2.DELIVERY_STATE_SUCCEEDED
 PENDING = command_pb2.DELIVERY_STATE_PENDING

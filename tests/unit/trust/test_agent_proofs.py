@@ -1,4 +1,4 @@
-"""The signed messages are as docs/return.md and docs/attestation.md describe them."""
+"""The signed messages are as docs/develop/protocol/node-link.md and docs/how-to/attest-nodes.md describe them."""
 
 from __future__ import annotations
 

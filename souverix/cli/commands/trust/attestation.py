@@ -23,7 +23,7 @@ from souverix.v1 import attestation_pb2, supply_chain_pb2
 #: Interval at which the verdict is read while waiting.
 LOOK_EVERY_S = 0.5
 
-#: The registers that agents measure (docs/attestation.md).
+#: The registers that agents measure (docs/how-to/attest-nodes.md).
 REGISTERS = (
     "agent.program", "agent.runtime", "boot.id", "configuration", "files", "firmware", "kernel", "kernel.cmdline",
     "os.release", "packages",

@@ -9,7 +9,7 @@ souverix_packages: "{{ playbook_dir }}/../../build/packages"
 souverix_fleet: "{{ playbook_dir }}/fleet"
 
 # Used once, when the role makes the keys of a new federation: its DNS name, and its administrators. If there is a
-# controller above, make the keys yourself (docs/installing.md).
+# controller above, make the keys yourself (docs/how-to/install-with-ansible.md).
 souverix_trust_domain: fleet.example
 souverix_admins: [admin]
 

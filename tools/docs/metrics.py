@@ -1,0 +1,33 @@
+"""Generates the page of metrics from their declarations."""
+
+from __future__ import annotations
+
+from controller.telemetry import catalogue
+from souverix.node import telemetry
+from souverix.telemetry.port import Metric
+from tools.docs.markdown import escape, table
+
+HEAD = """\
+# Metrics
+
+[Export traces and metrics](../how-to/export-telemetry.md) shows how to turn these on. Prometheus replaces dots by `_`
+and adds the unit, as in `souverix_log_commit_duration_seconds`. Counters also get the suffix `_total`.
+"""
+
+PROGRAMS = {"Controller": catalogue, "Agent and relay": telemetry}
+
+
+def page() -> str:
+    """Returns the page."""
+    sections = [HEAD]
+    for title, module in PROGRAMS.items():
+        rows = [_row(value) for value in vars(module).values() if isinstance(value, Metric)]
+        header = ("metric", "kind", "unit", "attributes", "description")
+        sections += [f"## {title}\n", table(header, sorted(rows))]
+    return "\n".join(sections)
+
+
+def _row(metric: Metric) -> tuple[str, ...]:
+    attributes = ", ".join(f"`{name}`" for name in metric.attributes)
+    description = escape(metric.description)
+    return f"`{metric.name}`", metric.kind, f"`{metric.unit}`", attributes, description

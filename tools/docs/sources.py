@@ -1,0 +1,24 @@
+"""What the reference is generated from: the shipped code, and the explanations in docs/reference/."""
+
+from __future__ import annotations
+
+import ast
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[2]
+DOCS = ROOT / "docs"
+
+
+def modules(*folders: str) -> Iterator[tuple[Path, ast.Module]]:
+    """Yields the modules below some folders of the repository, with their syntax trees."""
+    for folder in folders:
+        for path in sorted((ROOT / folder).rglob("*.py")):
+            yield path, ast.parse(path.read_text())
+
+
+def explanations(name: str) -> dict[str, Any]:
+    """Returns the content of a TOML file in docs/reference/."""
+    return tomllib.loads((DOCS / "reference" / name).read_text())
