@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Self
 
-from tests.processes import wait_until
+from tools.lab.waiting import wait_until
 
 START_WITHIN_S = 300.0
 """Without packages, it takes a second. Their download takes longer."""
@@ -133,7 +133,7 @@ class Machine:
         if network:
             os.close(network)
         try:
-            wait_until(self._is_up, "the machine is up", within_s=START_WITHIN_S)
+            wait_until(self._is_up, "the machine is up", timeout_s=START_WITHIN_S)
         except BaseException:
             self.__exit__()
             raise

@@ -10,11 +10,11 @@ import os
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from tools.lab import processes as local_processes
+from tools.lab.waiting import wait_until
 
 READY_WITHIN_S = 60.0
 """Maximum time for a start in seconds. etcd or a controller needs about one second, and more on a busy machine."""
@@ -22,7 +22,6 @@ READY_WITHIN_S = 60.0
 STOP_WITHIN_S = 60.0
 """Seconds between SIGTERM and SIGKILL."""
 
-POLL_INTERVAL_S = 0.02
 
 LOG_TAIL_BYTES = 4_000
 """Number of characters of the log in an error message."""
@@ -40,16 +39,6 @@ def accepts_connections(port: int) -> bool:
             return True
     except OSError:
         return False
-
-
-def wait_until(
-    condition: Callable[[], bool], what: str, *, within_s: float = READY_WITHIN_S
-) -> None:
-    """Waits until the condition holds. Raises `AssertionError`, with `what` was expected."""
-    deadline = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {within_s:g} s: {what}"
-        time.sleep(POLL_INTERVAL_S)
 
 
 class RunningProcess:
@@ -77,15 +66,11 @@ class RunningProcess:
         self, condition: Callable[[], bool], what: str, *, within_s: float = READY_WITHIN_S
     ) -> None:
         """Waits until the condition holds. Fails at the deadline, or if the process ends."""
-        deadline = time.monotonic() + within_s
-        while not condition():
-            assert self.is_running(), (
-                f"{self.name} ended with {self._process.returncode} before: {what}\n{self._tail()}"
-            )
-            assert time.monotonic() < deadline, (
-                f"{self.name}: not within {within_s:g} s: {what}\n{self._tail()}"
-            )
-            time.sleep(POLL_INTERVAL_S)
+        try:
+            wait_until(lambda: condition() or not self.is_running(), what, within_s)
+            assert condition(), f"ended with {self._process.returncode} before: {what}"
+        except AssertionError as error:
+            raise AssertionError(f"{self.name}: {error}\n{self._tail()}") from None
 
     def wait_for_log(self, text: str, *, within_s: float = READY_WITHIN_S) -> None:
         """Waits until the log contains this text."""

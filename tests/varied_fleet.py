@@ -13,10 +13,10 @@ from pathlib import Path
 
 from souverix.console.app import PAGES
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
 
 TOP, REGION, HARBOUR, MINE = "global", "north", "north-harbour", "north-mine"
 

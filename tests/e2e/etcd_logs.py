@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 
 from controller.eventlog.etcd.access import Access
@@ -66,12 +66,4 @@ async def until_stored(log: Log, next_offset: int) -> None:
     deadline_s = time.monotonic() + PATIENCE_S
     while (await log.head()).next_offset < next_offset:
         assert time.monotonic() < deadline_s, f"commit {next_offset - 1} was not stored"
-        await asyncio.sleep(POLL_S)
-
-
-async def until(condition: Callable[[], bool], what: str) -> None:
-    """Waits until the condition holds."""
-    deadline_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline_s, f"in vain: {what}"
         await asyncio.sleep(POLL_S)

@@ -32,10 +32,11 @@ from souverix.internal.v1 import event_pb2
 from souverix.node.work.event_socket import send_event
 from souverix.v1 import command_pb2, node_pb2, observation_pb2
 from tests import forked_programs
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP = "region-a"
 #: Its controller has two replicas.

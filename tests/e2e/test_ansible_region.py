@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.machine import Machine, Network
-from tests.processes import wait_until
 from tests.remote_hosts import built_packages, remote_hosts
 from tests.small_disk import may_mount
+from tools.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
 

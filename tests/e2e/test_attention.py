@@ -15,10 +15,11 @@ import pytest
 from souverix.v1 import attention_pb2, connectivity_pb2, node_pb2
 from tests.e2e.ctl import Ctl
 from tests.e2e.test_spectrum import CONNECTIVITY, AgentsByProxy
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP = "region-a"
 ZONE = "edge-zone-a1"

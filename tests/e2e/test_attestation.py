@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
 
 REGION, ZONE, NODE = "region-a", "edge-zone-a1", "a1-gw-1"
 

@@ -15,10 +15,11 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
 from souverix.v1 import audit_pb2, authority_pb2, conflict_pb2, controller_pb2, domain_pb2
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-a1"
 ZONE_CONTROL = f"{ZONE}-control"

@@ -21,9 +21,10 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import attention_pb2, controller_pb2
 from tests import forked_programs
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import DEADLINE_S, STEADY_LEASE_TTL_S, Clients, wait_until
+from tools.lab.clients import STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, ZONE = "global", "edge-zone-a1"
 USAGE = 2

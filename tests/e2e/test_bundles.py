@@ -18,10 +18,11 @@ from souverix.trust.documents import sha256_digest
 from souverix.trust.keys import read_encryption_key
 from tests.e2e.ctl import Ctl
 from tests.small_disk import MIB
-from tools.lab.clients import Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
 
 TOP, ZONE, NODE = "global", "island", "pump-1"
 

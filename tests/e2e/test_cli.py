@@ -16,10 +16,10 @@ import pytest
 import yaml
 
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
 
 ZONE = "edge-zone-a1"
 OTHER_ZONE = "edge-zone-a2"

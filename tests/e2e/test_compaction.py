@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP, CHILD = "global", "region-a"
 POLICIES = 200

@@ -19,9 +19,9 @@ from souverix.client import Client, Context
 from souverix.console.pages.domains import MAX_ROWS
 from souverix.v1 import domain_pb2
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import DEADLINE_S, wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP = "global"
 ROLLOUT = f"{TOP}/gateway"

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from tests.e2e.ctl import Ctl
 from tests.e2e.test_console_nodes import console_of
-from tools.lab.clients import wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
 
 TOP, ZONE = "global", "zone"
 

@@ -23,7 +23,7 @@ from tests.varied_fleet import (
     varied_fleet,
 )
 from tools.lab.browser import PHONE, WIDE, chromium
-from tools.lab.clients import DEADLINE_S, wait_until
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 PAUSE = f"/do/pause-rollout?name=domains/{HARBOUR}/rollouts/gateway"
 ON_MANY = f"/do/quarantine?domain={HARBOUR}&filter="

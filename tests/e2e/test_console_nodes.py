@@ -14,10 +14,10 @@ import pytest
 from souverix.trust.identity import Kind
 from tests.e2e.ctl import Ctl
 from tests.e2e.test_console import showing
-from tools.lab.clients import DEADLINE_S, wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP, ZONE = "global", "zone"
 GATEWAY = "gateway"

@@ -11,10 +11,11 @@ import grpc
 import pytest
 
 from souverix.v1 import audit_pb2, conflict_pb2, controller_pb2, node_pb2
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-a1"
 

@@ -12,10 +12,11 @@ import pytest
 
 from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, lifecycle_pb2, node_pb2, revocation_pb2
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import RunningProcess
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT = "global"
 

@@ -12,9 +12,10 @@ import pytest
 from souverix.v1 import domain_pb2
 from tests.e2e.ctl import Ctl
 from tests.e2e.test_console import showing
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy, linked_zone
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP, ZONE = "global", "edge-zone-a1"
 

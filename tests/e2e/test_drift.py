@@ -15,9 +15,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.v1 import command_pb2, domain_pb2, drift_pb2, node_pb2, policy_pb2
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-a1"
 NODE = f"{ZONE}-n1"

@@ -28,8 +28,9 @@ from tests import earlier_release
 from tests.e2e.ctl import Ctl
 from tests.e2e.test_earlier_release import TOP, ZONE, linked_nodes, ping
 from tests.earlier_release import MixedFederation
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 

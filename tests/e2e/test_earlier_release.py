@@ -14,8 +14,9 @@ from tests import earlier_release
 from tests.e2e.ctl import Ctl
 from tests.e2e.test_console import showing
 from tests.earlier_release import MixedFederation
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, STEADY_LEASE_TTL_S, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 

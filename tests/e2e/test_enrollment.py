@@ -20,9 +20,10 @@ from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind, dns_name_of
 from souverix.v1 import attention_pb2, connectivity_pb2, node_pb2
 from tests import forked_programs
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, ZONE = "global", "edge-zone-a1"
 TREE = [

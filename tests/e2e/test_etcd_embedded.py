@@ -15,8 +15,9 @@ from controller.eventlog.errors import LogRefused, LogUnavailable
 from controller.eventlog.etcd import connection
 from controller.eventlog.etcd.access import Access, TlsFiles
 from controller.eventlog.etcd_log import EtcdLog
-from tests.e2e.etcd_logs import NONCE, PATIENCE_S, PREFIX, TTL_S, read_all, until
+from tests.e2e.etcd_logs import NONCE, PATIENCE_S, PREFIX, TTL_S, read_all
 from tests.processes import ProcessStarter
+from tools.lab.waiting import until
 
 RUN_UNTIL_KILLED = """
 import asyncio, pathlib, sys

@@ -26,9 +26,10 @@ from tests.e2e.etcd_logs import NONCE, read_all, use_up_quota
 from tests.e2e.policy_load import PolicyLoad, all_policies
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
-from tools.lab.clients import Clients, reason_of, wait_until
+from tools.lab.clients import Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -20,18 +20,11 @@ from controller.eventlog.etcd.errors import Compacted
 from controller.eventlog.etcd_mastership import campaign
 from controller.eventlog.port import CommitAt
 from controller.eventlog.witness import Continuity, Witness, check_continuity
-from tests.e2e.etcd_logs import (
-    PATIENCE_S,
-    TTL_S,
-    follow_until,
-    opened,
-    read_all,
-    until,
-    until_stored,
-)
+from tests.e2e.etcd_logs import PATIENCE_S, TTL_S, follow_until, opened, read_all, until_stored
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter, free_port
 from tools.lab.tcp_proxy import TcpProxy
+from tools.lab.waiting import until
 
 
 @pytest.fixture

@@ -21,9 +21,10 @@ from controller.eventlog.etcd import connection
 from controller.eventlog.etcd.access import Access, Password, TlsFiles
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.port import CommitAt
-from tests.e2e.etcd_logs import NONCE, PATIENCE_S, PREFIX, TTL_S, follow_until, read_all, until
+from tests.e2e.etcd_logs import NONCE, PATIENCE_S, PREFIX, TTL_S, follow_until, read_all
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
+from tools.lab.waiting import until
 
 VALID_FOR = datetime.timedelta(hours=1)
 PASSWORD = Password("controller", "correct-horse-battery-staple")

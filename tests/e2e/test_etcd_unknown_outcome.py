@@ -11,10 +11,11 @@ import pytest
 from controller.eventlog import etcd_log
 from controller.eventlog.errors import Fenced, LogUnavailable, OutcomeUnknown
 from controller.eventlog.etcd import connection
-from tests.e2e.etcd_logs import PATIENCE_S, TTL_S, opened, read_all, until, until_stored
+from tests.e2e.etcd_logs import PATIENCE_S, TTL_S, opened, read_all, until_stored
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
 from tools.lab.tcp_proxy import TcpProxy
+from tools.lab.waiting import until
 
 
 @pytest.fixture

@@ -12,16 +12,10 @@ import pytest
 
 from souverix.v1 import command_pb2, controller_pb2, node_pb2
 from tests.e2e.policy_load import PolicyLoad, all_policies
-from tools.lab.clients import (
-    DEADLINE_S,
-    PRINCIPAL,
-    STEADY_LEASE_TTL_S,
-    Clients,
-    reason_of,
-    wait_until,
-)
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 DOMAIN = "region-a"
 

@@ -12,9 +12,10 @@ import pytest
 from google.protobuf import struct_pb2
 
 from souverix.v1 import audit_pb2, command_pb2, domain_pb2, node_pb2
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 SERVICES = (
     "souverix.v1.NodeService",

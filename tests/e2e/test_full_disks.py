@@ -17,9 +17,10 @@ import pytest
 from souverix.node.storage.statedir import StateDir
 from souverix.v1 import attention_pb2, command_pb2, node_pb2
 from tests.small_disk import MIB, SmallDisk, allow_writes, may_mount, refuse_writes
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.system
 

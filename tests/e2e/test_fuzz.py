@@ -27,9 +27,10 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 from controller.rpc.calls import REFUSALS_BURST, REFUSALS_PER_S
 from souverix.v1 import audit_pb2, command_pb2, node_pb2
 from tests.e2e.fuzzed_requests import RequestMaker, Vocabulary
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.system
 

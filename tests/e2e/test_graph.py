@@ -17,10 +17,11 @@ import pytest
 
 from souverix.v1 import connectivity_pb2, graph_pb2
 from tests import forked_programs
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 REGION, ZONE_1, ZONE_2 = "region-a", "edge-zone-a1", "edge-zone-a2"
 ONE, TWO = "a1-gw-1", "a2-gw-1"

@@ -9,9 +9,10 @@ import grpc
 import pytest
 
 from souverix.v1 import controller_pb2
-from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.clients import Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-b1"
 

@@ -15,9 +15,10 @@ from controller.replica.files_beside_log import witness_in
 from souverix.v1 import controller_pb2
 from tests import forked_programs
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import DEADLINE_S, STEADY_LEASE_TTL_S, Clients, wait_until
+from tools.lab.clients import STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.usefixtures("outside"), pytest.mark.timeout(300)]
 

@@ -36,9 +36,10 @@ from souverix.v1 import (
 from tests import forked_programs
 from tests.certificates import authority_below
 from tools.lab.certificates import TRUST_DOMAIN
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, REGION, ZONE, SIBLING = "global", "region-a", "edge-zone-a1", "edge-zone-a2"
 TREE = [

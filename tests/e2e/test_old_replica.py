@@ -31,9 +31,10 @@ from controller.rpc import health
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter, free_port
-from tools.lab.clients import DEADLINE_S, reason_of
+from tools.lab.clients import reason_of
 from tools.lab.stubs import Stub
 from tools.lab.tcp_proxy import TcpProxy
+from tools.lab.waiting import DEADLINE_S
 
 CURRENT = (("souverix-read", "current"),)
 POLICY = "domains/global/policies/p1"

@@ -15,9 +15,10 @@ import pytest
 from souverix.v1 import lifecycle_pb2, node_pb2
 from tests.e2e.ctl import Ctl
 from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, STEADY_LEASE_TTL_S, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 DOMAIN = "global"
 QUARANTINE = lifecycle_pb2.LIFECYCLE_TRANSITION_QUARANTINE

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.machine import Machine
-from tests.processes import free_port, wait_until
+from tests.processes import free_port
 from tests.remote_hosts import built_packages
+from tools.lab.waiting import wait_until
 
 NAMES = ("souverix-console", "souverix-controller", "souverix-node", "souverixctl")
 

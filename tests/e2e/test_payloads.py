@@ -26,10 +26,11 @@ from souverix.v1 import controller_pb2, payload_pb2
 from tests.e2e.ctl import Ctl
 from tests.processes import accepts_connections
 from tests.small_disk import MIB, SmallDisk, may_mount
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, REGION, ZONE = "global", "region-a", "edge-zone-a1"
 SIZE_BYTES = 20 * MIB

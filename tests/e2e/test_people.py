@@ -21,10 +21,11 @@ from souverix.trust.identity import Kind
 from souverix.v1 import access_pb2, audit_pb2, options_pb2, policy_pb2
 from tests.e2e.ctl import Ctl
 from tests.tokens import AUDIENCE, ISSUER, Provider
-from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.clients import Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import free_port
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, ZONE = "global", "edge-zone-a1"
 TREE = [

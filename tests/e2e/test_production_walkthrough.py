@@ -13,10 +13,10 @@ from typing import Self
 import pytest
 
 from tests.machine import Machine, Network
-from tests.processes import wait_until
 from tests.receivers import WebhookReceiver
 from tests.remote_hosts import built_packages, remote_hosts
 from tests.small_disk import may_mount
+from tools.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
 
@@ -124,8 +124,8 @@ def test_the_page_leads_from_empty_hosts_to_a_fleet(
         if "oncall.secret" in commands:
             receiver.secret = operator.secret("global/oncall.secret")
         if "systemctl stop" in commands:
-            wait_until(lambda: told(receiver) == "attention.began", "an alert", within_s=120)
-    wait_until(lambda: told(receiver) == "attention.ended", "the end of the alert", within_s=120)
+            wait_until(lambda: told(receiver) == "attention.began", "an alert", timeout_s=120)
+    wait_until(lambda: told(receiver) == "attention.ended", "the end of the alert", timeout_s=120)
 
     assert printed.count("it serves") == 2
     assert "and user:bob has operator over region-a" in printed, "Bob was refused"

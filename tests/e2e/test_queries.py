@@ -13,9 +13,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.v1 import connectivity_pb2, domain_pb2, history_pb2, node_pb2
 from tools.benchmarks import queries
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-a1"
 AGENTS = 2

@@ -16,10 +16,11 @@ import pytest
 from controller.eventlog.encoding import Chain
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone"
 RELAY = "relay-1"

@@ -22,9 +22,10 @@ from souverix.trust.identity import Kind
 from souverix.v1 import audit_pb2, connectivity_pb2, controller_pb2, node_pb2
 from tests.e2e.ctl import Ctl
 from tools.lab.certificates import TRUST_DOMAIN
-from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.clients import Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, ZONE = "global", "edge-zone-a1"
 TREE = [

@@ -14,10 +14,11 @@ import pytest
 
 from souverix.v1 import audit_pb2, command_pb2, conflict_pb2, controller_pb2, node_pb2, stream_pb2
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 #: How `souverixctl` ends when something is in the way.
 REFUSED = 4

@@ -31,11 +31,12 @@ from souverix.v1 import (
     node_pb2,
     reconnect_pb2,
 )
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.stubs import Stub
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-a1"
 NODE = "a1-gw-1"

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import wait_until
 
 TOP, NEAR, FAR = "global", "zone-near", "zone-far"
 CANARY, LATE = "canary", "late"

@@ -16,9 +16,9 @@ from controller.pki.signing import Ed25519Signer
 from federation.rules.root_succession import succeed
 from tests.e2e.ctl import Ctl
 from tests.unit.formats.bundle_files import manifest_of, with_manifest
-from tools.lab.clients import wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
 
 TOP, REGION, ZONE, ISLAND = "global", "region-a", "edge-zone-a1", "island"
 

@@ -19,9 +19,9 @@ import zstandard
 
 from souverix.trust.identity import Kind
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
 
 TOP, ZONE = "global", "edge-zone-a1"
 #: One node has a component, and the other one keeps its configuration as a file.

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.ctl import Ctl
-from tools.lab.clients import wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 TOP, REGION, NODE = "global", "region-a", "host-1"

@@ -21,10 +21,10 @@ from tests.e2e.ctl import Ctl
 from tests.e2e.oidc_provider import CLIENT, SECRET, OidcProvider
 from tests.processes import accepts_connections
 from tools.lab.browser import chromium
-from tools.lab.clients import DEADLINE_S, wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import free_port
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP = "global"
 #: Groups of each person. The first is domain-admin, the second viewer.

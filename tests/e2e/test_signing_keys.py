@@ -13,9 +13,10 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import audit_pb2, controller_pb2, signing_key_pb2
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-a1"
 ZONE_CONTROL = f"{ZONE}-control"

@@ -12,9 +12,10 @@ import pytest
 
 from souverix.fleetsim.faults import LABEL, SCENARIOS, faults_of
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone"
 

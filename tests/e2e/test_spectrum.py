@@ -14,10 +14,11 @@ import pytest
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from souverix.v1 import connectivity_pb2, domain_pb2, lifecycle_pb2, node_pb2
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, reason_of, wait_until
+from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-a1"
 NODE = "a1-gw-1"

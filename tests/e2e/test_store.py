@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from souverix.v1 import node_pb2
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 DOMAIN = "global"
 KILLS = 3

@@ -14,10 +14,11 @@ import pytest
 
 from souverix.v1 import conflict_pb2, controller_pb2, node_pb2
 from tests.processes import free_port
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, Clients, wait_until
+from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-a1"
 REGION = "region-a"

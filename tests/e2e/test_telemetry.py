@@ -20,10 +20,10 @@ from souverix.node import telemetry as agent_telemetry
 from tests import forked_programs
 from tests.e2e.otlp_receiver import OtlpReceiver, SeenSpan
 from tests.processes import free_port
-from tools.lab.clients import DEADLINE_S, wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, ZONE, NODE = "region-a", "edge-zone-a1", "n1"
 

@@ -13,10 +13,11 @@ import grpc
 import pytest
 
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, policy_pb2
-from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.clients import Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 REGION, ZONE = "region-a", "edge-zone-a1"
 NODE, REGIONS_NODE, TOPS_NODE = "a1-gw-1", "ra-gw-1", "g-gw-1"

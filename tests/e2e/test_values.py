@@ -16,10 +16,11 @@ import grpc
 import pytest
 
 from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, observation_pb2
-from tools.lab.clients import DEADLINE_S, Clients, reason_of, wait_until
+from tools.lab.clients import Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ZONE = "edge-zone-a1"
 

@@ -17,10 +17,11 @@ from souverix.trust.certificates import fingerprint
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.processes import RunningProcess
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 ROOT, ZONE, NODE = "global", "edge-zone-a1", "n1"
 TREE = [

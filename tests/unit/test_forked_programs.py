@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.forked_programs import run, start_process
-from tests.processes import wait_until
+from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,13 +22,13 @@ from tools.benchmarks.report import say
 from tools.benchmarks.workload import actual_state
 from tools.lab.federation import LocalFederation
 from tools.lab.stubs import Stub
+from tools.lab.waiting import wait_until
 
 NODE = "returning"
 
 #: Maximum time for archiving in seconds. It has a low priority, at about 10 MB/s.
 COMPACTION_TIMEOUT_S = 300.0
 REPLAY_TIMEOUT_S = 120.0
-POLL_S = 0.5
 
 #: Number of characters of the agent's log in an error message.
 LAST_WORDS = 2_000
@@ -67,7 +66,7 @@ def compact_zone(federation: LocalFederation) -> ReclaimedLog:
     began_s = time.perf_counter()
     with grpc.insecure_channel(federation.address(ZONE)) as channel:
         stub = Stub(channel)
-        _until(lambda: _is_compacted(stub), COMPACTION_TIMEOUT_S, "the zone's log is not compacted")
+        wait_until(lambda: _is_compacted(stub), "the zone's log is compacted", COMPACTION_TIMEOUT_S)
         held = stub.GetStatus(controller_pb2.GetStatusRequest()).log_storage
     return ReclaimedLog(
         Reclaimed(directory_before, bytes_on_disk(etcd)),
@@ -95,10 +94,10 @@ def drain_agent(federation: LocalFederation) -> Reclaimed:
     before = bytes_on_disk(directory)
     agent = federation.start_agent(ZONE, NODE)
     try:
-        _until(
-            lambda: _waiting(directory) == 0, REPLAY_TIMEOUT_S, "the agent's backlog is not taken"
+        wait_until(
+            lambda: _waiting(directory) == 0, "the agent's backlog is taken", REPLAY_TIMEOUT_S
         )
-    except TimeoutError:
+    except AssertionError:
         say(agent.log_path.read_text()[-LAST_WORDS:])
         raise
     finally:
@@ -128,14 +127,6 @@ def _waiting(directory: Path) -> int:
         return database.number("SELECT COUNT(*) FROM report WHERE node = ?", NODE)
     finally:
         database.close()
-
-
-def _until(condition: Callable[[], bool], timeout_s: float, otherwise: str) -> None:
-    end_s = time.perf_counter() + timeout_s
-    while not condition():
-        if time.perf_counter() > end_s:
-            raise TimeoutError(otherwise)
-        time.sleep(POLL_S)
 
 
 def tell(log: ReclaimedLog, agent: Reclaimed) -> None:

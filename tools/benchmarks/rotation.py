@@ -44,6 +44,7 @@ from tools.benchmarks.report import percentile, report, rounded, say
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.stubs import Stub
+from tools.lab.waiting import until
 
 #: Number of runs. Each takes about half a minute, and so does its baseline: agents check their files every five
 #: seconds, and controllers check their authority every ten.
@@ -88,7 +89,7 @@ def run() -> dict[str, Any]:
 
 
 async def _measure(federation: LocalFederation) -> dict[str, Any]:
-    await _until(lambda: _are_live(federation), "the nodes live")
+    await until(lambda: _are_live(federation), "the nodes live")
     busy, idle, took_s, writes = [], [], [], 0
     for number in range(RUNS):
         rotating = await _one_run(federation, f"rotated-{number}", _rotate)
@@ -105,7 +106,7 @@ async def _measure(federation: LocalFederation) -> dict[str, Any]:
             f"rotation: {len(rotating.latencies_ms)} writes, p99 {busy[-1]:.1f} ms, at rest {idle[-1]:.1f} ms; "
             f"{took_s[-1]:.1f} s until all certificates were in use"
         )
-    await _until(lambda: _are_live(federation), "the nodes live after all")
+    await until(lambda: _are_live(federation), "the nodes live after all")
     ended_ms = await _revocations(federation)
     return report(
         "rotation",
@@ -137,7 +138,7 @@ async def _one_run(
         await meanwhile(federation, load)
     if load.refusals:
         raise RuntimeError(f"{len(load.refusals)} writes were refused: {load.refusals[0]}")
-    await _until(lambda: _have_arrived(federation, load), f"every write of {name} at the root")
+    await until(lambda: _have_arrived(federation, load), f"every write of {name} at the root")
     return load
 
 
@@ -147,9 +148,9 @@ async def _rotate(federation: LocalFederation, load: Load) -> None:
     told = _counts(federation, _REREAD)
     await asyncio.to_thread(certificates.found_successors)
     before = {domain: certificates.client_tls(domain, OPERATOR) for domain in LEVELS}
-    await _until(lambda: _have_grown(federation, _REREAD, told), "the new root trusted")
+    await until(lambda: _have_grown(federation, _REREAD, told), "the new root trusted")
     probes = await asyncio.to_thread(_probes, federation)
-    await _until(lambda: _are_taken(federation, probes), "the new authorities known everywhere")
+    await until(lambda: _are_taken(federation, probes), "the new authorities known everywhere")
 
     told = _counts(federation, _IN_USE)
     await asyncio.to_thread(certificates.succeed)
@@ -158,13 +159,13 @@ async def _rotate(federation: LocalFederation, load: Load) -> None:
     for bearer in bearers:
         await asyncio.to_thread(certificates.issue, *bearer)
     await load.renew()
-    await _until(lambda: _controllers_show_new(federation), "the controllers' new certificates")
-    await _until(lambda: _have_grown(federation, _IN_USE, told), "every new certificate in use")
+    await until(lambda: _controllers_show_new(federation), "the controllers' new certificates")
+    await until(lambda: _have_grown(federation, _IN_USE, told), "every new certificate in use")
 
     told = _counts(federation, _REREAD)
     await asyncio.to_thread(certificates.forget_predecessors)
-    await _until(lambda: _have_grown(federation, _REREAD, told), "the old root forgotten")
-    await _until(lambda: _are_refused(federation, before), "old certificates refused")
+    await until(lambda: _have_grown(federation, _REREAD, told), "the old root forgotten")
+    await until(lambda: _are_refused(federation, before), "old certificates refused")
 
 
 #: Processes that log when they have read their files again, and the log lines.
@@ -347,11 +348,3 @@ def _channel(federation: LocalFederation, domain: str) -> grpc.aio.Channel:
     """Returns a channel for the operator of a domain, with its newest certificate."""
     tls = federation.certificates.client_tls(domain, OPERATOR)
     return open_channel(federation.address(domain), _OWN_CONNECTION, tls)
-
-
-async def _until(condition: Callable[[], Any], what: str) -> None:
-    end_s = time.monotonic() + TIMEOUT_S
-    while not await condition():
-        if time.monotonic() > end_s:
-            raise TimeoutError(f"not within {TIMEOUT_S:g} s: {what}")
-        await asyncio.sleep(0.1)

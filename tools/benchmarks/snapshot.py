@@ -22,9 +22,9 @@ from tools.benchmarks.client import desired_state
 from tools.benchmarks.fleet import fleet, node_name
 from tools.benchmarks.fleet_log import give_fleet
 from tools.benchmarks.report import RUNS, percentile, report, say
-from tools.lab.clients import wait_until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import wait_until
 
 DOMAIN = "global"
 

@@ -26,9 +26,10 @@ from souverix.v1 import (
 )
 from tools.benchmarks.fleet_links import cost
 from tools.benchmarks.report import line, report
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy, linked_zone
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 TOP, ZONE = "global", "zone"
 

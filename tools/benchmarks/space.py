@@ -15,7 +15,7 @@ import asyncio
 import random
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -38,6 +38,7 @@ from tools.benchmarks.workload import actual_state
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.stubs import Stub
+from tools.lab.waiting import until
 
 REGION, ZONE = "region-a", "edge-zone-a1"
 
@@ -130,7 +131,7 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
         _running(nodes),
     ):
         stubs = {ZONE: Stub(zone), REGION: Stub(region)}
-        await _until(lambda: _are_active(stubs[REGION], nodes), "the nodes are active")
+        await until(lambda: _are_active(stubs[REGION], nodes), "the nodes are active")
         begin, reports = [await _end(stub) for stub in stubs.values()], _numbered(database)
         changes = sum(node.sessions for node in nodes)
         for node in nodes:
@@ -139,7 +140,7 @@ async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
         for node in nodes:
             node.sessions += 1
             node.agent.report()
-        await _until(lambda: _knows_the_last(stubs[REGION], nodes), "the region knows all reports")
+        await until(lambda: _knows_the_last(stubs[REGION], nodes), "the region knows all reports")
         end = [await _end(stub) for stub in stubs.values()]
         reports = _numbered(database) - reports
         changes = sum(node.sessions for node in nodes) - changes
@@ -215,14 +216,6 @@ async def _listed(region: Stub) -> Sequence[node_pb2.Node]:
     request = node_pb2.ListNodesRequest(domain=ZONE, include_subtree=True)
     found: Sequence[node_pb2.Node] = (await region.ListNodes(request)).nodes
     return found
-
-
-async def _until(condition: Callable[[], Any], what: str) -> None:
-    end_s = time.monotonic() + TIMEOUT_S
-    while not await condition():
-        if time.monotonic() > end_s:
-            raise TimeoutError(f"not so within {TIMEOUT_S:g} s: {what}")
-        await asyncio.sleep(0.2)
 
 
 async def _end(stub: Stub) -> int:

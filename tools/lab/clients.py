@@ -1,10 +1,8 @@
-"""Stubs of one controller's services for end-to-end tests, and waits with a deadline."""
+"""Stubs of one controller's services for end-to-end tests."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 from google.rpc import error_details_pb2
@@ -19,11 +17,7 @@ from souverix.v1 import (
 )
 from tools.lab.federation import open_blocking_channel
 from tools.lab.stubs import Stub
-
-T = TypeVar("T")
-
-#: Maximum wait in seconds. It is long, because test machines are slow. A wait ends as soon as its condition holds.
-DEADLINE_S = 60.0
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 #: A lease is renewed after a third of its time. With this one, a master that stands still for 3 s stays the master.
 STEADY_LEASE_TTL_S = 6.0
@@ -121,20 +115,6 @@ class Clients:
 def lane_of(status: controller_pb2.StreamStatus) -> str:
     """Returns the lane of a stream, such as "audit"."""
     return stream_pb2.Lane.Name(status.stream.lane).removeprefix("LANE_").lower()
-
-
-def wait_until(condition: Callable[[], T], what: str, timeout_s: float = DEADLINE_S) -> T:
-    """Returns the first true result. Raises `AssertionError`, with what was expected, if there is none in time."""
-    begin_s = time.monotonic()
-    while True:
-        answer = condition()
-        if answer:
-            return answer
-        waited_s = time.monotonic() - begin_s
-        if waited_s > timeout_s:
-            raise AssertionError(f"not within {timeout_s} s: {what}")
-        # A long wait asks less often, because each question takes processor time from all other tests.
-        time.sleep(min(0.02 + waited_s / 10, 0.2))
 
 
 def reason_of(error: grpc.RpcError) -> str:

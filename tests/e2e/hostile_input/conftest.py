@@ -12,9 +12,10 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import controller_pb2
 from tests.e2e.hostile_input.played_child import Forger, HostileChild
-from tools.lab.clients import DEADLINE_S, Clients, lane_of
+from tools.lab.clients import Clients, lane_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S
 
 ROOT = "region-a"
 HOSTILE = "edge-zone-h1"

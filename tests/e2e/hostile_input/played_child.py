@@ -16,7 +16,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2, sync_pb2_grpc
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import MemoryController
-from tools.lab.clients import DEADLINE_S
+from tools.lab.waiting import DEADLINE_S
 
 
 class HostileChild:

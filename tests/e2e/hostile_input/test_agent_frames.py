@@ -11,7 +11,7 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.v1 import node_pb2
 from tests.e2e.hostile_input.conftest import Attacked
-from tools.lab.clients import DEADLINE_S
+from tools.lab.waiting import DEADLINE_S
 
 
 def _link(attacked: Attacked, *requests: nodelink_pb2.ConnectRequest) -> nodelink_pb2.LinkGoodbye:

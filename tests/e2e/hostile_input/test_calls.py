@@ -22,7 +22,8 @@ from souverix.v1 import (
     signing_key_pb2,
 )
 from tests.e2e.hostile_input.conftest import ROOT, Attacked
-from tools.lab.clients import DEADLINE_S, PRINCIPAL, reason_of
+from tools.lab.clients import PRINCIPAL, reason_of
+from tools.lab.waiting import DEADLINE_S
 
 METHODS = [
     method

@@ -13,7 +13,7 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import controller_pb2
 from tests.e2e.hostile_input.conftest import HOSTILE, HOSTILE_CONTROL, ROOT, Attacked
 from tests.e2e.hostile_input.played_child import HostileChild, changed
-from tools.lab.clients import DEADLINE_S, wait_until
+from tools.lab.waiting import DEADLINE_S, wait_until
 
 
 def _goodbye(child: HostileChild, reason: sync_pb2.GoodbyeReason) -> str:

@@ -19,10 +19,10 @@ from souverix.cli.program import COMPLETION_VARIABLE, PROGRAM, program
 from souverix.v1 import audit_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, Silence, ctl, verbs_of
+from tools.lab.waiting import DEADLINE_S
 
 COMMAND = (sys.executable, "-m", "souverix.cli.main")
 NO_VARIABLES: MappingProxyType[str, str] = MappingProxyType({})
-DEADLINE_S = 60
 
 
 def real_run(

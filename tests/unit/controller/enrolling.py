@@ -20,16 +20,15 @@ from souverix.trust.channels import ClientTls, open_channel
 from souverix.trust.files import write_identity, write_roots
 from souverix.trust.keys import TlsKey, to_pem
 from souverix.v1 import audit_pb2, enrollment_pb2
-from tests.unit.controller.live_controllers import until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.stubs import Stub
+from tools.lab.waiting import DEADLINE_S, until
 
 DOMAIN = "global"
 PLAN = DomainPlan(DOMAIN, kind="global", level="global", log="sqlite")
 NODE = enrollment_pb2.ENROLLMENT_KIND_NODE
 RELAY = enrollment_pb2.ENROLLMENT_KIND_RELAY
-DEADLINE_S = 60.0
 
 
 @dataclass

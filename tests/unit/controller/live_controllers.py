@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from pathlib import Path
@@ -50,20 +49,9 @@ from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, rollout_pb2, signing_key_pb2
 from tests.federation_fixture import ROOT, genesis_of
+from tools.lab.waiting import until
 
 T = TypeVar("T")
-
-#: Maximum wait for a condition in seconds. Only a failing test reaches it.
-DEADLINE_S = 60.0
-
-
-async def until(condition: Callable[[], T], what: str = "the condition") -> T:
-    """Waits until a condition holds, and returns its value."""
-    end = time.monotonic() + DEADLINE_S
-    while not (found := condition()):
-        assert time.monotonic() < end, f"{what} did not come about in {DEADLINE_S} s"
-        await asyncio.sleep(0.005)
-    return found
 
 
 def as_caller(principal: str = "user:alice") -> Caller:

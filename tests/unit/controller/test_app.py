@@ -30,11 +30,11 @@ from controller.replica.patient_commits import Duty
 from souverix.trust.passing_conditions import may_pass
 from souverix.v1 import node_pb2
 from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
-from tests.unit.controller.sync.tree import until
 from tools.benchmarks.client import create_nodes, node_ids
-from tools.lab.clients import DEADLINE_S, Clients, wait_until
+from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S, until, wait_until
 
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 

@@ -25,8 +25,8 @@ from souverix.console.app import Console, Renderer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2, policy_pb2
 from tests.unit.controller.test_printed_lines import ROOT, ZONE, Operated
-from tools.lab.clients import DEADLINE_S
 from tools.lab.federation import LocalFederation
+from tools.lab.waiting import DEADLINE_S
 
 
 class Odd(NamedTuple):

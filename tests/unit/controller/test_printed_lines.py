@@ -22,9 +22,9 @@ from federation.events.identifiers import Key
 from souverix.cli.errors import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2
 from tests.unit.cli.scripted import Ran, ctl
-from tools.lab.clients import DEADLINE_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import DEADLINE_S
 
 ZONE = "edge-a1"
 ADMIN, OPERATOR = "user:root", "user:bob"

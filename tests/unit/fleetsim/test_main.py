@@ -9,7 +9,8 @@ from click.testing import CliRunner
 
 from souverix.fleetsim.main import main
 from tests.unit.node.programs import program, stopped
-from tests.unit.node.scripted_controller import ScriptedController, serving, until
+from tests.unit.node.scripted_controller import ScriptedController, serving
+from tools.lab.waiting import until
 
 
 @pytest.mark.usefixtures("outside")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,8 +13,6 @@ import grpc.aio
 from google.protobuf.duration_pb2 import Duration
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
-
-DEADLINE_S = 60.0
 
 
 def fence(
@@ -171,10 +169,3 @@ async def serving(controller: ScriptedController) -> AsyncIterator[ScriptedContr
         yield controller
     finally:
         await server.stop(grace=None)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Waits until the condition holds. Fails at the deadline."""
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110 - any condition, not only events
-            await asyncio.sleep(0.01)

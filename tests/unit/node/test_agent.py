@@ -19,7 +19,8 @@ from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, StateDir
 from souverix.v1 import command_pb2, node_pb2
 from tests.unit.node.made_up import NODE, command, running_agent
-from tests.unit.node.scripted_controller import ScriptedController, fence, serving, until
+from tests.unit.node.scripted_controller import ScriptedController, fence, serving
+from tools.lab.waiting import until
 
 SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
 

@@ -22,7 +22,7 @@ from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
 from souverix.v1 import command_pb2, node_pb2
 from tests.unit.node.made_up import NODE, SetClock, database
-from tests.unit.node.scripted_controller import until
+from tools.lab.waiting import until
 
 SLOW, QUICK = (f"sha256:{letter * 64}" for letter in "ab")
 

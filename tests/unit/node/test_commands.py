@@ -32,7 +32,7 @@ from souverix.node.work.scripts import MAX_OUTPUT_BYTES, Scripts
 from souverix.payloads.download import download
 from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2
 from tests.unit.node.made_up import NODE, NOW_US, SetClock, command, database
-from tests.unit.node.scripted_controller import until
+from tools.lab.waiting import until
 
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 

@@ -17,7 +17,8 @@ from souverix.node.work.components import keep_updating
 from souverix.v1 import command_pb2, node_pb2
 from tests.unit.node.made_up import NODE, command
 from tests.unit.node.programs import program
-from tests.unit.node.scripted_controller import ScriptedController, serving, until
+from tests.unit.node.scripted_controller import ScriptedController, serving
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -12,7 +12,7 @@ from souverix.node.work import decommissioning
 from souverix.node.work.decommissioning import DecommissioningSettings, OwnersPrograms
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import lifecycle_pb2
-from tests.unit.node.scripted_controller import until
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

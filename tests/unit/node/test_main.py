@@ -14,7 +14,8 @@ from souverix.node import status
 from souverix.node.main import main
 from tests.unit.node.made_up import command
 from tests.unit.node.programs import program, stopped
-from tests.unit.node.scripted_controller import ScriptedController, serving, until
+from tests.unit.node.scripted_controller import ScriptedController, serving
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

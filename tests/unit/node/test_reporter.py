@@ -18,7 +18,7 @@ from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
 from souverix.v1 import node_pb2, observation_pb2
 from tests.unit.node.made_up import NODE, SetClock, database
-from tests.unit.node.scripted_controller import until
+from tools.lab.waiting import until
 
 DAY_S = 86_400
 UPTIME_S = 1000.0

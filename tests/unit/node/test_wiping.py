@@ -16,7 +16,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
-from tests.unit.node.scripted_controller import until
+from tools.lab.waiting import until
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])

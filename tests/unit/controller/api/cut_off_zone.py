@@ -12,7 +12,8 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.live_controllers import LiveController, as_caller, federation_in, until
+from tests.unit.controller.live_controllers import LiveController, as_caller, federation_in
+from tools.lab.waiting import until
 
 ZONE = "zone-a"
 EXISTS, GONE = facts_pb2.Existence(exists=True), facts_pb2.Existence(exists=False)

@@ -14,7 +14,8 @@ from controller.config.sections import AccessSection
 from controller.scheduling.tasks import end
 from federation.events.identifiers import Key
 from souverix.v1 import access_pb2, domain_pb2, node_pb2, options_pb2
-from tests.unit.controller.sync.tree import DEADLINE_S, Place, Tree, tree_in
+from tests.unit.controller.sync.tree import Place, Tree, tree_in
+from tools.lab.waiting import DEADLINE_S
 
 OURS, THEIRS = "ours", "theirs"
 

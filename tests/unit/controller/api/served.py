@@ -82,8 +82,7 @@ from souverix.v1 import (
 )
 from tests.federation_fixture import ROOT, MemoryController, genesis_of, root_controller
 from tools.lab.stubs import Stub
-
-DEADLINE_S = 60.0
+from tools.lab.waiting import DEADLINE_S
 
 
 @dataclass

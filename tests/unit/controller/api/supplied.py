@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Iterator
 from typing import Any
@@ -11,9 +10,9 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.v1 import artifact_pb2
 from tests.unit.controller.api.served import Served
+from tools.lab.waiting import until
 
 NAME = "domains/global/artifacts/rempart-1-4-7"
-DEADLINE_S = 60.0
 VERIFIED = artifact_pb2.VERIFICATION_STATE_VERIFIED
 UNVERIFIABLE = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
 
@@ -46,11 +45,12 @@ async def get(root: Served) -> artifact_pb2.Artifact:
     return artifact
 
 
-async def until(root: Served, holds: Any) -> artifact_pb2.Artifact:
-    async with asyncio.timeout(DEADLINE_S):
-        while not holds(artifact := await get(root)):  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
-    return artifact
+async def artifact_when(root: Served, holds: Any) -> artifact_pb2.Artifact:
+    async def matching() -> artifact_pb2.Artifact | None:
+        artifact = await get(root)
+        return artifact if holds(artifact) else None
+
+    return await until(matching, "the artifact")
 
 
 def pieces(data: bytes, size: int = 1000) -> Iterator[artifact_pb2.UploadSbomRequest]:

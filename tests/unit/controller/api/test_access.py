@@ -11,7 +11,8 @@ import pytest
 
 from controller.config.sections import AccessSection
 from souverix.v1 import access_pb2, domain_pb2, options_pb2, policy_pb2
-from tests.unit.controller.api.served import DEADLINE_S, Served, refusal, root_served
+from tests.unit.controller.api.served import Served, refusal, root_served
+from tools.lab.waiting import DEADLINE_S
 
 ADMIN: Any = {"metadata": (("souverix-principal", "user:admin"),)}
 ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}

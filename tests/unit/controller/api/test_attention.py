@@ -34,8 +34,8 @@ from souverix.v1 import (
 )
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.api.served import Served, refusal
+from tools.lab.waiting import DEADLINE_S, until
 
-DEADLINE_S = 60.0
 ALICE = (("souverix-principal", "user:alice"),)
 DISCONNECTED = connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
@@ -65,20 +65,22 @@ async def items(root: Served, **asked: Any) -> list[attention_pb2.AttentionItem]
     return list(reply.items)
 
 
-async def until(
+async def items_when(
     root: Served, condition: Callable[[list[attention_pb2.AttentionItem]], bool], **asked: Any
 ) -> list[attention_pb2.AttentionItem]:
     """Lists until the items are as awaited."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            found = await items(root, **asked)
-            if condition(found):
-                return found
-            await asyncio.sleep(0.02)
+    found: list[attention_pb2.AttentionItem] = []
+
+    async def holds() -> bool:
+        found[:] = await items(root, **asked)
+        return condition(found)
+
+    await until(holds, "the items")
+    return found
 
 
 async def the_item(root: Served) -> attention_pb2.AttentionItem:
-    (item,) = await until(root, lambda found: len(found) == 1)
+    (item,) = await items_when(root, lambda found: len(found) == 1)
     return item
 
 
@@ -150,7 +152,7 @@ async def test_lists_are_narrowed_paged_and_ordered_by_score(root: Served) -> No
     for number, node in enumerate(("n1", "n2", "n3"), 1):
         await link(root, node, DISCONNECTED, ago_s=number * 3600)
     await link(root, "z1", DISCONNECTED, "edge-a1")
-    found = await until(root, lambda found: len(found) == 4)
+    found = await items_when(root, lambda found: len(found) == 4)
     assert [each.resource for each in found] == ["nodes/n3", "nodes/n2", "nodes/n1", "nodes/z1"]
     first = await root.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(page_size=3))
     assert [each.resource for each in first.items] == ["nodes/n3", "nodes/n2", "nodes/n1"]
@@ -171,13 +173,13 @@ async def test_many_nodes_of_one_cause_are_one_item(root: Served) -> None:
     await create(root, *nodes)
     for number, node in enumerate(nodes):
         await link(root, node, DISCONNECTED, ago_s=100 + number)
-    (group,) = await until(root, lambda found: [e.node_count for e in found] == [25])
+    (group,) = await items_when(root, lambda found: [e.node_count for e in found] == [25])
     assert group.resource == f"domains/{ROOT}"
     assert "25 nodes of global are disconnected" in group.cause
     assert list(group.examples) == [f"nodes/n{number:02}" for number in range(24, 19, -1)]
     for node in nodes[:10]:
         await link(root, node, LIVE)
-    found = await until(root, lambda found: len(found) == 15)
+    found = await items_when(root, lambda found: len(found) == 15)
     assert {each.node_count for each in found} == {1}
     assert all(each.cause.startswith("disconnected") for each in found)
 
@@ -205,7 +207,7 @@ async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Served) -> Non
     snoozed = await root.stub.MarkAttentionItem(request)
     assert snoozed.item.state == attention_pb2.ATTENTION_STATE_SNOOZED
     assert snoozed.item.mark.HasField("snooze_until")
-    (again,) = await until(root, lambda found: len(found) == 1)
+    (again,) = await items_when(root, lambda found: len(found) == 1)
     assert again.state == attention_pb2.ATTENTION_STATE_OPEN
 
 
@@ -238,7 +240,7 @@ async def test_a_mark_is_taken_back_when_its_cause_has_ended(root: Served) -> No
         held = root.replica.state.winner(key)
         return held is not None and held.body().state == attention_pb2.ATTENTION_STATE_OPEN
 
-    await until(root, lambda _: taken_back())
+    await items_when(root, lambda _: taken_back())
     await report(root, "n1", "actual_state", node_pb2.ActualState(reported_version="1.0.0"))
     assert (await the_item(root)).id == item.id
 
@@ -375,13 +377,13 @@ async def test_a_linked_controller_far_behind_is_an_item(root: Served) -> None:
         "", None, None,
     )  # fmt: skip
     root.peers.append(view)
-    debt_item, clock = await until(root, lambda found: len(found) == 2)
+    debt_item, clock = await items_when(root, lambda found: len(found) == 2)
     assert {debt_item.kind, clock.kind} == {
         attention_pb2.ATTENTION_KIND_CONTROLLER_SYNC_DEBT,
         attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_OFF,
     }
     root.peers.clear()
-    await until(root, lambda found: not found)
+    await items_when(root, lambda found: not found)
 
 
 async def test_a_watch_shows_what_is_there_then_changes_and_can_go_on(root: Served) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,7 @@ from souverix.v1 import (
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal, root_served
 from tests.unit.controller.fleet.attestation.attestations import KEY, expected, said, value
+from tools.lab.waiting import until
 
 VERIFIED = supply_chain_pb2.INTEGRITY_STATE_VERIFIED
 FAILED = supply_chain_pb2.INTEGRITY_STATE_FAILED
@@ -56,12 +57,6 @@ async def refuses(code: grpc.StatusCode, call: Any, **metadata: str) -> None:
     found, info, text = await refusal(call)
     assert found == code, text
     assert dict(info.metadata).items() >= metadata.items()
-
-
-async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(60):
-        while not await condition():  # noqa: ASYNC110 the condition is a call's
-            await asyncio.sleep(0.05)
 
 
 async def set_policy(controller: Served, spec: Spec, **fields: Any) -> Any:

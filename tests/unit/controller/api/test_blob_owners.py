@@ -31,7 +31,8 @@ from tests.unit.controller.api.neighbours import (
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.api.supplied import bom
 from tests.unit.controller.sync.test_blobs import acknowledged, observe
-from tests.unit.controller.sync.tree import DEADLINE_S, Place, PlayedChild, tree_in, until
+from tests.unit.controller.sync.tree import Place, PlayedChild, tree_in
+from tools.lab.waiting import DEADLINE_S, until
 
 DOCUMENT = bom()
 DIGEST = sha256_digest(DOCUMENT)

@@ -29,10 +29,11 @@ from souverix.payloads.transfers import Payloads
 from souverix.trust.channels import open_channel
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.enrolling import DEADLINE_S, DOMAIN, enrolling, laid_out
+from tests.unit.controller.enrolling import DOMAIN, enrolling, laid_out
 from tests.unit.controller.gated_log import GatedLog
-from tests.unit.controller.live_controllers import LiveController, federation_in, until
+from tests.unit.controller.live_controllers import LiveController, federation_in
 from tools.lab.stubs import Stub
+from tools.lab.waiting import DEADLINE_S, until
 
 IMPORT = "souverix.v1.ControllerService/ImportBundle"
 

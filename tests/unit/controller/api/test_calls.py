@@ -23,9 +23,8 @@ from controller.rpc.calls import ANONYMOUS, REFUSALS_BURST, CallInterceptor, Ref
 from federation.errors import NotFound, OutOfReach
 from souverix.v1 import audit_pb2, node_pb2, policy_pb2
 from tests.unit.controller.api.served import Served, refusal
-from tests.unit.controller.sync.tree import tree_in, until
-
-DEADLINE_S = 60.0
+from tests.unit.controller.sync.tree import tree_in
+from tools.lab.waiting import DEADLINE_S, until
 
 
 @dataclass

@@ -32,7 +32,8 @@ from tests.unit.controller.api.neighbours import (
     start_enforcing,
 )
 from tests.unit.controller.api.served import refusal
-from tests.unit.controller.sync.tree import Place, Tree, tree_in, until
+from tests.unit.controller.sync.tree import Place, Tree, tree_in
+from tools.lab.waiting import until
 
 #: It sorts before `OURS`, so it is what a look-up without a domain finds first.
 OTHER = "other"

@@ -23,8 +23,8 @@ from tests.unit.controller.live_controllers import (
     LiveController,
     as_caller,
     federation_in,
-    until,
 )
+from tools.lab.waiting import until
 
 OPEN = conflict_pb2.CONFLICT_STATE_OPEN
 POLICY = Key("edge-zone-a1", "policies/base", "policy")

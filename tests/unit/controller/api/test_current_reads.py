@@ -15,8 +15,9 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from controller.rpc import current_reads
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.unit.controller.api.served import refusal
-from tests.unit.controller.sync.tree import DEADLINE_S, PRINCIPAL, Place, Tree, tree_in, until
+from tests.unit.controller.sync.tree import PRINCIPAL, Place, Tree, tree_in
 from tools.lab.stubs import Stub
+from tools.lab.waiting import DEADLINE_S, until
 
 CURRENT = (("souverix-read", "current"),)
 

@@ -12,8 +12,9 @@ from controller.features.domains.api import DomainMethods
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, lifecycle_pb2, node_pb2
-from tests.unit.controller.api.served import DEADLINE_S, Served, refusal
+from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.live_controllers import as_caller
+from tools.lab.waiting import DEADLINE_S
 
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
 

@@ -9,7 +9,8 @@ import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.v1 import authority_pb2, data_policy_pb2, domain_pb2, node_pb2
-from tests.unit.controller.api.served import DEADLINE_S, Served, refusal, zone_served
+from tests.unit.controller.api.served import Served, refusal, zone_served
+from tools.lab.waiting import DEADLINE_S
 
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
 

@@ -12,8 +12,8 @@ from tests.unit.controller.live_controllers import (
     LiveController,
     as_caller,
     federation_in,
-    until,
 )
+from tools.lab.waiting import until
 
 
 @pytest.fixture

@@ -36,7 +36,7 @@ from tests.unit.controller.api.two_people import (
     version_of,
     write,
 )
-from tests.unit.controller.reconcilers.test_lifecycle import until
+from tools.lab.waiting import until
 
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 

@@ -11,7 +11,8 @@ import pytest
 
 from souverix.v1 import authority_pb2, domain_pb2, graph_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import DEADLINE_S, Served, refusal, zone_served
+from tests.unit.controller.api.served import Served, refusal, zone_served
+from tools.lab.waiting import DEADLINE_S
 
 SIGNALING = graph_pb2.EDGE_TYPE_SIGNALING
 MEDIA = graph_pb2.EDGE_TYPE_MEDIA

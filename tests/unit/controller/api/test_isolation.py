@@ -45,7 +45,8 @@ from tests.unit.controller.api.neighbours import (
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.api.test_conflicts import pair_in
 from tests.unit.controller.live_controllers import as_caller, federation_in
-from tests.unit.controller.sync.tree import Place, tree_in, until
+from tests.unit.controller.sync.tree import Place, tree_in
+from tools.lab.waiting import until
 
 
 @pytest.fixture

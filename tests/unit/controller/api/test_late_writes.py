@@ -14,8 +14,8 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.api.served import Served, hand_over, root_served
+from tools.lab.waiting import DEADLINE_S
 
-DEADLINE_S = 60.0
 NODE = "nodes/n1"
 
 

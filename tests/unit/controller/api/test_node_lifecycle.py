@@ -15,8 +15,8 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal, root_served
+from tools.lab.waiting import DEADLINE_S
 
-DEADLINE_S = 60.0
 ALICE = (("souverix-principal", "user:alice"),)
 
 

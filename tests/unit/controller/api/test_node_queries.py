@@ -5,7 +5,8 @@ import asyncio
 import grpc
 
 from souverix.v1 import connectivity_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
-from tests.unit.controller.api.served import DEADLINE_S, Served, refusal
+from tests.unit.controller.api.served import Served, refusal
+from tools.lab.waiting import DEADLINE_S
 
 
 async def register(root: Served, *ids: str, tags: list[str] | None = None) -> None:

@@ -7,8 +7,7 @@ import grpc
 
 from souverix.v1 import domain_pb2, node_pb2, reads_pb2
 from tests.unit.controller.api.served import Served, refusal
-
-DEADLINE_S = 60.0
+from tools.lab.waiting import DEADLINE_S
 
 
 async def next_of(stream: Any) -> Any:

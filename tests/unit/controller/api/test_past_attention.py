@@ -18,9 +18,9 @@ from tests.unit.controller.api.test_attention import (
     acknowledging,
     create,
     items,
+    items_when,
     link,
     report,
-    until,
 )
 
 ANY_STATE = [attention_pb2.ATTENTION_STATE_OPEN, attention_pb2.ATTENTION_STATE_ACKNOWLEDGED]
@@ -49,14 +49,14 @@ async def test_items_of_the_past_are_those_that_were_listed_then(root: Served) -
     policy.spec.target_version = "2.0"
     await root.stub.CreatePolicy(policy)
     await report(root, "drifts", "actual_state", node_pb2.ActualState(reported_version="1.0"))
-    [lost, _] = await until(root, lambda found: len(found) == 2)
+    [lost, _] = await items_when(root, lambda found: len(found) == 2)
     await root.stub.MarkAttentionItem(acknowledging(lost))
     then, before = await moment(), await items(root, states=ANY_STATE)
 
     await link(root, "gone", LIVE, ago_s=0)
     await link(root, "later", DISCONNECTED)
     await report(root, "drifts", "actual_state", node_pb2.ActualState(reported_version="2.0"))
-    await until(root, lambda found: [each.resource for each in found] == ["nodes/later"])
+    await items_when(root, lambda found: [each.resource for each in found] == ["nodes/later"])
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/drifts"))
 
     past = await items(root, states=ANY_STATE, as_of_time=then)

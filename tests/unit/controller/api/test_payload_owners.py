@@ -24,7 +24,8 @@ from tests.unit.controller.api.neighbours import (
     start_enforcing,
 )
 from tests.unit.controller.api.test_bundles import result_of
-from tests.unit.controller.sync.tree import Place, tree_in, until
+from tests.unit.controller.sync.tree import Place, tree_in
+from tools.lab.waiting import until
 
 CONTENT = b"the content of an artifact"
 DIGEST = sha256_digest(CONTENT)

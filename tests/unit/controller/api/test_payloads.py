@@ -19,7 +19,8 @@ from souverix.payloads.files import PIECE_BYTES, PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
-from tests.unit.controller.api.served import DEADLINE_S, Served, refusal, root_served
+from tests.unit.controller.api.served import Served, refusal, root_served
+from tools.lab.waiting import DEADLINE_S
 
 CONTENT = os.urandom(2 * PIECE_BYTES + 17)
 DIGEST = sha256_digest(CONTENT)

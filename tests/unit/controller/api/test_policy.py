@@ -9,9 +9,9 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.v1 import advice_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.api.served import Served, hand_over, refusal, report, zone_served
+from tools.lab.waiting import DEADLINE_S
 
 NAME = "domains/global/policies/p1"
-DEADLINE_S = 60.0
 
 
 async def create(root: Served, policy_id: str = "p1", **fields: object) -> policy_pb2.Policy:

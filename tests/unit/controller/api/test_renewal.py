@@ -40,9 +40,8 @@ from souverix.v1 import domain_pb2, revocation_pb2
 from tests.certificates import authority_below
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
-from tests.unit.controller.live_controllers import until
-from tools.lab.clients import wait_until
 from tools.lab.stubs import Stub
+from tools.lab.waiting import until, wait_until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

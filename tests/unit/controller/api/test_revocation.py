@@ -31,8 +31,8 @@ from souverix.v1 import (
 )
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import DEADLINE_S, Served, refusal, root_served, zone_served
-from tests.unit.controller.live_controllers import until
+from tests.unit.controller.api.served import Served, refusal, root_served, zone_served
+from tools.lab.waiting import DEADLINE_S, until
 
 ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}
 ADMIN: Any = {"metadata": (("souverix-principal", "user:admin"),)}

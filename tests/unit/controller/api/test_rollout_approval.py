@@ -41,7 +41,7 @@ from tests.unit.controller.api.two_people import (
     version_of,
     write,
 )
-from tests.unit.controller.reconcilers.test_lifecycle import until
+from tools.lab.waiting import until
 
 SPEC = Key("zone", "rollouts/r1", "rollout")
 ORDER = SPEC._replace(aspect="rollout_order")

@@ -23,7 +23,8 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     until_shown,
     updating,
 )
-from tests.unit.controller.reconcilers.test_lifecycle import create, submit, until
+from tests.unit.controller.reconcilers.test_lifecycle import create, submit
+from tools.lab.waiting import until
 
 
 @pytest.fixture

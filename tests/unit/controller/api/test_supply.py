@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import pytest
 from securesystemslib.signer._crypto_signer import CryptoSigner
+from tools.lab.waiting import DEADLINE_S
 
 from controller.features.supply import artifacts as supply_artifacts
 from controller.features.supply.envelopes import sign_summary
@@ -20,15 +21,14 @@ from controller.fleet.supply.trust import effective_policy, trust_digest
 from souverix.v1 import artifact_pb2, authority_pb2
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
 from tests.unit.controller.api.supplied import (
-    DEADLINE_S,
     NAME,
     UNVERIFIABLE,
     VERIFIED,
+    artifact_when,
     bom,
     create,
     get,
     pieces,
-    until,
     verify_controller,
 )
 from tests.unit.controller.fleet.supply.signers import (
@@ -69,11 +69,11 @@ async def test_change_of_trust_is_judged_anew(root: Served, builder: CryptoSigne
     assert artifact.verdict.state == UNVERIFIABLE
 
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
-    better = await until(root, lambda a: a.verdict.state == VERIFIED)
+    better = await artifact_when(root, lambda a: a.verdict.state == VERIFIED)
     assert not better.verdict_stale
 
     await verify_controller(root)
-    worse = await until(root, lambda a: a.verdict.state == UNVERIFIABLE)
+    worse = await artifact_when(root, lambda a: a.verdict.state == UNVERIFIABLE)
     assert (worse.etag, worse.verdict.summary) == (artifact.etag, b"")
 
 

@@ -12,6 +12,7 @@ import pytest
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
+from tools.lab.waiting import DEADLINE_S
 
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from souverix.internal.v1 import facts_pb2
@@ -27,7 +28,7 @@ from souverix.v1 import (
     supply_chain_pb2,
 )
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
-from tests.unit.controller.api.supplied import DEADLINE_S, NAME, VERIFIED, create, verify_controller
+from tests.unit.controller.api.supplied import NAME, VERIFIED, create, verify_controller
 from tests.unit.controller.fleet.supply.signers import (
     DAY_MS,
     PAYLOAD,

@@ -11,8 +11,8 @@ import grpc
 
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
 from tests.unit.controller.api.served import Served, refusal
-from tests.unit.controller.api.supplied import DEADLINE_S
 from tests.unit.controller.fleet.supply.signers import NOW_MS
+from tools.lab.waiting import DEADLINE_S
 
 
 async def report(

@@ -22,7 +22,8 @@ from souverix.v1 import (
     options_pb2,
     rollout_pb2,
 )
-from tests.unit.controller.api.served import DEADLINE_S, Served, root_served
+from tests.unit.controller.api.served import Served, root_served
+from tools.lab.waiting import DEADLINE_S
 
 
 def _as(user: str) -> Any:

@@ -18,7 +18,7 @@ from controller.replica.blobs import ValueStore
 from controller.scheduling.tasks import end
 from souverix.payloads.files import PayloadStore
 from tests.unit.controller.replica.test_compaction import Compacting, master
-from tests.unit.controller.replica.test_replica import until
+from tools.lab.waiting import until
 
 __all__ = ["master"]
 

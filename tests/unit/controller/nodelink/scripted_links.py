@@ -22,7 +22,8 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.keys import sign_as_bearer
 from souverix.v1 import node_pb2
-from tests.unit.controller.nodelink.served_links import DEADLINE_S, Served, key_of
+from tests.unit.controller.nodelink.served_links import Served, key_of
+from tools.lab.waiting import DEADLINE_S
 
 
 class ScriptedAgent:

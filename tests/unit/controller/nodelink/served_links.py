@@ -54,8 +54,8 @@ from tests.federation_fixture import ROOT, genesis_of
 from tests.unit.controller.api.served import ScriptedForwarder
 from tests.unit.controller.gated_log import LeasedLog
 from tools.lab.stubs import Stub
+from tools.lab.waiting import until
 
-DEADLINE_S = 60.0
 CONTROLLER = "global-control"
 
 #: Short, so that a lost connection is recorded soon.
@@ -257,16 +257,6 @@ class Directory:
                     ROOT, f"domains/{ROOT}", "genesis", genesis, principal="controller:test"
                 )
             )
-
-
-async def until(condition: Callable[[], Any]) -> Any:
-    """Returns the first true value of a condition. Fails if there is none in time."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            value = condition()
-            if value:
-                return value
-            await asyncio.sleep(0.01)
 
 
 def link_state(controller: Served, node: str) -> Any:

@@ -19,13 +19,9 @@ from souverix.trust.agent_proofs import Speaker, extended, statement_message
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
-from tests.unit.controller.nodelink.served_links import (
-    CONTROLLER,
-    Directory,
-    Served,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served
 from tests.unit.node.made_up import NODE, running_agent
+from tools.lab.waiting import until
 
 VERIFIED = supply_chain_pb2.INTEGRITY_STATE_VERIFIED
 FAILED = supply_chain_pb2.INTEGRITY_STATE_FAILED

@@ -13,11 +13,7 @@ from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import (
-    Directory,
-    Served,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import Directory, Served
 from tests.unit.controller.nodelink.test_commands_served import (
     asking,
     deliveries,
@@ -26,6 +22,7 @@ from tests.unit.controller.nodelink.test_commands_served import (
     read,
     result,
 )
+from tools.lab.waiting import until
 
 PENDING = command_pb2.DELIVERY_STATE_PENDING
 DISPATCHED = command_pb2.DELIVERY_STATE_DISPATCHED

@@ -20,10 +20,8 @@ from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import (
-    Served,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import Served
+from tools.lab.waiting import until
 
 PENDING = command_pb2.DELIVERY_STATE_PENDING
 DISPATCHED = command_pb2.DELIVERY_STATE_DISPATCHED

@@ -19,13 +19,8 @@ from souverix.v1 import connectivity_pb2, reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
-from tests.unit.controller.nodelink.served_links import (
-    CONTROLLER,
-    Directory,
-    Served,
-    key_of,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served, key_of
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -26,7 +26,7 @@ from souverix.trust.identity import Kind
 from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
-from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served, until
+from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served
 from tests.unit.controller.nodelink.test_commands_served import (
     EXPIRED,
     SUCCEEDED,
@@ -37,6 +37,7 @@ from tests.unit.controller.nodelink.test_commands_served import (
 from tests.unit.controller.nodelink.test_real_agent import fact, give_way
 from tests.unit.node.made_up import NODE, command, running_agent
 from tests.unit.node.scripted_controller import fence
+from tools.lab.waiting import until
 
 Request = nodelink_pb2.ConnectRequest
 Response = nodelink_pb2.ConnectResponse

@@ -12,7 +12,7 @@ from souverix.trust.agent_proofs import extended
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, report
-from tests.unit.controller.nodelink.served_links import Served, until
+from tests.unit.controller.nodelink.served_links import Served
 from tests.unit.controller.nodelink.test_attesting_served import (
     CHANGED,
     FAILED,
@@ -28,6 +28,7 @@ from tests.unit.controller.nodelink.test_attesting_served import (
 )
 from tests.unit.controller.nodelink.test_commands_served import issue
 from tests.unit.controller.nodelink.test_drift_correction import correct, declare_version, write
+from tools.lab.waiting import until
 
 
 async def declare_artifact(

@@ -11,11 +11,7 @@ from google.protobuf.struct_pb2 import Struct
 from controller.nodelink.reports import chunks_of
 from souverix.v1 import command_pb2, connectivity_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.nodelink.served_links import (
-    Directory,
-    Served,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import Directory, Served
 from tests.unit.controller.nodelink.test_commands_served import (
     AT_MOST_ONCE,
     SUCCEEDED,
@@ -25,6 +21,7 @@ from tests.unit.controller.nodelink.test_commands_served import (
     read,
 )
 from tests.unit.node.made_up import NODE, running_agent
+from tools.lab.waiting import until
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 

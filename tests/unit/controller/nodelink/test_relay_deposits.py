@@ -16,13 +16,8 @@ from souverix.trust.agent_proofs import end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_of, report
-from tests.unit.controller.nodelink.served_links import (
-    DEADLINE_S,
-    Served,
-    key_of,
-    recorded_of,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import Served, key_of, recorded_of
+from tools.lab.waiting import DEADLINE_S, until
 
 #: What a node is sent that a relay does not read: many times the window of a stream.
 FRAMES, FRAME_BYTES = 100, 100_000

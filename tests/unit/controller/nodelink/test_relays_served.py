@@ -17,12 +17,8 @@ from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
-from tests.unit.controller.nodelink.served_links import (
-    Served,
-    link_state,
-    recorded_of,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import Served, link_state, recorded_of
+from tools.lab.waiting import until
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 

@@ -11,12 +11,8 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import node_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import (
-    DEADLINE_S,
-    Directory,
-    Served,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import Directory, Served
+from tools.lab.waiting import DEADLINE_S, until
 
 REPLAYING = reconnect_pb2.SESSION_STATE_REPLAYING
 LIVE = reconnect_pb2.SESSION_STATE_LIVE

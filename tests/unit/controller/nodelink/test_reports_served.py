@@ -22,11 +22,8 @@ from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import (
-    Directory,
-    Served,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import Directory, Served
+from tools.lab.waiting import until
 
 PROTOCOL_ERROR = nodelink_pb2.LINK_END_PROTOCOL_ERROR
 CHUNKS = (b"debian packages", b"python packages")

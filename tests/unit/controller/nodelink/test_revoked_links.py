@@ -18,11 +18,8 @@ from souverix.v1 import revocation_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
-from tests.unit.controller.nodelink.served_links import (
-    Directory,
-    Served,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import Directory, Served
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

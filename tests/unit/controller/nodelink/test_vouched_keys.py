@@ -25,13 +25,8 @@ from tests.unit.controller.nodelink.scripted_links import (
     batch_of,
     report,
 )
-from tests.unit.controller.nodelink.served_links import (
-    Directory,
-    Served,
-    key_of,
-    recorded_of,
-    until,
-)
+from tests.unit.controller.nodelink.served_links import Directory, Served, key_of, recorded_of
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -30,7 +30,7 @@ from tests.federation_fixture import ROOT
 from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
 from tests.unit.controller.api.served import Served, root_served
 from tests.unit.controller.api.test_attention import create, link
-from tests.unit.controller.live_controllers import until
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -13,11 +13,8 @@ from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import Ed25519Signer
 from federation.rules.root_succession import succeed
 from souverix.v1 import signing_key_pb2
-from tests.unit.controller.live_controllers import (
-    LiveController,
-    federation_in,
-    until,
-)
+from tests.unit.controller.live_controllers import LiveController, federation_in
+from tools.lab.waiting import until
 
 
 def trust(root: Ed25519Signer, chain: Path | str) -> TrustSection:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -36,8 +36,8 @@ from souverix.v1 import (
 )
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.api.served import Served, root_served
+from tools.lab.waiting import until
 
-DEADLINE_S = 60.0
 ZONE = "edge-a1"
 
 
@@ -58,14 +58,6 @@ async def fed(root: Served) -> AsyncIterator[AttentionFeed]:
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            if condition():
-                return
-            await asyncio.sleep(0.02)
 
 
 async def write(root: Served, subject: str, aspect: str, body: Any) -> None:

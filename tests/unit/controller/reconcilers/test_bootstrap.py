@@ -16,9 +16,10 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.identifiers import Key, Lane
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.v1 import audit_pb2, authority_pb2, domain_pb2
-from tests.unit.controller.sync.tree import tree_in, until
+from tests.unit.controller.sync.tree import tree_in
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import until
 
 
 def records(place: Any, action: str) -> list[Any]:

@@ -19,7 +19,8 @@ from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
-from tests.unit.controller.reconcilers.test_lifecycle import create, move, stage, submit, until
+from tests.unit.controller.reconcilers.test_lifecycle import create, move, stage, submit
+from tools.lab.waiting import until
 
 LIFECYCLE = Key(ROOT, "nodes/n1", "lifecycle")
 MOVED = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED

@@ -20,7 +20,8 @@ from federation.writes.repair import truncate
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import controller_below, root_controller
 from tests.federation_store import MemoryStore
-from tests.unit.controller.live_controllers import LiveController, federation_in, until
+from tests.unit.controller.live_controllers import LiveController, federation_in
+from tools.lab.waiting import until
 
 ZONE = "edge-zone-a1"
 STREAM = StreamId(ZONE, Origin("zone", 1), Lane.CONTROL)

@@ -15,8 +15,8 @@ from tests.unit.controller.live_controllers import (
     LiveController,
     as_caller,
     federation_in,
-    until,
 )
+from tools.lab.waiting import until
 
 POLICY = Key("edge-zone-a1", "policies/base", "policy")
 

@@ -19,7 +19,6 @@ from controller.replica.blobs import ValueStore
 from controller.sync.links import Links
 from controller.telemetry import catalogue
 from tests.unit.controller.api.served import Served, root_served
-from tests.unit.controller.live_controllers import until
 from tests.unit.controller.reconcilers.rollout_steps import (
     V2,
     add_nodes,
@@ -28,6 +27,7 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     update,
 )
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
+from tools.lab.waiting import until
 
 DISK_FULL = Condition(Kind.DISK_FULL, "global", "controllers/c1", Severity.CRITICAL, 1, "", "")
 

@@ -17,7 +17,7 @@ from federation.sync.phases import Phase
 from federation.sync.settings import PeerRole
 from souverix.v1 import authority_pb2
 from tests.unit.controller.api.served import Served, hand_over, zone_served
-from tests.unit.controller.live_controllers import until
+from tools.lab.waiting import until
 
 PARENT = "global-control"
 

@@ -24,8 +24,8 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
+from tools.lab.waiting import until
 
-DEADLINE_S = 60.0
 AT_ONCE = LifecycleSection(degrade_after_s=0.05, recover_after_s=0.05)
 PATIENT = LifecycleSection(degrade_after_s=3600, recover_after_s=3600)
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
@@ -107,12 +107,6 @@ def stage(controller: Served, node: str = "n1") -> Stage:
 def went(controller: Served, node: str = "n1") -> list[Stage]:
     writes = controller.replica.histories.of(f"nodes/{node}", "lifecycle")
     return [stage_of(write.body()) for write in writes]
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110 what is waited for has no event
-            await asyncio.sleep(0.01)
 
 
 async def passed(controller: Served) -> None:

@@ -17,7 +17,8 @@ from controller.features.domains.point_history import PointHistory
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
-from tests.unit.controller.live_controllers import as_caller, until
+from tests.unit.controller.live_controllers import as_caller
+from tools.lab.waiting import until
 
 
 @pytest.fixture

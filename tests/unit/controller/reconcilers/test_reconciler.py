@@ -18,7 +18,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
-from tests.unit.controller.live_controllers import until
+from tools.lab.waiting import until
 
 #: More than a commit takes, in events that each fit into one.
 TOO_MUCH = ["x" * 200 * 1024] * 6

@@ -33,7 +33,8 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     until_shown,
     updating,
 )
-from tests.unit.controller.reconcilers.test_lifecycle import submit, until
+from tests.unit.controller.reconcilers.test_lifecycle import submit
+from tools.lab.waiting import until
 
 
 async def restrict(controller: Served, **spec: Any) -> None:

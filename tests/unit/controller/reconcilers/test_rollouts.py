@@ -47,7 +47,8 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     update,
     updating,
 )
-from tests.unit.controller.reconcilers.test_lifecycle import submit, until
+from tests.unit.controller.reconcilers.test_lifecycle import submit
+from tools.lab.waiting import until
 
 
 @pytest.fixture

@@ -20,9 +20,9 @@ from souverix.trust.authority import Authority
 from souverix.trust.certificates import parse_pem, to_pem
 from souverix.trust.files import read_authority, write_file
 from tests.certificates import authority_below
-from tests.unit.controller.live_controllers import until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -9,10 +9,10 @@ from controller.replica.arrivals import Arrivals
 from federation.state.state import State
 from souverix.v1 import node_pb2, policy_pb2, receipt_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tools.lab.waiting import DEADLINE_S
 
 CREATE = "/souverix.v1.PolicyService/CreatePolicy"
 BATCH = "/souverix.v1.NodeService/BatchCreateNodes"
-DEADLINE_S = 60.0
 
 
 class Waiting:

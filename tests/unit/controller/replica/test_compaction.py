@@ -20,7 +20,8 @@ from controller.replica.compaction import Compaction
 from controller.replica.replica import Replica
 from federation.events.identifiers import Key
 from souverix.v1 import policy_pb2
-from tests.unit.controller.replica.test_replica import DEADLINE_S, NoLinks, until
+from tests.unit.controller.replica.test_replica import NoLinks
+from tools.lab.waiting import DEADLINE_S, until
 
 SEGMENT_BYTES = 16 * 1024
 BUDGET_BYTES = 4 * SEGMENT_BYTES

@@ -24,9 +24,9 @@ from federation.writes.stream_revocation import seal_of
 from souverix.v1 import authority_pb2, domain_pb2
 from tests.federation_fixture import MemoryController
 from tests.processes import ProcessStarter, accepts_connections, free_port
-from tests.unit.controller.live_controllers import until
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
+from tools.lab.waiting import until
 
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 ZONE = "edge-a1"

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -25,18 +24,9 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2
 from tests.unit.controller.gated_log import GatedLog, Stands
-
-#: Longest wait for a condition; reached only when a test fails.
-DEADLINE_S = 60.0
+from tools.lab.waiting import DEADLINE_S, until
 
 SIGNER = Ed25519Signer.generate()
-
-
-async def until(condition: Callable[[], bool], what: str) -> None:
-    end = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < end, f"{what} did not come about in {DEADLINE_S} s"
-        await asyncio.sleep(0.005)
 
 
 class NoLinks:

@@ -36,7 +36,7 @@ from tests.unit.controller.replica.test_compaction import (
     master,
     small_segments,
 )
-from tests.unit.controller.replica.test_replica import DEADLINE_S, until
+from tools.lab.waiting import DEADLINE_S, until
 
 __all__ = ["master", "small_segments"]
 

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.controller.sync.tree import Tree, tree_in, until
+from tests.unit.controller.sync.tree import Tree, tree_in
+from tools.lab.waiting import until
 
 
 @pytest.fixture

@@ -14,7 +14,8 @@ from controller.sync import blobs
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import child_limit_pb2, domain_pb2, observation_pb2
-from tests.unit.controller.sync.tree import Place, Tree, until
+from tests.unit.controller.sync.tree import Place, Tree
+from tools.lab.waiting import until
 
 
 def store_of(place: Place) -> ValueStore:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Key
-from tests.unit.controller.sync.tree import Tree, until
+from tests.unit.controller.sync.tree import Tree
+from tools.lab.waiting import until
 
 BEHIND_MS = 10_000
 

@@ -15,8 +15,9 @@ from controller.sync import forwarded_writes as forwards_module
 from souverix.internal.v1 import sync_pb2
 from souverix.trust.tokens import MAX_GROUPS
 from souverix.v1 import audit_pb2, policy_pb2
-from tests.unit.controller.sync.tree import DEADLINE_S, PRINCIPAL, PlayedChild, Tree, tree_in, until
+from tests.unit.controller.sync.tree import PRINCIPAL, PlayedChild, Tree, tree_in
 from tools.lab.tcp_proxy import TcpProxy
+from tools.lab.waiting import DEADLINE_S, until
 
 CREATE = "/souverix.v1.PolicyService/CreatePolicy"
 

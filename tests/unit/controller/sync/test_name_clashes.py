@@ -25,7 +25,8 @@ from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
 from tests.processes import free_port
-from tests.unit.controller.sync.tree import DEADLINE_S, PRINCIPAL, Place, Tree, tree_in, until
+from tests.unit.controller.sync.tree import PRINCIPAL, Place, Tree, tree_in
+from tools.lab.waiting import DEADLINE_S, until
 
 CLASH = attention_pb2.ATTENTION_KIND_NAME_CLASH
 

@@ -13,7 +13,8 @@ from controller.config.sections import SyncSection
 from controller.sync.service import MAX_REPLAYS, REPLAY_EVENTS, RETRY_AFTER_MS, ReplayLimiter
 from federation.state.applied import Applied
 from souverix.internal.v1 import sync_pb2
-from tests.unit.controller.sync.tree import DEADLINE_S, PlayedChild, Tree, until
+from tests.unit.controller.sync.tree import PlayedChild, Tree
+from tools.lab.waiting import DEADLINE_S, until
 
 MANY = REPLAY_EVENTS + 1
 

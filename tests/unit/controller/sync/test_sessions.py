@@ -15,8 +15,9 @@ from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import stream_pb2
-from tests.unit.controller.sync.tree import PlayedChild, Tree, until
+from tests.unit.controller.sync.tree import PlayedChild, Tree
 from tools.lab.tcp_proxy import TcpProxy
+from tools.lab.waiting import until
 
 
 async def test_a_child_learns_its_place_at_first_contact(pair: Tree) -> None:

@@ -7,9 +7,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import time
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
@@ -38,22 +37,12 @@ from souverix.v1 import policy_pb2
 from tests.processes import free_port
 from tests.unit.controller.gated_log import LeasedLog
 from tools.lab.stubs import Stub
+from tools.lab.waiting import DEADLINE_S, until
 
 T = TypeVar("T")
 
-#: Maximum wait for a condition in seconds. Only a failing test reaches it.
-DEADLINE_S = 60.0
 
 PRINCIPAL = (("souverix-principal", "user:tester"),)
-
-
-async def until(condition: Callable[[], T], what: str) -> T:
-    """Waits until a condition holds, and returns its value."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not (found := condition()):
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S} s: {what}"
-        await asyncio.sleep(0.01)
-    return found
 
 
 @dataclass

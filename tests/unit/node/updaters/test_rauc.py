@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.machine import Machine
-from tests.processes import ProcessStarter, wait_until
+from tests.processes import ProcessStarter
 from tests.unit.node.updaters.calling import NOT_NOW, REFUSED, Target, Updater
+from tools.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.machine import Machine
-from tests.processes import wait_until
 from tests.unit.node.updaters.calling import Target, Updater, write_config
+from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -8,7 +8,6 @@ import os
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import pytest
 
 from souverix.node.host.erasing import erase
 from souverix.node.updates.records import Record, Target, read_record, write_record
+from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -58,17 +58,14 @@ class Host:
         with (self.path / "log").open("wb") as log:
             self.process = subprocess.Popen(command, cwd=self.path, stderr=log)
 
-    def until(self, condition: Callable[[], object]) -> None:
-        end_s = time.monotonic() + 30
-        while not condition():
-            assert time.monotonic() < end_s, self.log
-            time.sleep(0.02)
-
     def run_until_it_has_acted(self) -> None:
         """Waits until the service has compared the component with its target and acted on it, or has refused."""
         self.start()
         signs = ("Error", "disk_refuses", '"reason": "the content', '"update": null')
-        self.until(lambda: any(sign in self.log + self.record_text for sign in signs))
+        wait_until(
+            lambda: any(sign in self.log + self.record_text for sign in signs),
+            "the service has acted",
+        )
 
     @property
     def log(self) -> str:
@@ -136,20 +133,23 @@ def test_the_updater_gets_the_content_that_was_checked(host: Host) -> None:
     host.fetched.write_bytes(CONTENT)
     write_record(host.component, Target(version="2", payload=f"sha256:{DIGEST}"))
     host.start()
-    host.until(lambda: host.record.history)
+    wait_until(lambda: host.record.history, "the service has acted")
     assert (host.path / "staged").read_bytes() == CONTENT
     work = host.path / "state-updates"
     assert stat.S_IMODE(work.stat().st_mode) == 0o700
-    host.until(lambda: not list(work.rglob(DIGEST)))
+    wait_until(lambda: not list(work.rglob(DIGEST)), "the service has acted")
 
 
 def test_a_wipe_also_deletes_the_configuration_that_the_updater_got(host: Host) -> None:
     write_record(host.component, Target(version="2", config='{"password":"x"}'))
     host.start()
-    host.until(lambda: '"VERIFYING"' in host.record_text)
+    wait_until(lambda: '"VERIFYING"' in host.record_text, "the service has acted")
     assert list(host.path.rglob("config.json"))
     (host.state / "components").rename(host.path / "erased")
-    host.until(lambda: not (host.path / "state-updates/components/program").exists())
+    wait_until(
+        lambda: not (host.path / "state-updates/components/program").exists(),
+        "the service has acted",
+    )
     assert not list(host.path.rglob("config.json"))
 
 
@@ -194,7 +194,7 @@ def test_an_upgrade_of_the_service_does_not_restart_a_configured_container(host:
     (host.component / "files/config.json").write_text('{"port":1}')
     write_record(host.component, Target(version="1", config='{"port":1}'))
     host.start()
-    host.until(lambda: host.record.measured)
+    wait_until(lambda: host.record.measured, "the service has acted")
     assert host.record.measured is not None
     assert (host.record.update, host.record.measured.config) == (None, '{"port":1}')
     assert "run" not in (host.path / "calls").read_text()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import pytest
 
 from souverix.node.updates.records import Record, Target, read_record, write_record
 from souverix.node.updates.states import State
+from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -69,18 +69,21 @@ class Updates:
         self.process.kill()
         self.process.communicate()
 
-    def until(self, is_done: Callable[[Record], bool]) -> Record:
+    def record_when(self, is_done: Callable[[Record], bool]) -> Record:
         """Waits for a record. Starts the process again whenever it was killed."""
-        end_s = time.monotonic() + TIMEOUT_S
-        while True:
+
+        def done() -> Record | None:
             record = read_record(self.directory, Record) or Record()
             if is_done(record):
                 return record
-            assert time.monotonic() < end_s, record
             if self.process.poll() is not None:
                 self.process.communicate()
                 self.start()
-            time.sleep(0.02)
+            return None
+
+        record = wait_until(done, "the record", TIMEOUT_S)
+        assert record is not None
+        return record
 
 
 @pytest.fixture
@@ -92,9 +95,9 @@ def killed(tmp_path: Path) -> Iterator[Updates]:
 
 def test_an_update_goes_on_wherever_the_process_was_killed(killed: Updates) -> None:
     write_record(killed.directory, Target(version="good"))
-    killed.until(lambda record: len(record.history) == 1)
+    killed.record_when(lambda record: len(record.history) == 1)
     write_record(killed.directory, Target(version="bad"))
-    record = killed.until(lambda record: len(record.history) == 2)
+    record = killed.record_when(lambda record: len(record.history) == 2)
     assert [update.state for update in record.history] == [State.ROLLED_BACK, State.SUCCEEDED]
     assert record.measured is not None
     assert record.measured.version == "good"
@@ -103,7 +106,7 @@ def test_an_update_goes_on_wherever_the_process_was_killed(killed: Updates) -> N
 
 
 def test_the_process_ends_with_the_agent_that_started_it(killed: Updates) -> None:
-    killed.until(lambda record: record.measured is not None)
+    killed.record_when(lambda record: record.measured is not None)
     assert killed.process.stdin is not None
     killed.process.stdin.close()
     assert killed.process.wait(TIMEOUT_S) == 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
@@ -14,7 +13,6 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
-DEADLINE_S = 60.0
 NONCE = b"n" * 16
 
 
@@ -79,13 +77,6 @@ class Opened:
             table.mark(domain, subject) is not None
             for domain, subject in self.state.subjects_everywhere("nodes")
         )
-
-
-async def until(condition: object, what: str) -> None:
-    end = asyncio.get_running_loop().time() + DEADLINE_S
-    while not condition():  # type: ignore[operator]
-        assert asyncio.get_running_loop().time() < end, f"{what} did not come about"
-        await asyncio.sleep(0.01)
 
 
 async def stored(path: Path, log: Log, **hot: int) -> None:

@@ -16,15 +16,14 @@ from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController
 from tests.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import (
-    DEADLINE_S,
     NONCE,
     Log,
     Opened,
     damage,
     distrust,
     stored,
-    until,
 )
+from tools.lab.waiting import DEADLINE_S, until
 
 # Starting.
 

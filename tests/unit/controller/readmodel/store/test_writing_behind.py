@@ -18,7 +18,8 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, observation_pb2
 from tests.federation_fixture import ROOT
 from tests.federation_store import contents
-from tests.unit.controller.readmodel.store.opened import Log, Opened, stored, until
+from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
+from tools.lab.waiting import until
 
 
 async def test_every_image_that_a_crash_may_leave_is_used_correctly_or_discarded(
