@@ -27,7 +27,7 @@ BASE ?= debian:bookworm-slim
 TEST_WORKERS ?= 4
 PYTEST := $(BIN)/pytest tests --dist loadfile --no-loadscope-reorder
 
-.PHONY: setup tools proto lint test-quick test test-system sim bench demo demo-check pictures docs constraints packages image clean help
+.PHONY: setup tools proto lint test-quick test test-system sim bench demo tour demo-check pictures docs constraints packages image clean help
 .DEFAULT_GOAL := help
 
 help: ## list all targets
@@ -85,11 +85,11 @@ sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
 bench: setup $(TOOLS) ## run all benchmarks, or one: make bench BENCH=catchup; AGAINST=commit compares with an earlier build
 	$(BIN)/python -m tools.benchmarks$(if $(AGAINST),.against $(AGAINST)) $(BENCH)
 
-demo: setup $(TOOLS) ## run the demonstration, and keep its controllers running
-	$(BIN)/python -m tools.demo
+tour: setup $(TOOLS) ## play a story of outages, conflicts, fail-over and attacks, and keep its controllers running
+	$(BIN)/python -m tools.tour
 
 demo-check: setup $(TOOLS) ## run the demonstration as a test, and exit; STEPS=1 only starts it
-	$(BIN)/python -m tools.demo --check$(if $(STEPS), --steps $(STEPS))
+	$(BIN)/python -m tools.tour --check$(if $(STEPS), --steps $(STEPS))
 
 pictures: setup $(TOOLS) ## make a picture of every page of the console: make pictures TO=build/pictures
 	$(BIN)/python -m tests.pictures $(TO)

@@ -23,7 +23,7 @@ UNSAFE_START = re.compile(
 )
 
 #: What is installed on hosts, or starts such programs.
-SHIPPED = ("controller", "souverix", "deploy", "tools/lab", "tools/demo")
+SHIPPED = ("controller", "souverix", "deploy", "tools/lab", "tools/tour")
 
 
 def test_python_is_never_started_with_the_working_directory_on_its_path() -> None:

@@ -50,7 +50,8 @@ async def artifact_when(root: Served, holds: Any) -> artifact_pb2.Artifact:
         artifact = await get(root)
         return artifact if holds(artifact) else None
 
-    return await until(matching, "the artifact")
+    found: artifact_pb2.Artifact = await until(matching, "the artifact")
+    return found
 
 
 def pieces(data: bytes, size: int = 1000) -> Iterator[artifact_pb2.UploadSbomRequest]:

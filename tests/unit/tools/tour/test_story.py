@@ -1,0 +1,76 @@
+"""The story as it is told: what is shown at the end of it."""
+
+from __future__ import annotations
+
+import tempfile
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from tools.lab import processes as local_processes
+from tools.tour import __main__ as tour
+from tools.tour import story
+from tools.tour.node_return import expect_sent_after
+from tools.tour.stage import Stage, StepFailed
+from tools.tour.story import STEPS, Outcome, Step, succeeded
+
+
+def outcomes(count: int, *, ok: bool = True) -> list[Outcome]:
+    return [Outcome(n, step.title, ok, "seen", 1.0) for n, step in enumerate(STEPS[:count], 1)]
+
+
+def test_every_step_has_a_title_of_its_own() -> None:
+    assert len({step.title for step in STEPS}) == len(STEPS)
+
+
+def test_a_story_that_broke_off_or_has_a_failed_step_has_not_succeeded() -> None:
+    assert succeeded(outcomes(len(STEPS)))
+    assert not succeeded(outcomes(len(STEPS) - 1))
+    assert not succeeded(outcomes(len(STEPS), ok=False))
+
+
+def test_a_command_counts_as_early_only_beyond_what_clocks_differ() -> None:
+    live = datetime.now(UTC)
+    expect_sent_after(live - timedelta(milliseconds=1), live)
+    with pytest.raises(StepFailed, match="before the node was live"):
+        expect_sent_after(live - timedelta(seconds=1), live)
+
+
+def play_only(step: Step, directory: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[int, str]:
+    """Runs the tour with one step, and with its files below a directory."""
+    monkeypatch.setattr(tempfile, "tempdir", str(directory))
+    monkeypatch.setattr(story, "STEPS", [step])
+    ran = CliRunner().invoke(tour.main, ["--check", "--steps", "1"])
+    return ran.exit_code, ran.output
+
+
+@pytest.mark.usefixtures("etcd_binary")
+@pytest.mark.parametrize("error", [StepFailed, RuntimeError])
+def test_the_files_of_a_failed_tour_are_kept(
+    error: type[Exception], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(_: Stage) -> str:
+        raise error("not as it must be")
+
+    code, said = play_only(Step("title", "about", fail), tmp_path, monkeypatch)
+    assert code == 1
+    assert "data and logs are kept" in said
+    assert list(tmp_path.glob("souverix-tour-*/*.toml"))
+
+
+@pytest.mark.usefixtures("etcd_binary")
+def test_a_tour_needs_no_grpcurl_and_leaves_no_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def succeed(_: Stage) -> str:
+        monkeypatch.setattr(local_processes, "TOOLS", tmp_path)
+        monkeypatch.setenv("PATH", str(tmp_path))
+        return "seen"
+
+    code, said = play_only(Step("title", "about", succeed), tmp_path, monkeypatch)
+    assert code == 0, said
+    assert "federation status" in said
+    assert "grpcurl" not in said
+    assert not list(tmp_path.iterdir())

@@ -1,1 +1,0 @@
-"""The demonstration (`make demo`): a federation of real processes on this machine, and a story with it in steps."""

@@ -1,0 +1,129 @@
+"""Step: an air-gapped island gets a command in one file and returns the result in another."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from souverix.client import AsyncClient
+from souverix.v1 import command_pb2, controller_pb2, node_pb2
+from tools.tour.attestation import SOUND
+from tools.tour.questions import deliveries_of, issue, node_at, peers_of
+from tools.tour.shell import play_line, program, shown, souverixctl
+from tools.tour.stage import (
+    GLOBAL,
+    ISLAND,
+    ISLAND_NODE,
+    REGION_B,
+    Seen,
+    Stage,
+    expect,
+    measured_file,
+    new_request_id,
+)
+
+#: Part of the output of an import if the file's events were new.
+APPLIED = re.compile(r"\bAPPLIED\b")
+
+SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
+
+
+async def cross_the_gap(stage: Stage) -> str:
+    """Introduces the island by a first exchange of files. Then sends a command, and gets its result back."""
+    top, island = stage.client(GLOBAL), stage.client(ISLAND)
+    stick = Stick(stage)
+    measured = measured_file(stage)
+    measured.write_text(SOUND)
+    stage.federation.start_agent(ISLAND, ISLAND_NODE, "--measure", str(measured))
+    stage.remember_processes()
+    stage.display.say("A first exchange: the island learns its place, the region of its node.")
+    await stick.carry(REGION_B, ISLAND, quiet=True)
+    await stage.until(f"{ISLAND_NODE} at {ISLAND}", lambda: _reported(island))
+    await stick.carry(ISLAND, REGION_B, quiet=True)
+    _, took_s = await stage.until(f"{ISLAND_NODE} at {GLOBAL}", lambda: _reported(top))
+    stage.display.happened(f"{ISLAND_NODE} of {ISLAND} is known at {GLOBAL}", took_s)
+
+    ping = command_pb2.Action(ping=command_pb2.Ping(payload=f"hello from {GLOBAL}, by a file"))
+    targets = command_pb2.Targets(nodes=[ISLAND_NODE])
+    command = await issue(top, targets, ping, new_request_id("ping"))
+    await stage.until("the command at the region", lambda: _known(stage.client(REGION_B), command))
+    stage.display.happened(
+        f"a command for {ISLAND_NODE} is issued at {GLOBAL}; {REGION_B} cannot deliver it"
+    )
+    out = await stick.carry(REGION_B, ISLAND, look=True)
+    _, done_s = await stage.until(
+        f"{ISLAND_NODE} carries it out", lambda: _succeeded(island, command)
+    )
+    stage.display.happened(f"{ISLAND_NODE} has carried it out, the island knows", done_s)
+    seen = await _succeeded(top, command)
+    expect(seen.value is None, f"{GLOBAL} knows the result before a file has brought it")
+    back = await stick.carry(ISLAND, REGION_B)
+    ended, up_s = await stage.until(f"the result at {GLOBAL}", lambda: _succeeded(top, command))
+    answer = str(ended.output["payload"])
+    expect(answer == ping.ping.payload, f"the node answered {answer!r}")
+    stage.display.happened(f"{GLOBAL} has the result: {answer!r}", up_s)
+    await _check_no_link(stage)
+    return f"out by {out.name}, back by {back.name}"
+
+
+class Stick:
+    """The USB stick that is carried between the island and its region."""
+
+    def __init__(self, stage: Stage) -> None:
+        self._stage = stage
+        self._directory = stage.federation.directory / "stick"
+
+    async def carry(self, source: str, to: str, *, quiet: bool = False, look: bool = False) -> Path:
+        """Exports a file on one side and imports it on the other.
+
+        With `look`, it is inspected and verified in between.
+        """
+        stage, before = self._stage, set(self._directory.glob("*.svxb"))
+        audience = stage.federation.plan(to).controller
+        out = shown(self._directory)
+        export = f"{souverixctl(stage, source)} bundle export --to {audience} --out {out}"
+        await play_line(stage, export, quiet=quiet)
+        [path] = set(self._directory.glob("*.svxb")) - before
+        if look:
+            bundle, key = f"{program('souverixctl')} bundle", stage.federation.public_key(source)
+            await play_line(stage, f"{bundle} inspect {shown(path)}")
+            told = await play_line(stage, f"{bundle} verify {shown(path)} --exporter-key {key}")
+            expect("valid" in told, f"the file was not found valid: {told}")
+        bring = f"{souverixctl(stage, to)} bundle import {shown(path)}"
+        told = await play_line(stage, bring, quiet=quiet)
+        expect(bool(APPLIED.search(told)), f"the file was not taken in: {told}")
+        if quiet:
+            stage.display.happened(told)
+        return path
+
+
+async def _reported(client: AsyncClient) -> Seen[node_pb2.Node]:
+    """The node, once it has reported its inventory. Raises `Refused` while it is unknown."""
+    node = await node_at(client, ISLAND_NODE)
+    seen = "has reported" if node.HasField("inventory") else "is known"
+    return Seen(f"{ISLAND_NODE} {seen}", node if node.HasField("inventory") else None)
+
+
+async def _known(client: AsyncClient, command: command_pb2.Command) -> Seen[command_pb2.Command]:
+    """The command as a controller knows it. Raises `Refused` while it is unknown."""
+    reply = await client.call(command_pb2.GetCommandRequest(name=command.name))
+    return Seen(reply.command.name, reply.command)
+
+
+async def _succeeded(
+    client: AsyncClient, command: command_pb2.Command
+) -> Seen[command_pb2.Delivery]:
+    delivery = (await deliveries_of(client, command.name))[0]
+    state = command_pb2.DeliveryState.Name(delivery.state).removeprefix("DELIVERY_STATE_")
+    return Seen(f"the command: {state}", delivery if delivery.state == SUCCEEDED else None)
+
+
+async def _check_no_link(stage: Stage) -> None:
+    """Checks that the region never had a link to the island."""
+    peer = (await peers_of(stage.client(REGION_B)))[stage.federation.plan(ISLAND).controller]
+    expect(
+        peer.state == controller_pb2.PEER_STATE_DISCONNECTED
+        and not peer.HasField("last_seen_time"),
+        f"{REGION_B} has had a link to {ISLAND}: {peer}",
+    )
+    stage.display.happened(f"{REGION_B} has never had a link to {ISLAND}")

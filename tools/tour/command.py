@@ -1,0 +1,150 @@
+"""Step: a command from global to the agent of this host and back; then the host's inventory as global knows it."""
+
+from __future__ import annotations
+
+import json
+import os
+from datetime import UTC, datetime
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from souverix.client import AsyncClient
+from souverix.v1 import command_pb2, node_pb2, observation_pb2
+from tools.lab.display import duration
+from tools.tour.questions import deliveries_of, download, follow, issue, node_at
+from tools.tour.stage import (
+    GLOBAL,
+    REAL_NODE,
+    TREE,
+    ZONE_A1,
+    Seen,
+    Stage,
+    StepFailed,
+    expect,
+    new_request_id,
+)
+
+MIB = 1024 * 1024
+
+
+async def command_from_global(stage: Stage) -> str:
+    """Pings this host from global, refreshes its inventory, and reads the inventory at global."""
+    client = stage.client(GLOBAL)
+    payload = f"hello from {GLOBAL}"
+    ping = command_pb2.Action(ping=command_pb2.Ping(payload=payload))
+    [pinged], took_s = await run_command(stage, client, REAL_NODE, ping)
+    answer = pinged.output
+    expect(answer["payload"] == payload, f"the node answered {answer['payload']!r}")
+    stage.display.happened(f"ping: the answer is back at {GLOBAL}", took_s)
+    await _show_way(stage, client, pinged, took_s)
+
+    refresh = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
+    [refreshed], refresh_s = await run_command(stage, client, REAL_NODE, refresh)
+    observed = str(refreshed.output["observe_time"])
+    stage.display.happened("refresh-inventory: the host looked at itself", refresh_s)
+    node, _ = await stage.until(
+        f"the new inventory at {GLOBAL}", lambda: _inventory_since(client, observed)
+    )
+    await _show_host(stage, client, node)
+    return f"ping to the edge and back in {duration(took_s)}"
+
+
+async def run_command(
+    stage: Stage, client: AsyncClient, target: str, action: command_pb2.Action
+) -> tuple[list[command_pb2.Delivery], float]:
+    """Issues a command to a node, or to the nodes of a domain, and follows it until it is done.
+
+    Returns the deliveries and the seconds that it took. Raises `StepFailed` unless every target succeeds.
+    """
+    kind = str(action.WhichOneof("action")).replace("_", "-")
+    is_node = all(target != plan.domain for plan in TREE)
+    targets = command_pb2.Targets(
+        nodes=[target] if is_node else [], domain="" if is_node else target
+    )
+    with stage.display.waiting(f"{kind} of {target}") as line:
+        command = await issue(client, targets, action, new_request_id(kind))
+        async for done in follow(client, command.name):
+            total = command.target_count
+            line.show(f"{kind} of {target}: {done}/{total} nodes", done / total if total else None)
+        took_s = line.elapsed_s
+    deliveries = await deliveries_of(client, command.name)
+    for delivery in deliveries:
+        state = command_pb2.DeliveryState.Name(delivery.state)
+        expect(
+            delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED,
+            f"{kind} of {delivery.node}: {state} {delivery.reason} {delivery.error_message}",
+        )
+    return deliveries, took_s
+
+
+async def _show_way(
+    stage: Stage, client: AsyncClient, delivery: command_pb2.Delivery, took_s: float
+) -> None:
+    """Shows where the command was at which time, in milliseconds since it was issued. All clocks are this machine's."""
+    request = command_pb2.GetCommandRequest(name=f"commands/{delivery.command_id}")
+    command = (await client.call(request)).command
+    began = _moment(command.issue_time)
+    zone = stage.federation.plan(ZONE_A1).controller
+    places = (
+        ("issued", command.issuing_controller, began),
+        ("dispatch recorded", zone, _moment(delivery.dispatch_time)),
+        ("received", REAL_NODE, _parsed(str(delivery.output["receive_time"]))),
+        ("answered", REAL_NODE, _parsed(str(delivery.output["answer_time"]))),
+        ("result recorded", zone, _moment(delivery.update_time)),
+    )
+    rows = [
+        (what, where, f"+{(moment - began).total_seconds() * 1000:.0f} ms")
+        for what, where, moment in places
+    ]
+    rows.append(("result seen", command.issuing_controller, f"+{took_s * 1000:.0f} ms"))
+    stage.display.table(("WHAT", "WHERE", "WHEN"), rows)
+
+
+async def _inventory_since(client: AsyncClient, observed: str) -> Seen[node_pb2.Node]:
+    node = await node_at(client, REAL_NODE)
+    seen_time = node.inventory.observe_time.ToJsonString()
+    fresh = _parsed(seen_time) >= _parsed(observed)
+    return Seen(f"inventory of {REAL_NODE} at {GLOBAL} is of {seen_time}", node if fresh else None)
+
+
+async def _show_host(stage: Stage, client: AsyncClient, node: node_pb2.Node) -> None:
+    inventory = node.inventory
+    host = os.uname()
+    expect(inventory.hostname == host.nodename, f"the host is {host.nodename}, not {inventory}")
+    expect(host.release in inventory.kernel, f"the kernel is {host.release}, not {inventory}")
+    value = next((v for v in inventory.blobs if v.name == "packages"), None)
+    if value is None:
+        raise StepFailed(f"the inventory of {REAL_NODE} names no packages value")
+    content, took_s = await stage.until(
+        f"the packages value at {GLOBAL}", lambda: _downloaded(client, value)
+    )
+    packages = json.loads(content)
+    storage = sum(each.capacity_bytes for each in inventory.filesystems)
+    rows = [
+        ("host", f"{inventory.hostname}, {inventory.architecture}"),
+        ("processor", f"{inventory.cpu.model}, {inventory.cpu.logical_processors} logical"),
+        ("memory, storage", f"{inventory.memory_bytes // MIB} MiB, {storage // MIB} MiB"),
+        ("system", f"{inventory.os.name} {inventory.os.version}, {inventory.kernel}"),
+        (
+            "packages",
+            f"{len(packages['debian'])} Debian, {len(packages['python'])} Python; "
+            f"{len(content)} bytes, {value.digest[:19]}…",
+        ),
+    ]
+    stage.display.table((REAL_NODE.upper(), f"AS KNOWN AT {GLOBAL.upper()}"), rows)
+    stage.display.happened("the packages value was downloaded at global by its digest", took_s)
+
+
+async def _downloaded(client: AsyncClient, value: observation_pb2.BlobRef) -> Seen[bytes]:
+    """The value. Raises `Refused` while it has not arrived."""
+    return Seen(value.digest, await download(client, value.digest))
+
+
+def _moment(time: Timestamp) -> datetime:
+    return time.ToDatetime(UTC)
+
+
+def _parsed(text: str) -> datetime:
+    time = Timestamp()
+    time.FromJsonString(text)
+    return _moment(time)

@@ -1,0 +1,265 @@
+"""Steps: the link of zone a1 is cut, and both sides write the same policy."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from google.protobuf import struct_pb2
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from souverix.client import AsyncClient, Refused
+from souverix.v1 import command_pb2, controller_pb2, node_pb2, policy_pb2, receipt_pb2, stream_pb2
+from tools.lab.display import duration
+from tools.tour.command import run_command
+from tools.tour.questions import (
+    as_of,
+    backlog_of,
+    document_of,
+    node_at,
+    peers_of,
+    policy_at,
+    received_of,
+    refusals_at,
+)
+from tools.tour.stage import (
+    GLOBAL,
+    REAL_NODE,
+    REGION_A,
+    ZONE_A1,
+    ZONE_A2,
+    Seen,
+    Stage,
+    StepFailed,
+    expect,
+    new_request_id,
+)
+
+POLICY = f"domains/{ZONE_A1}/policies/radio"
+
+#: The document that the zone applies to its node while it is cut off.
+DOCUMENT = {"radio": {"channel": 11, "power_dbm": 17}}
+
+
+async def cut_off(stage: Stage) -> str:
+    """Cuts off zone a1, and shows what each side knows of the other."""
+    zone, region = stage.client(ZONE_A1), stage.client(REGION_A)
+    await _create_policy(zone)
+    _, took_s = await stage.until("the policy at the region", lambda: _known(region))
+    stage.display.happened(f"{ZONE_A1} wrote its policy radio, known at {REGION_A}", took_s)
+
+    stage.cut()
+    stage.display.happened("the link is cut")
+    zone_controller = stage.federation.plan(ZONE_A1).controller
+    region_controller = stage.federation.plan(REGION_A).controller
+    _, region_s = await stage.until(
+        f"{REGION_A} notices", lambda: _disconnected(region, zone_controller)
+    )
+    _, zone_s = await stage.until(
+        f"{ZONE_A1} notices", lambda: _disconnected(zone, region_controller)
+    )
+    noticed_s = max(region_s, zone_s)
+    stage.display.happened("both sides say DISCONNECTED", noticed_s)
+
+    document = struct_pb2.Struct()
+    document.update(DOCUMENT)
+    apply = command_pb2.Action(
+        apply_config=command_pb2.ApplyConfig(config_name="radio", document=document)
+    )
+    [delivery], command_s = await run_command(stage, zone, REAL_NODE, apply)
+    applied = delivery.output["config_hash"]
+    stage.display.happened(f"the zone works on: apply-config at {REAL_NODE}", command_s)
+    desired = await _declare(zone)
+    expect(
+        desired.desired_state.config_hash == applied,
+        f"the node holds {applied}, declared is {desired.desired_state.config_hash}",
+    )
+    stage.display.happened("the zone works on: desired state set, the node holds what it names")
+    refresh = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
+    refreshed, refresh_s = await run_command(stage, zone, ZONE_A1, refresh)
+    stage.display.happened(
+        f"the zone works on: refresh-inventory at its {len(refreshed)} nodes", refresh_s
+    )
+    await _check_stale(stage)
+    lacking = await show_debt(stage)
+    expect(
+        lacking[REGION_A] > len(refreshed),
+        f"{ZONE_A1} worked on, and {REGION_A} lacks {lacking[REGION_A]} events of it only",
+    )
+    return f"noticed after {duration(noticed_s)}; the zone's command took {duration(command_s)}"
+
+
+async def write_on_both_sides(stage: Stage) -> str:
+    """The zone, then its region, change the zone's policy. Another zone is refused."""
+    zone, region, sister = (stage.client(d) for d in (ZONE_A1, REGION_A, ZONE_A2))
+    receipt = await _change(zone, channel=11, version="2-zone")
+    stage.display.happened(f"{ZONE_A1} wrote channel 11: it is master-of-record")
+    expect(not receipt.unconfirmed, "the master-of-record's own write must not be unconfirmed")
+    receipt = await _change(region, channel=36, version="2-region")
+    stage.display.happened(f"{REGION_A} wrote channel 36: under its autonomy, marked unconfirmed")
+    expect(receipt.unconfirmed, "the region is not master-of-record: its write must be unconfirmed")
+    try:
+        await _change(sister, channel=99, version="2-sister")
+    except Refused as error:
+        stage.display.happened(f"{ZONE_A2} tried, and was refused: {error.reason}")
+    else:
+        raise StepFailed(f"{ZONE_A2} wrote a policy of {ZONE_A1}: it must have been refused")
+    refused = [
+        r for r in await refusals_at(sister, ZONE_A2) if r.principal == sister.context.principal
+    ]
+    expect(len(refused) == 1, f"{len(refused)} refusals are in the audit of {ZONE_A2}, not 1")
+    stage.display.happened(f"the refusal is in the audit of {ZONE_A2}")
+    rows = []
+    for where, client in ((ZONE_A1, zone), (REGION_A, region), (GLOBAL, stage.client(GLOBAL))):
+        policy = await policy_at(client, POLICY)
+        mark = "unconfirmed" if policy.unconfirmed else ""
+        rows.append((where, channel_of(policy), policy.last_controller, mark))
+    stage.display.table(("AT", "CHANNEL", "WRITTEN AT", ""), rows)
+    lacking = await show_debt(stage)
+    for domain, events in lacking.items():
+        expect(events > 0, f"both sides have written, and {domain} lacks nothing of the other's")
+    return "two values of one policy, each side knowing its own"
+
+
+async def _create_policy(zone: AsyncClient) -> None:
+    await zone.call(
+        policy_pb2.CreatePolicyRequest(
+            domain=ZONE_A1,
+            policy_id="radio",
+            spec=_spec(channel=1, version="1"),
+            request_id=new_request_id("radio"),
+        )
+    )
+
+
+async def _change(client: AsyncClient, channel: int, version: str) -> receipt_pb2.WriteReceipt:
+    reply = await client.call(
+        policy_pb2.UpdatePolicyRequest(
+            policy=policy_pb2.Policy(name=POLICY, spec=_spec(channel, version)),
+            request_id=new_request_id("radio"),
+        )
+    )
+    return reply.receipt
+
+
+def _spec(channel: int, version: str) -> policy_pb2.PolicySpec:
+    spec = policy_pb2.PolicySpec(display_name="Radio of the zone", version=version)
+    spec.configuration.update({"radio": {"channel": channel}})
+    return spec
+
+
+def channel_of(policy: policy_pb2.Policy) -> str:
+    """The radio channel in a policy."""
+    return f"{document_of(policy.spec.configuration)['radio']['channel']:g}"
+
+
+async def _known(client: AsyncClient) -> Seen[policy_pb2.Policy]:
+    """The policy. Raises `Refused` while it is unknown."""
+    policy = await policy_at(client, POLICY)
+    return Seen(policy.name, policy)
+
+
+async def _disconnected(client: AsyncClient, peer: str) -> Seen[controller_pb2.Peer]:
+    view = (await peers_of(client))[peer]
+    state = _state(view)
+    down = view.state == controller_pb2.PEER_STATE_DISCONNECTED
+    return Seen(f"link to {peer}: {state}", view if down else None)
+
+
+async def _declare(zone: AsyncClient) -> node_pb2.Node:
+    desired = node_pb2.DesiredState(config_name="radio")
+    desired.configuration.update(DOCUMENT)
+    reply = await zone.call(
+        node_pb2.UpdateNodeRequest(
+            node=node_pb2.Node(name=f"nodes/{REAL_NODE}", desired_state=desired),
+            request_id=new_request_id("desired"),
+        )
+    )
+    return reply.node
+
+
+async def _check_stale(stage: Stage) -> None:
+    """Checks that the region does not show a desired state that it cannot know."""
+    node = await node_at(stage.client(REGION_A), REAL_NODE)
+    expect(
+        not node.HasField("desired_state"),
+        f"{REGION_A} shows a desired state of {REAL_NODE} that was set behind the cut",
+    )
+
+
+async def show_debt(stage: Stage) -> dict[str, int]:
+    """Shows each side's view of the link. Returns, for each side, how many events of the zone's domain it lacks.
+
+    One side's count of the events that the other lacks must match the real number.
+    """
+    debts, _ = await stage.until("both sides know the debt", lambda: _debts(stage))
+    rows = [
+        (
+            d.at,
+            d.peer,
+            _state(d.view),
+            _ago(d.view.last_seen_time),
+            _debt(d.view),
+            str(d.lacking),
+            _ago(d.known),
+        )
+        for d in debts
+    ]
+    columns = ("AT", "PEER", "LINK", "LAST HEARD", "ITS DEBT", "IT LACKS", "ZONE KNOWN UP TO")
+    stage.display.table(columns, rows)
+    return {debt.peer: debt.lacking for debt in debts}
+
+
+@dataclass(frozen=True, slots=True)
+class _Debt:
+    """One side's view of the other, and what the other really lacks."""
+
+    at: str
+    peer: str
+    view: controller_pb2.Peer
+    lacking: int
+    known: Timestamp
+
+
+async def _debts(stage: Stage) -> Seen[list[_Debt]]:
+    zone, region = stage.client(ZONE_A1), stage.client(REGION_A)
+    at_zone, at_region = await received_of(zone, ZONE_A1), await received_of(region, ZONE_A1)
+    plans = stage.federation.plan
+    debts = []
+    for at, client, peer, lacking in (
+        (ZONE_A1, zone, REGION_A, _beyond(at_zone, at_region, "")),
+        (REGION_A, region, ZONE_A1, _beyond(at_region, at_zone, plans(REGION_A).controller)),
+    ):
+        view = (await peers_of(client))[plans(peer).controller]
+        debts.append(_Debt(at, peer, view, lacking, await as_of(client, ZONE_A1)))
+    agree = all(backlog_of(d.view.lag) == d.lacking for d in debts)
+    seen = "; ".join(
+        f"{d.at}: {d.peer} {_debt(d.view)} behind, it lacks {d.lacking}" for d in debts
+    )
+    return Seen(seen, debts if agree else None)
+
+
+def _beyond(held: dict[tuple[str, int], int], other: dict[tuple[str, int], int], above: str) -> int:
+    """Number of events in `held` that `other` lacks.
+
+    The audit events of `above` do not count: they are only sent upwards.
+    """
+    return sum(
+        max(0, number - other.get(stream, 0))
+        for stream, number in held.items()
+        if not (stream[0] == above and stream[1] == stream_pb2.LANE_AUDIT)
+    )
+
+
+def _state(peer: controller_pb2.Peer) -> str:
+    return controller_pb2.PeerState.Name(peer.state).removeprefix("PEER_STATE_")
+
+
+def _debt(peer: controller_pb2.Peer) -> str:
+    if not peer.HasField("lag"):
+        return "not known"
+    return f"{backlog_of(peer.lag)} events, {peer.lag.behind.ToMilliseconds() / 1000:.1f} s"
+
+
+def _ago(time: Timestamp) -> str:
+    return f"{(datetime.now(UTC) - time.ToDatetime(UTC)).total_seconds():.1f} s ago"

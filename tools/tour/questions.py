@@ -1,0 +1,169 @@
+"""The requests that the steps make to controllers, through the public API only."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncIterator
+from typing import Any
+
+from google.protobuf import struct_pb2
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from souverix.client import AsyncClient
+from souverix.v1 import (
+    attention_pb2,
+    audit_pb2,
+    command_pb2,
+    conflict_pb2,
+    connectivity_pb2,
+    controller_pb2,
+    domain_pb2,
+    node_pb2,
+    policy_pb2,
+)
+from tools.tour.stage import StepFailed
+
+#: Entries in a page of the audit log: enough for one step.
+AUDIT_PAGE = 1000
+
+
+def document_of(struct: struct_pb2.Struct) -> dict[str, Any]:
+    """Converts a document to Python values."""
+    document: dict[str, Any] = MessageToDict(struct)
+    return document
+
+
+async def status_of(client: AsyncClient) -> controller_pb2.GetStatusResponse:
+    """The status of a replica; there is only one attempt."""
+    return await client.call(controller_pb2.GetStatusRequest())
+
+
+async def domains_of(client: AsyncClient) -> list[domain_pb2.Domain]:
+    """All domains, parents first, as a controller knows them."""
+    request = domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
+    reply = await client.call(request)
+    return list(reply.domains)
+
+
+async def peers_of(client: AsyncClient) -> dict[str, controller_pb2.Peer]:
+    """A controller's links, by the peer's id."""
+    reply = await client.call(controller_pb2.ListPeersRequest())
+    return {peer.controller: peer for peer in reply.peers}
+
+
+def backlog_of(lag: connectivity_pb2.ReplicationLag) -> int:
+    """Number of events that a peer has not acknowledged, of all kinds."""
+    return sum(count for _, count in lag.backlog.ListFields())
+
+
+async def received_of(client: AsyncClient, domain: str) -> dict[tuple[str, int], int]:
+    """Number of events in a domain's streams that a controller has, by (controller, lane)."""
+    reply = await client.call(controller_pb2.ListStreamsRequest(domain=domain))
+    return {(each.stream.controller, each.stream.lane): each.received for each in reply.streams}
+
+
+async def domain_at(client: AsyncClient, domain: str) -> domain_pb2.Domain:
+    """A domain, as a controller knows it."""
+    request = domain_pb2.GetDomainRequest(
+        name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
+    )
+    return (await client.call(request)).domain
+
+
+async def node_at(client: AsyncClient, node: str) -> node_pb2.Node:
+    """A node, as a controller knows it."""
+    reply = await client.call(node_pb2.GetNodeRequest(name=f"nodes/{node}"))
+    return reply.node
+
+
+async def as_of(client: AsyncClient, domain: str) -> Timestamp:
+    """The time up to which a controller knows the events of a domain."""
+    reply = await client.call(node_pb2.ListNodesRequest(domain=domain, page_size=1))
+    return reply.as_of_time
+
+
+async def download(client: AsyncClient, digest: str) -> bytes:
+    """Downloads a blob and checks its digest. Raises `Refused`, `StepFailed`."""
+    content = bytearray()
+    async for piece in client.stream(node_pb2.DownloadBlobRequest(digest=digest)):
+        content += piece.data
+    found = "sha256:" + hashlib.sha256(content).hexdigest()
+    if found != digest:
+        raise StepFailed(f"the value downloaded as {digest} has the digest {found}")
+    return bytes(content)
+
+
+async def policy_at(client: AsyncClient, name: str) -> policy_pb2.Policy:
+    """A policy, as a controller knows it."""
+    reply = await client.call(policy_pb2.GetPolicyRequest(name=name))
+    return reply.policy
+
+
+async def issue(
+    client: AsyncClient, targets: command_pb2.Targets, action: command_pb2.Action, request_id: str
+) -> command_pb2.Command:
+    """Issues a command and returns it."""
+    reply = await client.call(
+        command_pb2.IssueCommandRequest(targets=targets, action=action, request_id=request_id)
+    )
+    return reply.command
+
+
+async def follow(client: AsyncClient, name: str) -> AsyncIterator[int]:
+    """Yields how many targets of a command have finished, after each change, until all have."""
+    finished: set[str] = set()
+    async for step in client.stream(command_pb2.WatchDeliveriesRequest(name=name)):
+        if step.changed.state > command_pb2.DELIVERY_STATE_DISPATCHED:
+            finished.add(step.changed.node)
+        yield len(finished)
+
+
+async def deliveries_of(client: AsyncClient, name: str) -> list[command_pb2.Delivery]:
+    """What became of a command at each target. Raises `Refused` while it is unknown."""
+    reply = await client.call(command_pb2.ListDeliveriesRequest(name=name))
+    return list(reply.deliveries)
+
+
+async def attention_of(client: AsyncClient, domain: str) -> list[attention_pb2.AttentionItem]:
+    """The attention items of a domain and its subtree, the highest score first."""
+    reply = await client.call(
+        attention_pb2.ListAttentionItemsRequest(domain=domain, include_subtree=True)
+    )
+    return list(reply.items)
+
+
+async def conflicts_at(
+    client: AsyncClient, domain: str, *, only_open: bool
+) -> list[conflict_pb2.Conflict]:
+    """Recorded conflicts of a domain, newest first."""
+    reply = await client.call(
+        conflict_pb2.ListConflictsRequest(
+            domain=domain, states=[conflict_pb2.CONFLICT_STATE_OPEN] if only_open else []
+        )
+    )
+    return list(reply.conflicts)
+
+
+async def refusals_at(client: AsyncClient, domain: str) -> list[audit_pb2.AuditRecord]:
+    """The latest refusals in a domain's audit log, newest first."""
+    reply = await client.call(
+        audit_pb2.ListAuditEntriesRequest(domain=domain, outcome=audit_pb2.AUDIT_OUTCOME_DENIED)
+    )
+    return [entry.record for entry in reply.entries]
+
+
+async def audit_of(client: AsyncClient, domain: str, resource: str) -> list[audit_pb2.AuditRecord]:
+    """All audit records of a resource that a controller has, newest first."""
+    found: list[audit_pb2.AuditRecord] = []
+    token = ""
+    while True:
+        reply = await client.call(
+            audit_pb2.ListAuditEntriesRequest(
+                domain=domain, resource=resource, page_size=AUDIT_PAGE, page_token=token
+            )
+        )
+        found += [entry.record for entry in reply.entries]
+        token = reply.next_page_token
+        if not token:
+            return found

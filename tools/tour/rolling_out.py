@@ -1,0 +1,127 @@
+"""Step: a new version reaches the shops of two zones in waves. The canary refuses a bad one, and a zone that is cut off
+finishes alone.
+"""
+
+from __future__ import annotations
+
+import io
+import tarfile
+from collections.abc import Iterable
+
+from souverix.client import AsyncClient
+from souverix.v1 import rollout_pb2
+from tools.lab.display import duration
+from tools.tour.questions import node_at
+from tools.tour.shell import play_line, shown, souverixctl
+from tools.tour.stage import REGION_A, ZONE_A1, ZONE_A2, Seen, Stage
+
+COMPONENT = "till"
+
+CANARY, LATE_TILL = "till-1", "till-5"
+TILLS = {CANARY: ZONE_A2, "till-2": ZONE_A2, "till-3": ZONE_A1, "till-4": ZONE_A1}
+
+ROLLOUT = f"{REGION_A}/tills"
+
+
+async def roll_out(stage: Stage) -> str:
+    """Offers a good version, a bad one, and the next one, and cuts off a zone while it is updating."""
+    region, zone = stage.client(REGION_A), stage.client(ZONE_A1)
+    for node, domain in TILLS.items():
+        _start_till(stage, node, domain)
+    await stage.until("the tills at the region", lambda: _run(region, TILLS, ""))
+
+    await _offer(stage, "5.0", "good")
+    ctl = souverixctl(stage, REGION_A)
+    await play_line(
+        stage,
+        f"{ctl} rollout start {ROLLOUT} --nodes 'id = till-*' --target-version 5.0 --soak-time 1s "
+        f"--wave 'canary: id = {CANARY}'",
+    )
+    _, first_s = await stage.until("version 5.0", lambda: _run(region, TILLS, "5.0"))
+    stage.display.happened("all tills have version 5.0", first_s)
+
+    await _offer(stage, "5.1", "bad")
+    await play_line(stage, f"{ctl} set rollout {ROLLOUT} --target-version 5.1 --max-failures 1")
+    _, paused_s = await stage.until("the rollout pauses", lambda: _paused(region))
+    stage.display.happened("the canary fell back, and the rollout paused", paused_s)
+    await play_line(stage, f"{ctl} rollout status {ROLLOUT}")
+
+    await _offer(stage, "5.2", "good")
+    # More failures are allowed, so that several nodes can be updated at the same time.
+    await play_line(stage, f"{ctl} set rollout {ROLLOUT} --target-version 5.2 --max-failures 4")
+    far = [node for node, domain in TILLS.items() if domain == ZONE_A1]
+    await stage.until(f"the first till of {ZONE_A1}", lambda: _begun(zone, far, "5.2"))
+    stage.cut()
+    stage.display.happened(f"the link of {ZONE_A1} is cut")
+    _, alone_s = await stage.until("the zone finishes", lambda: _run(zone, far, "5.2"))
+    stage.display.happened(f"{ZONE_A1} finished alone", alone_s)
+    stage.heal()
+
+    _start_till(stage, LATE_TILL, ZONE_A2)
+    _, late_s = await stage.until("the late till", lambda: _run(region, [*TILLS, LATE_TILL], "5.2"))
+    stage.display.happened(f"{LATE_TILL} came late, and has the newest version", late_s)
+    await play_line(stage, f"{ctl} rollout explain {ROLLOUT}")
+    return f"a bad version stopped after {duration(paused_s)} at one node; all have the next one"
+
+
+def _start_till(stage: Stage, node: str, domain: str) -> None:
+    directory = stage.federation.directory / node
+    directory.mkdir()
+    settings = directory / "node.toml"
+    settings.write_text(
+        f"""\
+component_type = "{COMPONENT}"
+
+[components.{COMPONENT}]
+updater = "files"
+environment = {{ DIRECTORY = "{directory}", CHECK = "test ! -e current/bad" }}
+inspect_interval_s = 1
+start_timeout_s = 2
+healthy_s = 0.5
+"""
+    )
+    stage.federation.start_agent(domain, node, "--config", str(settings))
+    stage.remember_processes()
+
+
+async def _offer(stage: Stage, version: str, file: str) -> None:
+    """Declares a version at the region, and uploads its content: an archive with one file."""
+    archive = stage.federation.directory / f"{COMPONENT}-{version}.tar"
+    with tarfile.open(archive, "w") as packed:
+        entry = tarfile.TarInfo(file)
+        entry.size = len(version)
+        packed.addfile(entry, io.BytesIO(version.encode()))
+    ctl, artifact_id = souverixctl(stage, REGION_A), f"{COMPONENT}-{version.replace('.', '-')}"
+    await play_line(
+        stage,
+        f"{ctl} artifact create {REGION_A}/{artifact_id} --kind package --component {COMPONENT} "
+        f"--version {version} --payload {shown(archive)}",
+        quiet=True,
+    )
+
+
+async def _run(client: AsyncClient, nodes: Iterable[str], version: str) -> Seen[bool]:
+    """Looks whether all nodes run a version."""
+    versions = {node: await _version(client, node) for node in nodes}
+    done = all(each == version for each in versions.values())
+    told = ", ".join(f"{node} {each or 'nothing'}" for node, each in versions.items())
+    return Seen(told, done or None)
+
+
+async def _begun(client: AsyncClient, nodes: Iterable[str], version: str) -> Seen[bool]:
+    """Looks whether a node runs a version already."""
+    versions = [await _version(client, node) for node in nodes]
+    return Seen(", ".join(versions), version in versions or None)
+
+
+async def _version(client: AsyncClient, node: str) -> str:
+    return (await node_at(client, node)).actual_state.reported_version
+
+
+async def _paused(client: AsyncClient) -> Seen[bool]:
+    name = f"domains/{REGION_A}/rollouts/{ROLLOUT.partition('/')[2]}"
+    rollout = (await client.call(rollout_pb2.GetRolloutRequest(name=name))).rollout
+    state = rollout_pb2.RolloutState.Name(rollout.state).removeprefix("ROLLOUT_STATE_")
+    return Seen(
+        f"the rollout is {state}", rollout.state == rollout_pb2.ROLLOUT_STATE_PAUSED or None
+    )

@@ -1,0 +1,71 @@
+"""Command lines, as a user types them in the project's directory: how they are written, and how they are run."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+import sys
+from pathlib import Path
+
+from souverix.trust.identity import Kind
+from tools.tour.stage import WAIT_S, Stage, administrator, expect
+
+#: The project's directory, in which the command lines are run.
+PROJECT = Path(__file__).resolve().parent.parent.parent
+
+
+def shown(path: Path) -> str:
+    """The path of a program or file, relative to the project's directory if possible, and quoted for the shell."""
+    return shlex.quote(str(path.relative_to(PROJECT) if path.is_relative_to(PROJECT) else path))
+
+
+def program(name: str) -> str:
+    """The path of a program of the project."""
+    return shown(Path(sys.executable).parent / name)
+
+
+def certificate(stage: Stage, domain: str) -> Path:
+    """Directory with the certificate of a domain's administrator."""
+    user = administrator(domain).removeprefix("user:")
+    return stage.federation.certificates.leaf(domain, Kind.USER, user)
+
+
+def souverixctl(stage: Stage, domain: str) -> str:
+    """The beginning of a command line with which a domain's administrator calls its controller."""
+    tls = shown(certificate(stage, domain))
+    return f"{program('souverixctl')} --server {stage.federation.server(domain)} --tls {tls}"
+
+
+async def run(text: str) -> tuple[int, str]:
+    """Runs a command line. Returns its exit code and its output."""
+    process = await asyncio.create_subprocess_shell(
+        text,
+        cwd=PROJECT,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        env={**os.environ, "NO_COLOR": "1"},
+    )
+    try:
+        output, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
+    except TimeoutError:
+        process.kill()
+        await process.wait()
+        return 1, f"not done within {WAIT_S:g} s"
+    return process.returncode or 0, output.decode(errors="replace").strip()
+
+
+async def play_line(stage: Stage, text: str, *, quiet: bool = False, code: int = 0) -> str:
+    """Runs a command line and returns its output. Raises `StepFailed` unless it ends with `code`.
+
+    Shows the line and its output, unless `quiet` is set.
+    """
+    if not quiet:
+        stage.display.command(text)
+    with stage.display.waiting(text.partition(" --tls ")[0]):
+        ended, output = await run(text)
+    expect(ended == code, f"{text}\nexit code {ended}, not {code}: {output[-600:]}")
+    if not quiet:
+        stage.display.say(output, style="yellow" if code else "dim")
+    return output

@@ -1,0 +1,139 @@
+"""Step: all processes start, all links are in sync, and every node is known at global."""
+
+from __future__ import annotations
+
+import asyncio
+
+from souverix.v1 import authority_pb2, controller_pb2
+from tools.tour.browsing import open_console
+from tools.tour.questions import domains_of, peers_of, status_of
+from tools.tour.roles import appoint
+from tools.tour.stage import (
+    GLOBAL,
+    ISLAND,
+    LINKED,
+    NODES,
+    POLL_S,
+    REAL_NODE,
+    SIMULATED,
+    TREE,
+    ZONE_A1,
+    ZONE_B1,
+    Seen,
+    Stage,
+    administrator,
+)
+from tools.tour.syncing import sync_now
+
+
+async def start(stage: Stage) -> str:
+    """Starts the processes and waits until every node is known at global."""
+    federation = stage.federation
+    federation.start_processes()
+    stage.remember_processes()
+    replicas = sum(plan.replicas for plan in TREE)
+    etcds = sum(plan.log == "etcd" for plan in TREE)
+    stage.display.say(f"{etcds} etcds, {replicas} controller replicas started")
+    _, took_s = await stage.until("controllers serve", lambda: _masters(stage))
+    stage.display.happened(f"{len(TREE)} controllers serve, each with a master", took_s)
+    _, took_s = await stage.until("the tree is level", lambda: _level(stage))
+    stage.display.happened(
+        f"every link is level, every domain has its place; {ISLAND} has no link", took_s
+    )
+    for plan in LINKED:
+        await appoint(stage, plan.domain)
+    stage.display.happened(f"{administrator(GLOBAL)} gave each domain its administrator")
+    await open_console(stage)
+
+    federation.start_agent(ZONE_A1, REAL_NODE, "--display-name", "the host of this tour")
+    for seed, (zone, count) in enumerate(SIMULATED.items()):
+        federation.start_simulated_agents(zone, count, seed)
+    stage.remember_processes()
+    stage.display.say(f"agents started: this host in {ZONE_A1}, {NODES - 1} simulated ones")
+    syncing = asyncio.create_task(_sync_when_enrolled(stage, ZONE_B1))
+    try:
+        _, took_s = await stage.until("nodes visible at global", lambda: _visible(stage, syncing))
+    finally:
+        syncing.cancel()
+        await asyncio.gather(syncing, return_exceptions=True)
+    stage.display.happened(f"{NODES} of {NODES} nodes visible at global", took_s)
+    await _show_tree(stage)
+    return f"{len(LINKED)} links level, {NODES} nodes visible at global"
+
+
+async def _masters(stage: Stage) -> Seen[bool]:
+    found = 0
+    for plan in TREE:
+        # Roles are given later. Until then, only the administrators in the controllers' configuration may call.
+        of = ISLAND if plan.air_gapped else GLOBAL
+        answers = await asyncio.gather(
+            *(status_of(stage.replica(plan.domain, n + 1, of=of)) for n in range(plan.replicas)),
+            return_exceptions=True,
+        )
+        statuses = [a for a in answers if isinstance(a, controller_pb2.GetStatusResponse)]
+        complete = len(statuses) == plan.replicas
+        found += complete and any(status.leader for status in statuses)
+    done = True if found == len(TREE) else None
+    return Seen(f"masters elected {found}/{len(TREE)}", done, found / len(TREE))
+
+
+async def _level(stage: Stage) -> Seen[bool]:
+    """Continuous links must be live. The parent of an opportunistic child must have heard from it."""
+    known = {domain.id for domain in await domains_of(stage.client(GLOBAL))}
+    waiting = []
+    for plan in LINKED:
+        peer = (await peers_of(stage.client(plan.parent, of=GLOBAL))).get(plan.controller)
+        if peer is None or plan.domain not in known:
+            level = False
+        elif plan.sync_mode == "continuous":
+            level = peer.state == controller_pb2.PEER_STATE_LIVE
+        else:
+            level = peer.HasField("last_seen_time")
+        if not level:
+            waiting.append(plan.domain)
+    links = len(LINKED)
+    seen = f"links level {links - len(waiting)}/{links}"
+    if waiting:
+        seen += f", waiting for {', '.join(waiting)}"
+    return Seen(seen, None if waiting else True, 1 - len(waiting) / links)
+
+
+async def _sync_when_enrolled(stage: Stage, zone: str) -> None:
+    """Waits until all nodes of an opportunistic zone are enrolled, and then makes the zone sync."""
+    client = stage.client(zone)
+    while True:
+        counts = {d.id: d.summary.node_count for d in await domains_of(client)}
+        if counts.get(zone) == SIMULATED[zone]:
+            break
+        await asyncio.sleep(POLL_S)
+    await sync_now(stage, zone)
+
+
+async def _visible(stage: Stage, syncing: asyncio.Task[None]) -> Seen[bool]:
+    if syncing.done():
+        syncing.result()
+    counts = {d.id: d.summary.node_count for d in await domains_of(stage.client(GLOBAL))}
+    total = sum(counts.values())
+    parts = ", ".join(f"{zone} {counts.get(zone, 0)}" for zone in SIMULATED)
+    seen = f"nodes visible at global {total}/{NODES} ({parts})"
+    return Seen(seen, True if total == NODES else None, total / NODES)
+
+
+async def _show_tree(stage: Stage) -> None:
+    rows = []
+    depth: dict[str, int] = {}
+    for domain in await domains_of(stage.client(GLOBAL)):
+        record = domain.authority.record
+        depth[domain.id] = depth.get(domain.parent, -1) + 1
+        level = authority_pb2.AuthorityLevel.Name(record.level)
+        mode = authority_pb2.SyncMode.Name(record.sync.mode)
+        rows.append(
+            (
+                "  " * depth[domain.id] + domain.id,
+                level.removeprefix("AUTHORITY_LEVEL_").lower(),
+                record.master_of_record,
+                mode.removeprefix("SYNC_MODE_").lower() if domain.parent else "-",
+                str(domain.summary.node_count),
+            )
+        )
+    stage.display.table(("DOMAIN", "LEVEL", "MASTER-OF-RECORD", "SYNC", "NODES"), rows)

@@ -1,0 +1,158 @@
+"""Step: the fleet updates and configures a real program on this host. From a bad version, the node falls back."""
+
+from __future__ import annotations
+
+import io
+import json
+import tarfile
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+from souverix.client import AsyncClient
+from souverix.v1 import attention_pb2, domain_pb2, node_pb2
+from tools.lab.display import duration
+from tools.lab.processes import free_port
+from tools.tour.attention import await_end, show_item
+from tools.tour.questions import node_at
+from tools.tour.shell import play_line, shown, souverixctl
+from tools.tour.stage import GLOBAL, WEB_NODE, ZONE_A1, Seen, Stage, expect, new_request_id
+
+COMPONENT = "greeter"
+
+#: The first version. Only its command lines are shown.
+FIRST = "1.0"
+
+PROGRAM = Path(__file__).with_name("greeter.py")
+
+#: Starts the program in force, again whenever it ends. On a real host, systemd does this.
+SUPERVISOR = """\
+trap 'kill $!; exit' TERM
+while :; do
+    if [ -e current/greeter.py ]; then python3 current/greeter.py serve config.json & echo $! > pid; wait $!; fi
+    sleep 0.1
+done
+"""
+
+
+async def update_a_program(stage: Stage) -> str:
+    """Installs version 1, tries version 2, which does not start, and installs version 3. Then somebody edits a file."""
+    zone, top = stage.client(ZONE_A1), stage.client(GLOBAL)
+    directory = stage.federation.directory / WEB_NODE
+    directory.mkdir()
+    await _correct(zone, domain_pb2.DRIFT_CORRECTION_CORRECT)
+    stage.federation.start_program(
+        f"agent-{COMPONENT}", ["/bin/sh", "-c", f"cd '{directory}'; {SUPERVISOR}"]
+    )
+    settings = directory / "node.toml"
+    port = free_port(taken=())
+    settings.write_text(_settings(directory))
+    stage.federation.start_agent(ZONE_A1, WEB_NODE, "--config", str(settings))
+    stage.remember_processes()
+    # What is declared for a node that has not connected yet is refused.
+    await stage.until(f"{WEB_NODE} is connected", partial(_known, zone))
+
+    document = {"port": port, "words": "Good day"}
+    await _offer(stage, FIRST, PROGRAM.read_text())
+    await _declare(zone, FIRST, document)
+    first_s = await _installed(stage, top, FIRST)
+    stage.display.happened(f"it answers: {_greeting(port)}", first_s)
+
+    await _offer(stage, "2.0", "raise SystemExit('a bad build')")
+    await _declare(zone, "2.0", document)
+    failed = attention_pb2.ATTENTION_KIND_UPDATE_FAILED
+    await show_item(stage, top, ZONE_A1, failed, f"nodes/{WEB_NODE}")
+    expect(_greeting(port).endswith(f"version {FIRST}"), f"it answers {_greeting(port)!r}")
+    stage.display.happened(f"version 2.0 did not start, and the node fell back: {_greeting(port)}")
+
+    await _offer(stage, "3.0", PROGRAM.read_text())
+    await _declare(zone, "3.0", document)
+    third_s = await _installed(stage, top, "3.0")
+    stage.display.happened(f"it answers: {_greeting(port)}", third_s)
+    await await_end(stage, top, ZONE_A1, failed, f"nodes/{WEB_NODE}")
+
+    (directory / "config.json").write_text(json.dumps({**document, "words": "Go away"}))
+    _, healed_s = await stage.until(
+        "the configuration of the fleet", lambda: _configured(directory, document)
+    )
+    stage.display.happened("somebody edited its configuration; the node put it right", healed_s)
+    await _correct(zone, domain_pb2.DRIFT_CORRECTION_REPORT)
+    return f"installed in {duration(first_s)}; a bad version fell back by itself"
+
+
+async def _known(zone: AsyncClient) -> Seen[str]:
+    node = await node_at(zone, WEB_NODE)
+    return Seen(f"{node.id} is known", node.id)
+
+
+def _settings(directory: Path) -> str:
+    check = "python3 current/greeter.py check config.json"
+    return f"""\
+component_type = "{COMPONENT}"
+
+[components.{COMPONENT}]
+updater = "files"
+environment = {{ DIRECTORY = "{directory}", RESTART = "kill $(cat pid) || true", CHECK = "{check}" }}
+inspect_interval_s = 2
+start_timeout_s = 10
+healthy_s = 1
+"""
+
+
+async def _correct(zone: AsyncClient, correction: domain_pb2.DriftCorrection) -> None:
+    spec = domain_pb2.DomainSpec(drift_correction=correction)
+    domain = domain_pb2.Domain(name=f"domains/{ZONE_A1}", spec=spec)
+    await zone.call(domain_pb2.UpdateDomainRequest(domain=domain))
+
+
+async def _offer(stage: Stage, version: str, program: str) -> None:
+    """Packs a version, uploads it to global, and declares it there as an artifact."""
+    archive = stage.federation.directory / WEB_NODE / f"{COMPONENT}-{version}.tar"
+    with tarfile.open(archive, "w") as packed:
+        for name, text in (("greeter.py", program), ("VERSION", version)):
+            entry = tarfile.TarInfo(name)
+            entry.size = len(text.encode())
+            packed.addfile(entry, io.BytesIO(text.encode()))
+    ctl, artifact_id = souverixctl(stage, GLOBAL), f"{COMPONENT}-{version.replace('.', '-')}"
+    is_known = version != FIRST
+    await play_line(
+        stage,
+        f"{ctl} artifact create {GLOBAL}/{artifact_id} --kind files --component {COMPONENT} "
+        f"--version {version} --payload {shown(archive)}",
+        quiet=is_known,
+    )
+
+
+async def _declare(zone: AsyncClient, version: str, document: dict[str, Any]) -> None:
+    desired = node_pb2.DesiredState(target_version=version)
+    desired.configuration.update(document)
+    node = node_pb2.Node(name=f"nodes/{WEB_NODE}", desired_state=desired)
+    await zone.call(node_pb2.UpdateNodeRequest(node=node, request_id=new_request_id("version")))
+
+
+async def _installed(stage: Stage, client: AsyncClient, version: str) -> float:
+    """Waits until global shows that a version is installed and healthy. Returns the seconds that it took."""
+
+    async def look() -> Seen[str]:
+        state = (await node_at(client, WEB_NODE)).actual_state
+        updates = [update for each in state.components for update in each.updates]
+        done = bool(updates) and updates[0].state == node_pb2.UPDATE_STATE_SUCCEEDED
+        here = state.reported_version == version and done
+        return Seen(
+            f"{WEB_NODE} runs {state.reported_version or 'nothing'}", version if here else None
+        )
+
+    _, took_s = await stage.until(f"version {version} on {WEB_NODE}", look)
+    return took_s
+
+
+async def _configured(directory: Path, document: dict[str, Any]) -> Seen[bool]:
+    found = json.loads((directory / "config.json").read_text())
+    return Seen(f"it is configured with {found}", True if found == document else None)
+
+
+def _greeting(port: int) -> str:
+    with urlopen(f"http://127.0.0.1:{port}", timeout=5) as reply:
+        text: str = reply.read().decode()
+        return text
