@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from controller.auth.roles import Role
 from controller.auth.scope import Place, place_of
 from souverix import agent, internal, v1
+from souverix.formatting import enum_name
 from souverix.v1 import options_pb2
 
 #: The generated modules of the contract, with and without services.
@@ -57,7 +58,7 @@ def _name_of(method: MethodDescriptor) -> str:
 def _rule_of(method: MethodDescriptor) -> Rule | None:
     options: Any = method.GetOptions().Extensions
     callers = {
-        options_pb2.Caller.Name(each).removeprefix("CALLER_").lower()
+        enum_name(options_pb2.Caller.DESCRIPTOR, each).lower()
         for each in options[options_pb2.callers]
     }
     if callers == {"anybody"}:

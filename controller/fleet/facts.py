@@ -253,11 +253,3 @@ def some_of(names: Sequence[str], most: int) -> str:
     """Names the first `most` words, and counts the others: "a, b and 3 more"."""
     named, more = ", ".join(names[:most]), len(names) - most
     return f"{named} and {more} more" if more > 0 else named
-
-
-def format_duration(seconds: float) -> str:
-    """Formats a duration in its largest whole unit: "15m", "7d"."""
-    for unit, size_s in (("d", 86_400), ("h", 3600), ("m", 60)):
-        if seconds >= size_s and seconds % size_s == 0:
-            return f"{seconds / size_s:g}{unit}"
-    return f"{seconds:g}s"

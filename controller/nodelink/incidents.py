@@ -17,6 +17,7 @@ from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
+from souverix.formatting import enum_name
 from souverix.trust.identity import Identity
 from souverix.v1 import audit_pb2, reconnect_pb2
 
@@ -180,7 +181,7 @@ def _draft(
 def _audit_record(
     principal: str, resource: str, incident: reconnect_pb2.ReturnIncident
 ) -> audit_pb2.AuditRecord:
-    kind = reconnect_pb2.IncidentKind.Name(incident.kind).removeprefix("INCIDENT_KIND_")
+    kind = enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, incident.kind)
     return audit_pb2.AuditRecord(
         principal=principal,
         action="node.return",

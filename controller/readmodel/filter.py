@@ -35,6 +35,7 @@ from controller.readmodel.ids import IdIndex
 from controller.readmodel.node_summary import NEVER, hash_of
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.errors import InvalidWrite
+from souverix.formatting import enum_prefix
 
 Mask = npt.NDArray[np.bool_]
 
@@ -144,7 +145,7 @@ def _wrong_value(given: Comparison, expected: str) -> InvalidWrite:
 
 def _enum(field: Field, _: str, given: Comparison, sign: str) -> Filter:
     names = {value.name: value.number for value in field.enum_type.values}
-    prefix = field.enum_type.values_by_number[0].name.removesuffix("UNSPECIFIED")
+    prefix = enum_prefix(field.enum_type)
     word = given.value.upper()
     number = names.get(word, names.get(prefix + word))
     if number is None:

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from controller.fleet.twin.versions import Version, prerelease_key, read_version
 from federation.errors import InvalidWrite
+from souverix.formatting import duration_ms
 
 #: Longest filter: a page of text, far more than a user writes.
 MAX_FILTER_BYTES: Final = 4096
@@ -228,9 +229,6 @@ ORDERINGS: Final[dict[str, Callable[[Any, Any], Any]]] = {
 #: Longest duration: every unit once, with more digits than a time needs.
 MAX_DURATION_LENGTH: Final = 64
 
-_DURATION = re.compile(r"(?:\d+(?:\.\d+)?(?:ms|s|m|h|d))+")
-_DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
-_UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _TIME = re.compile(
     r"(\d{4}-\d\d-\d\d)[Tt](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:\d\d)", re.ASCII
 )
@@ -255,9 +253,7 @@ def time_of(text: str) -> tuple[int, bool] | None:
 
 def duration_of(text: str) -> float | None:
     """Returns the milliseconds of a duration such as 1h30m, or None if it is invalid."""
-    if len(text) > MAX_DURATION_LENGTH or not _DURATION.fullmatch(text):
-        return None
-    return sum(float(number) * _UNIT_MS[unit] for number, unit in _DURATION_PART.findall(text))
+    return duration_ms(text) if len(text) <= MAX_DURATION_LENGTH else None
 
 
 def text_test(value: str, sign: str) -> Test:

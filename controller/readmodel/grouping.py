@@ -17,6 +17,7 @@ from controller.readmodel.filter import Mask
 from controller.readmodel.filter_syntax import Comparison, parse_filter
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidField, InvalidWrite
+from souverix.formatting import enum_name
 from souverix.v1 import drift_pb2
 
 #: Distinct values that are read before other tasks may run. This takes about a millisecond. A million nodes can have a
@@ -119,9 +120,8 @@ class Grouping:
         if field.kind is Kind.FLAG:
             return ("true" if code else "false",)
         if field.kind is Kind.ENUM:
-            known = field.enum_type.values_by_number.get(code)
-            prefix = field.enum_type.values_by_number[0].name.removesuffix("UNSPECIFIED")
-            return (known.name.removeprefix(prefix) if code and known is not None else None,)
+            is_known = code and code in field.enum_type.values_by_number
+            return (enum_name(field.enum_type, code) if is_known else None,)
         value: Any = at.columns.values[field.column].values[code]
         if field.kind is Kind.TAGS:
             return value or (None,)

@@ -7,6 +7,7 @@ from controller.errors.exceptions import DataKept
 from controller.replica.replica import Replica
 from federation.state.data_policy import OBSERVATIONS, keeper_of
 from federation.state.state import State
+from souverix.formatting import enum_name
 from souverix.v1 import data_policy_pb2, node_pb2
 
 
@@ -18,7 +19,7 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
     own, issuer = replica.config.controller.domain, caller.issued_by
     keeper = keeper_of(replica.state, kind, own, issuer) if issuer else ""
     if keeper:
-        label = data_policy_pb2.DataKind.Name(kind).removeprefix("DATA_KIND_").lower()
+        label = enum_name(data_policy_pb2.DataKind.DESCRIPTOR, kind).lower()
         raise DataKept(
             f"{label} are kept in {keeper} by its data policy, and {caller.principal} belongs to {issuer}: use a "
             f"certificate or token of {keeper}",

@@ -17,8 +17,15 @@ class Format(StrEnum):
     """The output formats."""
 
     TABLE = "table"
+    WIDE = "wide"
+    NAME = "name"
+    CSV = "csv"
     JSON = "json"
     YAML = "yaml"
+
+
+#: The formats that only commands with `list_format_option` have.
+LIST_FORMATS = (Format.NAME, Format.CSV)
 
 
 def settings_of(context: click.Context) -> ChainMap[str, Any]:
@@ -33,14 +40,57 @@ def _remember(context: click.Context, option: click.Parameter, value: Any) -> No
         settings_of(context).maps[source is ParameterSource.ENVIRONMENT][option.name] = value
 
 
+def complete_context(context: click.Context, parameter: click.Parameter, typed: str) -> list[str]:
+    """Click's `shell_complete` for the names of contexts."""
+    # Not at the top: the client loads gRPC.
+    from souverix.client import BadInput
+    from souverix.client.contexts import ContextsFile
+
+    try:
+        return [name for name in ContextsFile.read().contexts if name.startswith(typed)]
+    except BadInput:
+        return []
+
+
+#: -o for a command that prints rows.
+list_format_option = click.option(
+    "-o",
+    "--output",
+    type=click.Choice([each.value for each in Format]),
+    expose_value=False,
+    callback=_remember,
+    help="Output format. Default: table, which fits the terminal.",
+)
+
+
+def _print_version(context: click.Context, option: click.Parameter, is_given: bool) -> None:
+    if is_given and not context.resilient_parsing:
+        from importlib import metadata  # Not at the top: it loads slowly.
+
+        own, grpc = (metadata.version(name) for name in ("souverix-control-plane", "grpcio"))
+        click.echo(f"{context.info_name} {own} (gRPC {grpc})")
+        context.exit()
+
+
+#: --version of the program.
+version_option = click.Option(
+    ["--version"],
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Print the version of this program. `federation status` shows the controller's.",
+)
+
+
 # The options that every verb accepts. Those with a value can also be set in the environment, as SOUVERIX_SERVER.
 _GLOBAL_OPTIONS = {
     "--server HOST:PORT[,HOST:PORT]": "Controllers to ask, in order. If one does not answer or is not the master, the"
     " next one is tried. Default: those of the default context.",
-    "--context NAME": "Servers and credentials with this name in ~/.config/souverix/contexts.toml. They count more than"
-    " the other environment variables, and less than the other options.",
-    "--output FORMAT": f"Output format: {', '.join(Format)}. JSON and YAML show the replies in protobuf's JSON mapping."
-    " Default: table.",
+    "--context NAME": "Servers and credentials with this name (see `config`). They override the other environment"
+    " variables, and the other options override them.",
+    "--output FORMAT": "Output format. table, the default, fits the terminal, and wide has all columns. json and yaml"
+    " show the replies in protobuf's JSON mapping. Lists also have name and csv.",
     "--principal KIND:NAME": "The caller's name, such as user:alice. Default: user: and the login name.",
     "--tls DIR": "Use mutual TLS, with identity.pem and roots.pem from this directory, as `pki issue` creates them."
     " Default: no TLS, on this host only.",
@@ -79,6 +129,8 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
             attributes |= {"envvar": variable, "show_envvar": True}
         if name == "--output":
             attributes["type"] = click.Choice([each.value for each in Format])
+        if name == "--context":
+            attributes["shell_complete"] = complete_context
         names = ["-o", name] if name == "--output" else [name]
         options.append(
             click.Option(

@@ -9,10 +9,12 @@ from typing import Any
 
 import click
 
+from souverix.cli import completion
 from souverix.cli.documents import read_secret
 from souverix.cli.errors import BadInput
-from souverix.cli.output.describe import enum_word
 from souverix.cli.output.times import time_ago
+from souverix.cli.selectors import Selector, parse_selector
+from souverix.formatting import enum_name
 from souverix.settings.options import Decorator, combined, option
 
 
@@ -21,7 +23,7 @@ class EnumChoice(click.Choice[str]):
 
     def __init__(self, enum: Any, most: int | None = None, also: Sequence[str] = ()) -> None:
         """`most` limits the choice to the first words. `also` are further words, which the verb handles itself."""
-        words = [enum_word(enum.DESCRIPTOR, number) for number in enum.values() if number]
+        words = [enum_name(enum.DESCRIPTOR, number) for number in enum.values() if number]
         super().__init__([*map(plain, words[:most]), *also], case_sensitive=False)
 
     def normalize_choice(self, choice: object, ctx: click.Context | None) -> str:
@@ -86,16 +88,50 @@ FEW_NODES = 10
 yes_option = option(
     "--yes", f"Do not ask before more than {FEW_NODES} nodes. Without a terminal, it never asks."
 )
-filter_option = option(
-    "--filter FILTER",
-    "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7' (docs/reference/queries.md).",
+_SELECTOR = "souverixctl.selector"
+
+
+def selector_option(**attributes: Any) -> Decorator:
+    """Returns the option -l, whose value is a `Selector`. `attributes` are those of `click.option`."""
+    help = "Only those whose labels match, such as site=harbour, 'tier in (edge,core)' or '!retired'. Commas mean and."
+    return option("-l --selector SELECTOR", help, type=parse_selector, **attributes)
+
+
+def _keep_selector(
+    context: click.Context, option: click.Parameter, selector: Selector | None
+) -> None:
+    context.meta[_SELECTOR] = selector
+
+
+def _with_selector(context: click.Context, option: click.Parameter, text: str | None) -> str | None:
+    """Joins --filter and -l. AND binds least in filters, so the first part needs no parentheses."""
+    selector: Selector | None = context.meta.get(_SELECTOR)
+    return " AND ".join(filter(None, [text, selector.as_filter()])) if selector else text
+
+
+#: --filter and -l for nodes. Verbs get both as one `filter`, so that none can overlook the selector.
+filter_option = combined(
+    option(
+        "--filter FILTER",
+        "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7' (docs/reference/queries.md).",
+        callback=_with_selector,
+    ),
+    selector_option(is_eager=True, expose_value=False, callback=_keep_selector),
 )
 scope_options = combined(
-    option("--domain DOMAIN", "Only this domain. Default: all domains that the controller knows."),
+    option(
+        "--domain DOMAIN",
+        "Only this domain. Default: all domains that the controller knows.",
+        shell_complete=completion.names("domains/*"),
+    ),
     option("--subtree", "Include the domains below.", "include_subtree"),
 )
 #: The domain as a filter of a list or a watch.
-domain_option = option("--domain DOMAIN", "Only this domain. Default: all.")
+domain_option = option(
+    "--domain DOMAIN",
+    "Only this domain. Default: all.",
+    shell_complete=completion.names("domains/*"),
+)
 
 #: For `fetch_all` of the client.
 limit_option = option(
@@ -217,7 +253,9 @@ def name_argument(pattern: str, metavar: str, shown_by: str = "") -> Decorator:
     def complete(context: click.Context, argument: click.Parameter, text: str) -> str:
         return full_name(pattern, text, shown_by)
 
-    return click.argument("name", metavar=metavar, callback=complete)
+    return click.argument(
+        "name", metavar=metavar, callback=complete, shell_complete=completion.names(pattern)
+    )
 
 
 node_argument = name_argument("nodes/*", "NODE")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import click
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.cli.global_options import global_options
+from souverix.cli.global_options import global_options, version_option
 from souverix.settings.commands import DeferredCommand, DeferringGroup
 
 PROGRAM = "souverixctl"
@@ -242,6 +242,11 @@ VERBS = (
         "console", "souverix.cli.commands.console:console", "Show the fleet in a browser."
     ),
     DeferredCommand(
+        "config",
+        "souverix.cli.commands.config:group",
+        "Choose and change contexts: controllers, and your credentials for them.",
+    ),
+    DeferredCommand(
         "completion",
         "souverix.cli.commands.program_verbs:completion",
         "Print the completion script of a shell.",
@@ -272,5 +277,5 @@ program = Program(
     + EXAMPLES,
     epilog=EXIT_CODES,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    params=[*global_options(hidden=False)],
+    params=[*global_options(hidden=False), version_option],
 )

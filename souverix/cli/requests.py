@@ -7,16 +7,14 @@ are ignored.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from souverix.cli import options
 from souverix.cli.documents import read_configuration, refuse_secret, split_assignment
 from souverix.cli.errors import ETAG_MISMATCH, Refused
-from souverix.cli.output.describe import enum_word
-from souverix.cli.results import Columns, cells, present_rows
 from souverix.cli.session import Session
-from souverix.client.client import Streaming, Unary
+from souverix.client.client import Unary
+from souverix.formatting import enum_name
 
 Reply = TypeVar("Reply")
 
@@ -30,40 +28,6 @@ def send(session: Session, request: Unary[Reply], given: Mapping[str, Any]) -> R
     """Fills a request like `fill`, sends it, and returns the reply. Raises BadInput and Refused."""
     fill(request, given)
     return session.connection.call(request)
-
-
-def send_list(
-    session: Session, request: Unary[Reply], given: Mapping[str, Any], columns: Columns, none: str
-) -> Reply:
-    """Does the same for a list of at most `given["limit"]` items, and prints them. `none` is the note without items."""
-    fill(request, given)
-    reply: Any = session.connection.fetch_all(request, given["limit"])
-    present_rows(session, reply, columns, items_of(reply), none)
-    found: Reply = reply
-    return found
-
-
-def items_of(reply: Any) -> Sequence[Any]:
-    """Returns the items in the reply of a list."""
-    items: Sequence[Any] = next(
-        getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.is_repeated
-    )
-    return items
-
-
-def send_watch(
-    session: Session, request: Streaming[Any], given: Mapping[str, Any], columns: Columns
-) -> None:
-    """Does the same for a watch, and prints each change, until interrupted."""
-    fill(request, given)
-    for reply in session.connection.watch(request):
-        step = reply.WhichOneof("step")
-        if not session.output.is_table:
-            session.output.step(reply)
-        elif step == "changed":
-            session.output.line(*(cell or "-" for cell in cells(columns, reply.changed)))
-        elif step == "deleted":
-            session.output.line("removed", options.short_name(reply.deleted))
 
 
 def repeat_if_changed(write: Callable[[], Reply]) -> Reply:
@@ -156,4 +120,4 @@ def fill_spec(spec: Any, given: Mapping[str, Any]) -> list[str]:
 
 def _number(enum: Any, word: str) -> int:
     wanted = word.upper().replace("-", "_")
-    return next(int(n) for n in enum.values_by_number if enum_word(enum, n) == wanted)
+    return next(int(n) for n in enum.values_by_number if enum_name(enum, n) == wanted)

@@ -14,18 +14,11 @@ import click
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.documents import read_resource
 from souverix.cli.errors import BadInput
-from souverix.cli.requests import (
-    changes_parts,
-    copy_parts,
-    fill_spec,
-    repeat_if_changed,
-    send,
-    send_list,
-    send_watch,
-)
+from souverix.cli.listing import send_list, send_watch
+from souverix.cli.requests import changes_parts, copy_parts, fill_spec, repeat_if_changed, send
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
 from souverix.settings.options import Decorator, combined
@@ -118,7 +111,7 @@ class Resource:
         help = (
             f"List {self.plural}. Without --domain, it covers all domains that you may see. {about}"
         )
-        shown = (options.scope_options, *self.filters, options.limit_option)
+        shown = (options.scope_options, *self.filters, listing.options(type(self.request("List"))))
         self._add(group, name, run, help, "--domain region-a --subtree", *shown)
 
     def add_get(self, group: Verbs, name: str) -> None:

@@ -11,10 +11,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from rich.text import Text
 
 from souverix.cli.output import describe
-from souverix.cli.output.describe import counted, field_word
 from souverix.cli.output.output import Cell, styled
-from souverix.cli.output.times import show_age, show_exact
+from souverix.cli.output.times import format_age, format_time
 from souverix.cli.session import Session
+from souverix.formatting import counted, enum_field_name
 from souverix.v1.reads_pb2 import ReadModelFreshness
 from souverix.v1.receipt_pb2 import WriteReceipt
 
@@ -39,7 +39,7 @@ _STYLE_OF = {word: style for style, words in _STYLES.items() for word in words}
 
 def word(message: Message, field: str) -> Text:
     """Returns a cell with the word of an enum field, in the word's colour."""
-    return coloured(field_word(message, field))
+    return coloured(enum_field_name(message, field))
 
 
 def coloured(text: str) -> Text:
@@ -63,7 +63,7 @@ def scoped_id(resource: Any) -> str:
 def age(message: Message, field: str) -> str:
     """Returns a cell with the age of a time field."""
     time: Timestamp | None = getattr(message, field) if message.HasField(field) else None
-    return show_age(time)
+    return format_age(time)
 
 
 def columns_of(*fields: str) -> Columns:
@@ -84,7 +84,7 @@ def exact_time(path: str) -> Callable[[Any], str]:
 
     def shown(message: Any) -> str:
         message, name = _holder(message, path)
-        return show_exact(getattr(message, name)) if message.HasField(name) else ""
+        return format_time(getattr(message, name)) if message.HasField(name) else ""
 
     return shown
 
@@ -112,7 +112,17 @@ def cell(message: Any, path: str) -> Cell:
 
 def show_table(session: Session, columns: Columns, items: Iterable[Any], none: str = "") -> None:
     """Prints a table with one row for each item. `none` is the note without items."""
-    session.output.table(tuple(columns), [cells(columns, each) for each in items], none)
+    items = list(items)
+    if session.output.prints_names and items and all(getattr(each, "name", "") for each in items):
+        for each in items:
+            session.output.name(each.name)
+    else:
+        session.output.table(tuple(columns), [cells(columns, each) for each in items], none)
+
+
+def labels(resource: Any) -> str:
+    """Returns a cell with the labels of a resource: "site=harbour,tier=edge"."""
+    return ",".join(f"{key}={value}" for key, value in sorted(resource.spec.labels.items()))
 
 
 def present(session: Session, reply: Message, show: Callable[[], None]) -> None:

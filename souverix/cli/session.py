@@ -9,19 +9,19 @@ import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import cached_property
 from typing import Any, TypeVar
 
 import click
 
 from souverix.cli.errors import BadInput
-from souverix.cli.global_options import Format, global_options, settings_of
+from souverix.cli.global_options import LIST_FORMATS, Format, global_options, settings_of
 from souverix.cli.output.output import Output
 from souverix.cli.output.times import parse_duration, seconds_of
 from souverix.client import Client, Context, Refused, WaitedTooLong
 from souverix.client.client import Unary
-from souverix.client.contexts import read_context
+from souverix.client.contexts import resolve_context
 from souverix.settings.declaration import from_table
 from souverix.telemetry.context import begin, parse
 from souverix.telemetry.port import NO_SPAN, OFF, TelemetryUnavailable
@@ -36,6 +36,21 @@ RETRY_FOR_S = 2.0
 SERVICE_NAME = "souverixctl"
 # Value of --traceparent that starts a new trace.
 NEW_TRACE = "new"
+
+
+def client_context(settings: ChainMap[str, Any]) -> Context:
+    """Returns the context for the global options. The client adds the environment and the file. Raises `BadInput`."""
+    resolved = resolve_context(settings.maps[0].get("context", ""), _context_fields(settings))
+    return Context(**{"retry_for_s": RETRY_FOR_S, **resolved})
+
+
+def _context_fields(settings: ChainMap[str, Any]) -> dict[str, Any]:
+    typed = settings.maps[0]
+    found = {field.name: typed[field.name] for field in fields(Context) if field.name in typed}
+    found.pop("traceparent", None)  # It belongs to one run: see `Session.trace`.
+    if "timeout" in typed:
+        found["timeout_s"] = seconds_of(parse_duration(typed["timeout"]))
+    return found
 
 
 class Connection(Client):
@@ -76,15 +91,18 @@ class Session:
     @cached_property
     def connection(self) -> Connection:
         """The connection for all calls. Raises BadInput if the options are missing or invalid."""
-        name = self._settings.get("context", "")
-        # A context that is named counts more than the environment, and less than an option.
-        given = self._settings.maps[0] if name else self._settings
-        known = {field.name: given[field.name] for field in fields(Context) if field.name in given}
-        if "timeout" in given:
-            known["timeout_s"] = seconds_of(parse_duration(given["timeout"]))
-        stored = {} if known.get("server") and not name else read_context(name)
-        settings = {"retry_for_s": RETRY_FOR_S, **stored, **known, "traceparent": self.trace}
-        return Connection(Context(**settings), self.output.note)
+        context = replace(client_context(self._settings), traceparent=self.trace)
+        return Connection(context, self.output.note)
+
+    @property
+    def context_name(self) -> str:
+        """The value of --context, or empty."""
+        return str(self._settings.maps[0].get("context", ""))
+
+    @property
+    def context_fields(self) -> dict[str, Any]:
+        """The fields of a context that were given as options. Raises `BadInput` for an invalid --timeout."""
+        return _context_fields(self._settings)
 
     @cached_property
     def trace(self) -> str:
@@ -138,11 +156,21 @@ class Verb(click.Command):
             "epilog", "Options of every verb, durations and exit codes: souverixctl --help"
         )
         super().__init__(*args, **attributes)
-        self.params = [*self.params, *global_options(hidden=True)]
+        self._prints_rows = any(option.name == "output" for option in self.params)
+        shared = global_options(hidden=True)
+        self.params = [
+            *self.params,
+            *(option for option in shared if not (self._prints_rows and option.name == "output")),
+        ]
 
     def invoke(self, ctx: click.Context) -> None:
         """Runs the verb. Afterwards raises WaitedTooLong if a write was not durable in time."""
         verb: Any = self.callback
+        format = settings_of(ctx).get("output")
+        if format in LIST_FORMATS and not self._prints_rows:
+            raise BadInput(
+                f"-o {format} is for lists, and {ctx.command_path} prints none", "use -o json"
+            )
         with closing(Session(settings_of(ctx), ctx.command_path)) as session:
             try:
                 verb(session, **ctx.params)

@@ -80,7 +80,8 @@ class AsyncClient:
     """Calls a controller at the first of its addresses that answers.
 
     `note` is called with messages for the user, for example when another address is tried. They are logged by default.
-    Without a context, the default one of the file is used. Use the client as a context manager, or close it.
+    Without a context, `Context.load` reads it from the environment and the file. Use the client as a context manager,
+    or close it.
     """
 
     _grpc: Any = grpc.aio
@@ -91,7 +92,7 @@ class AsyncClient:
         self, context: Context | None = None, note: Callable[[str], None] = _LOG.info
     ) -> None:
         #: Where the client connects, and as whom.
-        self.context = Context.named() if context is None else context
+        self.context = Context.load() if context is None else context
         self._credentials = self.context.credentials()
         self._addresses = self.context.addresses()
         self._at = 0

@@ -1,4 +1,4 @@
-"""Where the controllers are, and how the caller proves its identity. Contexts have names in a file."""
+"""Where the controllers are, and how the caller proves its identity. The client and `souverixctl` both read it here."""
 
 from __future__ import annotations
 
@@ -16,10 +16,23 @@ from typing import Any, Self
 import grpc
 
 from souverix.client.errors import BadInput
+from souverix.formatting import duration_ms
 
 #: Environment variable with the path of the file with contexts, and the path without it.
 CONTEXTS_VARIABLE = "SOUVERIX_CONTEXTS"
 CONTEXTS_FILE = "~/.config/souverix/contexts.toml"
+
+#: Fields that an environment variable sets, such as SOUVERIX_TOKEN_FILE. SOUVERIX_TIMEOUT is a duration.
+_ENVIRONMENT_FIELDS = (
+    "server",
+    "principal",
+    "tls",
+    "cert",
+    "key",
+    "ca",
+    "token_file",
+    "server_name",
+)
 
 # A controller has only a few replicas, so more addresses are a mistake.
 MAX_ADDRESSES = 16
@@ -65,9 +78,13 @@ class Context:
     traceparent: str = ""
 
     @classmethod
-    def named(cls, name: str = "") -> Self:
-        """Reads a context from the file. Without a name, it is the one in the file's `default`. Raises BadInput."""
-        return cls(**read_context(name))
+    def load(cls, name: str = "", **overrides: Any) -> Self:
+        """Returns the context that `souverixctl` would use with `--context name` and `overrides` as its options.
+
+        `resolve_context` has the precedence. Raises `BadInput` if the file or a variable is invalid, or if nothing
+        names a server.
+        """
+        return cls(**resolve_context(name, overrides))
 
     def addresses(self) -> list[str]:
         """Returns the addresses. Raises BadInput."""
@@ -150,29 +167,96 @@ class Context:
         return tuple(pair for pair in pairs if pair[1])
 
 
-def read_context(name: str = "") -> dict[str, Any]:
-    """Returns the fields of a context in the file; without a name, of the default one. Raises BadInput."""
-    path = Path(os.environ.get(CONTEXTS_VARIABLE) or CONTEXTS_FILE).expanduser()
-    try:
-        document = tomllib.loads(path.read_text(encoding="utf-8"))
-        contexts = document["contexts"]
-        context = dict(contexts[name or document["default"]])
-    except FileNotFoundError as error:
+@dataclass(frozen=True, slots=True)
+class ContextsFile:
+    """The file with contexts."""
+
+    path: Path
+    #: The context to use if nothing else names one, or empty.
+    default: str
+    #: The fields of each context, by its name.
+    contexts: Mapping[str, dict[str, Any]]
+
+    @classmethod
+    def read(cls) -> Self:
+        """Reads the file. One that does not exist has no contexts. Raises `BadInput` if it is unreadable or invalid."""
+        path = Path(os.environ.get(CONTEXTS_VARIABLE) or CONTEXTS_FILE).expanduser()
+        try:
+            document = tomllib.loads(path.read_text(encoding="utf-8"))
+            contexts = {
+                name: dict(each) for name, each in dict(document.get("contexts", {})).items()
+            }
+        except FileNotFoundError:
+            return cls(path, "", {})
+        except (OSError, ValueError, TypeError) as error:
+            raise BadInput(
+                f"{path}: {error}", "write the file as in docs/how-to/use-the-python-client.md"
+            ) from error
+        return cls(path, str(document.get("default", "")), contexts)
+
+    def fields_of(self, name: str) -> dict[str, Any]:
+        """Returns the fields of a context. Raises `BadInput` if it does not exist, or has an invalid field."""
+        if name not in self.contexts:
+            raise BadInput(
+                f"{self.path} has no context {name!r}",
+                f"it has: {', '.join(self.contexts) or 'none'}; `souverixctl config set-context` adds one",
+            )
+        types = {
+            field.name: _TYPES[field.type] for field in fields(Context) if field.name != "token"
+        }
+        for entry, value in self.contexts[name].items():
+            if not isinstance(value, types.get(entry, ())):
+                raise BadInput(f"{self.path}: {entry} = {value!r} is not valid in a context")
+        return self.contexts[name]
+
+
+def context_in_use(name: str = "") -> str:
+    """Returns `name`, or the context that the environment or the file chooses. It is empty if there is none, or if
+    SOUVERIX_SERVER takes its place. Raises `BadInput` if the file is invalid.
+    """
+    name = name or _variable("context")
+    return name or ("" if _variable("server") else ContextsFile.read().default)
+
+
+def resolve_context(name: str, overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the fields of the context to use. Raises `BadInput` like `Context.load`.
+
+    `overrides` always win. A context that `name` or SOUVERIX_CONTEXT names is used without the other variables.
+    Otherwise the variables override the file's default context. If they or `overrides` name a server, the default
+    context is not used at all, so that its credentials never go to another server.
+    """
+    given = {"traceparent": os.environ.get("TRACEPARENT", "")}
+    if name or _variable("context"):
+        return given | ContextsFile.read().fields_of(context_in_use(name)) | dict(overrides)
+    given |= _environment() | dict(overrides)
+    if given.get("server"):
+        return given
+    file = ContextsFile.read()
+    if not file.default:
         raise BadInput(
-            f"no server address is given, and there is no {path}",
-            "give `server`, such as 127.0.0.1:7400; souverixctl also reads SOUVERIX_SERVER",
-        ) from error
-    except KeyError as error:
-        raise BadInput(f"{path} has no entry {error}") from error
-    except (OSError, ValueError, TypeError) as error:
-        raise BadInput(
-            f"{path}: {error}", "write the file as in docs/how-to/use-the-python-client.md"
-        ) from error
-    types = {field.name: _TYPES[field.type] for field in fields(Context) if field.name != "token"}
-    for entry, value in context.items():
-        if not isinstance(value, types.get(entry, ())):
-            raise BadInput(f"{path}: {entry} = {value!r} is not valid in a context")
-    return context
+            f"no server address is given, and {file.path} has no default context",
+            "give `server`, such as 127.0.0.1:7400, set SOUVERIX_SERVER, or see `souverixctl config --help`",
+        )
+    return file.fields_of(file.default) | given
+
+
+def _variable(field: str) -> str:
+    return os.environ.get(f"SOUVERIX_{field.upper()}", "")
+
+
+def _environment() -> dict[str, Any]:
+    """Returns the fields that environment variables set. Raises `BadInput`."""
+    found: dict[str, Any] = {
+        field: _variable(field) for field in _ENVIRONMENT_FIELDS if _variable(field)
+    }
+    if timeout := _variable("timeout"):
+        milliseconds = duration_ms(timeout.strip().lower())
+        if milliseconds is None:
+            raise BadInput(
+                f"SOUVERIX_TIMEOUT is {timeout!r}, which is not a duration", "write it like 30s"
+            )
+        found["timeout_s"] = milliseconds / 1000
+    return found
 
 
 def _read_secret(file: str) -> bytes:

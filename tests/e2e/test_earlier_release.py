@@ -1,4 +1,5 @@
-"""The present release beside the last one: in either order, in one log, and on the way back (docs/how-to/upgrade.md)."""
+"""The present release beside the last one: in either order, in one log, and on the way back (docs/how-to/upgrade.md).
+"""
 
 from __future__ import annotations
 

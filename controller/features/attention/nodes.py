@@ -9,8 +9,9 @@ from typing import Final
 from controller.fleet.attention.conditions import CheckResult, Condition, Kind, Severity
 from controller.fleet.attention.rules import Limits
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import format_duration, some_of
+from controller.fleet.facts import some_of
 from controller.fleet.lifecycle.stages import MAINTENANCE, Stage
+from souverix.formatting import format_exact_duration
 from souverix.v1 import node_pb2, observation_pb2
 
 _DECOMMISSIONING: Final = (Stage.DECOMMISSIONING_GRACEFUL, Stage.DECOMMISSIONING_EMERGENCY)
@@ -198,7 +199,7 @@ class _NodeEvaluator:
                 self._add(
                     Kind.UPDATE_STUCK,
                     since_ms,
-                    f"updating for longer than {format_duration(longest_s)}",
+                    f"updating for longer than {format_exact_duration(longest_s)}",
                 )
         elif node.stage in _DECOMMISSIONING and node.wipe_not_confirmed:
             message = f"wipe not confirmed, after an emergency: {node.stage_reason}"
@@ -206,7 +207,7 @@ class _NodeEvaluator:
         elif node.stage in _DECOMMISSIONING:
             longest_s = limits.decommission_stuck_after_s
             if self._lasts_too_long(since_ms, longest_s):
-                message = f"leaving service for longer than {format_duration(longest_s)}"
+                message = f"leaving service for longer than {format_exact_duration(longest_s)}"
                 step = f"history {self._id} --lifecycle"
                 self._add(Kind.DECOMMISSION_STUCK, since_ms, message, step, Severity.LOW)
 
@@ -223,16 +224,16 @@ class _NodeEvaluator:
         elif node.mode in (Mode.RETURNING, Mode.REPLAYING):
             longest_s = limits.return_stuck_after_s
             if self._lasts_too_long(since_ms, longest_s):
-                message = (
-                    f"{node.mode.name} for longer than {format_duration(longest_s)}{self._waiting}"
-                )
+                message = f"{node.mode.name} for longer than {format_exact_duration(longest_s)}{self._waiting}"
                 extent = float(max(1, node.backlog))
                 self._add(Kind.NODE_RETURN_STUCK, since_ms, message, extent=extent)
         window_ms = _ms(limits.flap_window_s)
         lately = [at for at in node.mode_changes_ms if self._now_ms - window_ms < at]
         if len(lately) >= limits.flaps:
             self.later.append(lately[-limits.flaps] + window_ms)
-            often = f"{limits.flaps} times or more within {format_duration(limits.flap_window_s)}"
+            often = (
+                f"{limits.flaps} times or more within {format_exact_duration(limits.flap_window_s)}"
+            )
             message = f"its connectivity has changed {often}"
             self._add(Kind.NODE_FLAPPING, lately[0], message, history)
 
@@ -283,7 +284,7 @@ class _NodeEvaluator:
         self.later += [notice_ms, waiver.expire_ms]
         if notice_ms <= self._now_ms < waiver.expire_ms:
             message = (
-                f"the waiver of {waiver.field} ({waiver.reason}) ends within {format_duration(notice_s)}, "
+                f"the waiver of {waiver.field} ({waiver.reason}) ends within {format_exact_duration(notice_s)}, "
                 "and the drift it accepts stands"
             )
             step = f"drift waive {self._id} {waiver.field} --reason TEXT --for 30d"

@@ -37,6 +37,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state import names
 from federation.state.state import Applied, AuditItem
+from souverix.formatting import enum_name
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, command_pb2, rollout_pb2
 
@@ -230,7 +231,7 @@ class CommandOutcomes:
             return CheckResult()
         counts = Counter(outcome.nodes.values())
         states = ", ".join(
-            f"{command_pb2.DeliveryState.Name(state).removeprefix('DELIVERY_STATE_')} at {counts[state]}"
+            f"{enum_name(command_pb2.DeliveryState.DESCRIPTOR, state)} at {counts[state]}"
             for state in sorted(counts, key=lambda s: (-SEVERITIES[s], s))
         )
         condition = Condition(

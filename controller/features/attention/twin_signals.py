@@ -40,6 +40,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import State
+from souverix.formatting import enum_name
 from souverix.v1 import (
     artifact_pb2,
     attestation_pb2,
@@ -96,7 +97,7 @@ class TwinSignals:
         health = report.runtime.health
         refusal_reason = ""
         if refused_ms and not incident.HasField("resolve_time"):
-            kind = reconnect_pb2.IncidentKind.Name(incident.kind).removeprefix("INCIDENT_KIND_")
+            kind = enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, incident.kind)
             refusal_reason = f"{kind}, {incident.evidence}"
         runs, wants = self._unverified(domain, subject, report.reported_version)
         return NodeSignals(

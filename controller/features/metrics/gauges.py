@@ -26,6 +26,7 @@ from controller.sync.links import Links
 from controller.telemetry import catalogue
 from federation.events.identifiers import Key
 from federation.sync.phases import Phase
+from souverix.formatting import enum_name
 from souverix.telemetry.port import Metric, Reading
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 from souverix.v1.drift_pb2 import DriftState
@@ -166,10 +167,10 @@ class Gauges:
             sums = columns.totals.of([code]) if code is not None else None
             if sums is not None and sums.nodes:
                 for number, count in enumerate(sums.by("mode")):
-                    mode = ConnectivityMode.Name(number).removeprefix("CONNECTIVITY_MODE_")
+                    mode = enum_name(ConnectivityMode.DESCRIPTOR, number) or "unspecified"
                     yield catalogue.NODE_MODES, count, domain, mode.lower()
                 for number, count in enumerate(sums.by("drift_state")):
-                    drift = DriftState.Name(number).removeprefix("DRIFT_STATE_")
+                    drift = enum_name(DriftState.DESCRIPTOR, number) or "unspecified"
                     yield catalogue.NODE_DRIFT, count, domain, drift.lower()
 
     def _look_at_rollouts(self) -> Iterator[Gauged]:

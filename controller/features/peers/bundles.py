@@ -36,6 +36,7 @@ from federation.events.identifiers import StreamId
 from federation.state.data_policy import PAYLOADS, keeper_of
 from souverix.formats.bundle.layout import AUDITORS
 from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
+from souverix.formatting import enum_name
 from souverix.internal.v1 import bundle_pb2
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import audit_pb2, controller_pb2, payload_pb2
@@ -281,7 +282,7 @@ class BundleMethods(Part):
 
     async def _audit_import(self, caller: Caller, result: controller_pb2.ImportResult) -> None:
         """Audits the import of a valid volume, also if it was interrupted."""
-        outcome = controller_pb2.ImportOutcome.Name(result.outcome).removeprefix("IMPORT_OUTCOME_")
+        outcome = enum_name(controller_pb2.ImportOutcome.DESCRIPTOR, result.outcome)
         interrupted = result.outcome == controller_pb2.IMPORT_OUTCOME_INTERRUPTED
         try:
             await self._audit(

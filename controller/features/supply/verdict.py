@@ -32,6 +32,7 @@ from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbo
 from controller.features.supply.sbom import MAX_VALUES as MAX_SBOM_VALUES
 from controller.fleet.supply.certificates import BadChain, PublicKey, verify_chain
 from controller.fleet.supply.trust import Signer, Trust
+from souverix.formatting import enum_name
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2
 
@@ -152,9 +153,7 @@ def _conclude(case: _Case) -> Verification:
     trust, spec = case.trust, case.spec
     missing = sorted(trust.requirements - case.fulfilled)
     if missing:
-        names = ", ".join(
-            artifact_pb2.Requirement.Name(m).removeprefix("REQUIREMENT_") for m in missing
-        )
+        names = ", ".join(enum_name(artifact_pb2.Requirement.DESCRIPTOR, m) for m in missing)
         # The text is also shown where nothing is enforced.
         detail = f"it is not VERIFIED in domain {trust.domain} without {names}"
         case.reject("policy", "REQUIREMENT_MISSING", detail)

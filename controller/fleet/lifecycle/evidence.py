@@ -20,6 +20,7 @@ from controller.fleet.lifecycle.transitions import Asked
 from federation.events.clock import stamp_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
+from souverix.formatting import enum_field_name
 from souverix.settings.declaration import one_of
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 
@@ -211,9 +212,4 @@ def counts_later(facts: NodeFacts) -> bool:
 
 
 def _health_word(facts: NodeFacts) -> str:
-    health = facts.report.runtime.health
-    if health not in node_pb2.RuntimeHealth.values():
-        return str(int(health))
-    if health == node_pb2.RUNTIME_HEALTH_UNSPECIFIED:
-        return "not told"
-    return node_pb2.RuntimeHealth.Name(health).removeprefix("RUNTIME_HEALTH_")
+    return enum_field_name(facts.report.runtime, "health") or "not told"

@@ -13,9 +13,9 @@ import sys
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
-from controller.fleet.facts import format_duration
 from controller.fleet.twin.effective import PolicyAt
 from federation.errors import InvalidWrite
+from souverix.formatting import format_exact_duration
 from souverix.v1 import node_pb2, policy_pb2
 
 #: The limits that apply to a node: by value, the policy that sets it, and the limit.
@@ -95,9 +95,9 @@ def format_limit(limit: policy_pb2.ValueLimit) -> str:
     if limit.allowed:
         parts.append(" or ".join(limit.allowed))
     if limit.HasField("min_time_left"):
-        parts.append(f"at least {format_duration(limit.min_time_left.seconds)} ahead")
+        parts.append(f"at least {format_exact_duration(limit.min_time_left.seconds)} ahead")
     if limit.HasField("max_age"):
-        parts.append(f"at most {format_duration(limit.max_age.seconds)} old")
+        parts.append(f"at most {format_exact_duration(limit.max_age.seconds)} old")
     return " and ".join(parts)
 
 

@@ -33,6 +33,7 @@ from controller.replica.journal import Journal
 from controller.replica.node_rules import freshness_of
 from federation.events.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2
+from souverix.formatting import enum_name
 from souverix.trust.agent_proofs import proof_attachments, proof_message, voucher_message
 from souverix.trust.certificates import parse_der, to_pem
 from souverix.trust.errors import CertificateRefused
@@ -273,7 +274,7 @@ class Identification:
             await self._link_manager.note_against(caller.identity, incident, self.journal)
         elif self.is_known:
             await self._link_manager.note(home.domain, self.hello.node, incident, self.journal)
-        word = reason or reconnect_pb2.IncidentKind.Name(kind).removeprefix("INCIDENT_KIND_")
+        word = reason or enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, kind)
         message = f"{word}: this agent is not taken for the one of {self.hello.node}: {evidence}"
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_IDENTITY,

@@ -12,7 +12,8 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from souverix.cli import options
 from souverix.cli.commands.declarations import KINDS, OWNER_LABEL, Declaration, declared_fields
 from souverix.cli.errors import BadInput, Refused
-from souverix.cli.requests import fill, items_of
+from souverix.cli.listing import items_of
+from souverix.cli.requests import fill
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import StatusCode

@@ -18,11 +18,11 @@ from souverix.cli.commands.declarations import KINDS, file_of, read_declarations
 from souverix.cli.commands.fleet.rollouts import ENDED
 from souverix.cli.commands.fleet_changes import Change, list_declared, plan
 from souverix.cli.errors import CtlError, ExitCode
-from souverix.cli.output.describe import counted
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import styled
 from souverix.cli.results import warn_of_writes
 from souverix.cli.session import Session, Verb
+from souverix.formatting import counted
 from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
 

@@ -17,32 +17,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import clean
-from souverix.cli.output.times import seconds_of, show_age, show_duration, show_exact
+from souverix.cli.output.times import format_time_with_age, seconds_of
+from souverix.formatting import enum_name, format_duration
 
 INDENT = "  "
-
-
-def enum_word(descriptor: Any, number: int) -> str:
-    """Returns the name of an enum value without its prefix, such as LIVE. Returns "" for the unspecified value."""
-    if number == 0:
-        return ""
-    value = descriptor.values_by_number.get(number)
-    if value is None:
-        return str(number)
-    zero = descriptor.values_by_number.get(0)
-    prefix = zero.name.removesuffix("UNSPECIFIED") if zero is not None else ""
-    return str(value.name).removeprefix(prefix)
-
-
-def field_word(message: Message, field: str) -> str:
-    """Returns the word of an enum field of a message."""
-    return enum_word(message.DESCRIPTOR.fields_by_name[field].enum_type, getattr(message, field))
-
-
-def counted(number: int, noun: str) -> str:
-    """Returns a number with its noun, such as "1 node", "2 nodes" or "2 batches"."""
-    ending = "" if number == 1 else "es" if noun.endswith("ch") else "s"
-    return f"{number} {noun}{ending}"
 
 
 def describe(message: Message, depth: int = 0) -> Iterator[str]:
@@ -63,22 +41,16 @@ def describe(message: Message, depth: int = 0) -> Iterator[str]:
             yield from _field(label, field, value, depth)
 
 
-def time_text(time: Timestamp) -> str:
-    """Formats a time with its age: "17h ago (2026-02-27T03:45:00Z)"."""
-    age = show_age(time)
-    return f"{age if age.startswith('in ') else f'{age} ago'} ({show_exact(time)})"
-
-
 def scalar(field: FieldDescriptor, value: Any) -> str | None:
     """Returns the value as one line, or None if it needs several."""
     if isinstance(value, Timestamp):
-        return time_text(value)
+        return format_time_with_age(value)
     if isinstance(value, Duration):
-        return show_duration(seconds_of(value))
+        return format_duration(seconds_of(value))
     if field.type == FieldDescriptor.TYPE_MESSAGE:
         return None
     if field.enum_type is not None:
-        return enum_word(field.enum_type, value) or "unknown"
+        return enum_name(field.enum_type, value) or "unknown"
     if field.type == FieldDescriptor.TYPE_BYTES:
         return value.hex() if len(value) <= 32 else f"{len(value)} bytes"
     if field.type == FieldDescriptor.TYPE_BOOL:

@@ -1,4 +1,4 @@
-"""Prints tables, JSON, YAML, notes and progress.
+"""Prints tables, names, CSV, JSON, YAML, notes and progress.
 
 Results go to stdout; notes, progress and errors go to stderr. Colours are used only on terminals. Control characters
 in texts from the fleet are escaped, so that they cannot affect the terminal.
@@ -6,11 +6,13 @@ in texts from the fleet are escaped, so that they cannot affect the terminal.
 
 from __future__ import annotations
 
+import csv
 import json
 import os
 import re
+import shutil
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TextIO
@@ -23,17 +25,17 @@ from rich.style import Style
 from rich.text import Span, Text
 
 from souverix.cli.errors import CtlError, Refused
-from souverix.cli.global_options import Format
+from souverix.cli.global_options import LIST_FORMATS, Format
 from souverix.cli.output.json_yaml import write_yaml
-from souverix.cli.output.times import NOTHING
+from souverix.cli.output.table import NOTHING, RenderedCell, Table, Wide, key_columns
 
 if TYPE_CHECKING:
     from rich.progress import Progress, ProgressColumn
 
-# Wide enough that results are never truncated or wrapped. A terminal wraps long lines itself.
+# Wide enough that rich never cuts or wraps a result. `table` fits tables to the terminal.
 RESULT_WIDTH = 100_000
 # Control characters that JSON does not escape, and that could affect a terminal.
-_ACTING = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+_UNSAFE_IN_JSON = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 # Settings that the client names and that are options here, without their unit.
 _SETTING = re.compile(
     "`(server|principal|tls|cert|key|ca|token_file|server_name|timeout|current|request_id|limit)(?:_s)?`"
@@ -65,17 +67,26 @@ class Output:
 
     def __init__(self, format: Format, *, color: bool = True) -> None:
         self.format = format
-        wanted = color and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
-        self.stdout = _console(sys.stdout, wanted, RESULT_WIDTH)
-        self.stderr = _console(sys.stderr, wanted, None)
+        use_color = color and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
+        self.stdout = _console(sys.stdout, use_color, RESULT_WIDTH)
+        self.stderr = _console(sys.stderr, use_color, None)
         self._printed_documents = 0
+        self._has_printed_rows = False
+        # Programs read names and CSV, so all other text goes to stderr.
+        self._rows_only = format in LIST_FORMATS
+        self._text = self.stderr if self._rows_only else self.stdout
         # Most rows of a table repeat the coloured words of others.
         self._coloured = lru_cache(maxsize=10_000)(self._with_colours)
 
     @property
     def is_table(self) -> bool:
-        """True if results are printed as tables, for people."""
-        return self.format is Format.TABLE
+        """True if results are printed as rows and text, and False for JSON and YAML."""
+        return self.format not in (Format.JSON, Format.YAML)
+
+    @property
+    def prints_names(self) -> bool:
+        """True if only the name of each row is printed."""
+        return self.format is Format.NAME
 
     def document(self, value: Mapping[str, Any]) -> None:
         """Prints one JSON or YAML document."""
@@ -99,45 +110,85 @@ class Output:
             self._write(_escape(json.dumps(as_document(message), ensure_ascii=False)))
         self._printed_documents += 1
 
-    def table(self, columns: Sequence[str], rows: Sequence[Sequence[Cell]], empty: str) -> None:
+    def table(self, headings: Sequence[str], rows: Sequence[Sequence[Cell]], empty: str) -> None:
         """Prints a table. Without rows, it prints the note `empty` to stderr instead."""
         if not rows:
             self.note(empty)
-            return
-        lines = [[styled(name, "bold") for name in columns], *rows]
-        drawn = [[self._drawn(cell) for cell in line] for line in lines]
-        widths = [max(width for _, width in column) for column in zip(*drawn, strict=True)]
-        for line in drawn:
-            cells = zip(line, widths, strict=True)
-            padded = [text + " " * (widest - width) for (text, width), widest in cells]
-            self.stdout.file.write(f"{'  '.join(padded).rstrip()}\n")
-        self.stdout.file.flush()
+        elif self._has_printed_rows and self._rows_only:
+            self.note(f"-o {self.format} shows only the first table; -o wide shows all")
+        else:
+            self.open_table(headings)(rows)
 
-    def _drawn(self, cell: Cell) -> tuple[str, int]:
-        """Returns a cell of a table as it is written, and its width. Rich's own tables take a second for 500 rows."""
+    def open_table(self, headings: Sequence[str]) -> Callable[[Sequence[Sequence[Cell]]], None]:
+        """Returns a function that prints further rows of a table. The header comes with the first ones.
+
+        Only on a terminal and without `-o wide` is the table fitted to a width. `-o name` prints the key columns.
+        """
+        has_all = self.format in (Format.WIDE, Format.CSV)
+        shown = [at for at, name in enumerate(headings) if has_all or not isinstance(name, Wide)]
+        headings = [headings[at] for at in shown]
+        is_fitted = self.format is Format.TABLE and self.stdout.is_terminal
+        header = [self._render(styled(heading, "bold")) for heading in headings]
+        table = Table(headings, header, shutil.get_terminal_size().columns if is_fitted else None)
+        file = self.stdout.file
+        if self.format is Format.CSV:
+            csv.writer(file, lineterminator="\n").writerow(headings)
+
+        def write(rows: Sequence[Sequence[Cell]]) -> None:
+            if not rows:
+                return
+            self._has_printed_rows = True
+            rendered = [[self._render(row[at]) for at in shown] for row in rows]
+            hidden = table.hidden_headings
+            if self.format is Format.CSV:
+                values = (
+                    [cell.plain if cell.plain != NOTHING else "" for cell in row]
+                    for row in rendered
+                )
+                csv.writer(file, lineterminator="\n").writerows(values)
+            elif self.prints_names:
+                keys = key_columns(headings)
+                file.writelines(f"{'/'.join(row[at].plain for at in keys)}\n" for row in rendered)
+            else:
+                file.writelines(f"{line}\n" for line in table.lines(rendered))
+            file.flush()
+            if table.hidden_headings not in (hidden, []):
+                self.note(f"-o wide also shows {', '.join(table.hidden_headings)}")
+
+        return write
+
+    def name(self, name: str) -> None:
+        """Prints the name of a resource, for `-o name`."""
+        self._has_printed_rows = True
+        self._write(clean(name))
+
+    def _render(self, cell: Cell) -> RenderedCell:
+        """Renders a cell. Rich's own tables take a second for 500 rows."""
         if not isinstance(cell, Text):
             text = clean(cell) or NOTHING
-            return text, cell_len(text)
-        if self.stdout.color_system is None or not (cell.style or cell.spans):
-            return cell.plain, cell.cell_len
-        return self._coloured(cell.plain, cell.style, *cell.spans), cell.cell_len
+            return RenderedCell(text, text, cell_len(text))
+        text = cell.plain
+        if self.stdout.color_system is not None and (cell.style or cell.spans):
+            text = self._coloured(text, cell.style, *cell.spans)
+        return RenderedCell(cell.plain, text, cell.cell_len)
 
     def _with_colours(self, text: str, style: str | Style, *spans: Span) -> str:
-        with self.stdout.capture() as drawn:
+        with self.stdout.capture() as captured:
             self.stdout.print(Text(text, style, spans=list(spans)), end="", soft_wrap=True)
-        return drawn.get()
+        return captured.get()
 
     def show(self, renderable: RenderableType) -> None:
         """Prints an object that rich can draw, such as a tree."""
-        with self.stdout.capture() as drawn:
+        with self.stdout.capture() as captured:
             self.stdout.print(renderable)
-        self._write("\n".join(line.rstrip() for line in drawn.get().splitlines()))
+        text = "\n".join(line.rstrip() for line in captured.get().splitlines())
+        print(text, file=self._text.file, flush=True)
 
     def line(self, *parts: Cell) -> None:
         """Prints one line, with two spaces between the parts. Without parts, it prints an empty line."""
         cells = [part if isinstance(part, Text) else styled(part) for part in parts]
-        self.stdout.print(Text("  ").join(cells), soft_wrap=True)
-        self.stdout.file.flush()
+        self._text.print(Text("  ").join(cells), soft_wrap=True)
+        self._text.file.flush()
 
     def note(self, text: str, style: str = "dim") -> None:
         """Prints a note to stderr. A setting that the client names, such as `server_name`, becomes --server-name."""
@@ -198,7 +249,7 @@ class Output:
 
 
 def _escape(text: str) -> str:
-    return _ACTING.sub(lambda match: f"\\u{ord(match.group()):04x}", text)
+    return _UNSAFE_IN_JSON.sub(lambda match: f"\\u{ord(match.group()):04x}", text)
 
 
 def _console(stream: TextIO, color: bool, width: int | None) -> Console:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 
 import grpc
 import pytest
@@ -13,7 +14,7 @@ Serve = Callable[[ScriptedController], Awaitable[str]]
 
 
 @pytest.fixture(autouse=True)
-def _own_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def _own_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name in (
         "SOUVERIX_SERVER",
         "SOUVERIX_CONTEXT",
@@ -24,7 +25,7 @@ def _own_environment(monkeypatch: pytest.MonkeyPatch) -> None:
         "FORCE_COLOR",
     ):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("SOUVERIX_CONTEXTS", "/nowhere/contexts.toml")
+    monkeypatch.setenv("SOUVERIX_CONTEXTS", str(tmp_path / "contexts.toml"))
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 import grpc
+from click.shell_completion import ShellComplete
 from google.protobuf import any_pb2, duration_pb2
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -20,6 +21,7 @@ from google.rpc import error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
 from souverix.cli.main import run
+from souverix.cli.program import PROGRAM, program
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,3 +185,10 @@ def verbs_of(group: click.Group) -> dict[str, click.Command]:
         assert command is not None
         found[name] = command
     return found
+
+
+async def completions(line: str, typed: str) -> list[str]:
+    """What a shell offers for a word that begins with `typed`, after the words of `line`."""
+    shell = ShellComplete(program, {}, PROGRAM, "")
+    offered = await asyncio.to_thread(shell.get_completions, line.split(), typed)
+    return [item.value for item in offered]

@@ -123,8 +123,8 @@ async def test_a_watch_shows_items_as_they_come_and_end(
     )
     ran = await ctl("attention", "--watch", "--domain", "a1", "--server", await serve(controller))
     lines = ran.out.splitlines()
-    assert "souverixctl drift n1" in lines[0]
-    assert lines[1].split() == ["removed", ID]
+    assert "souverixctl drift n1" in lines[1]
+    assert [word for word in lines[2].split() if word != "-"] == ["removed", ID]
     assert controller.requests(attention_pb2.WatchAttentionItemsRequest)[0].domain == "a1"
 
 

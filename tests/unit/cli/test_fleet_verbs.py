@@ -14,7 +14,7 @@ from google.protobuf.json_format import MessageToDict
 from souverix.cli import requests
 from souverix.cli.commands.fleet.rollouts import read_wave
 from souverix.cli.errors import ExitCode
-from souverix.cli.output.times import show_exact
+from souverix.cli.output.times import format_time
 from souverix.cli.program import program
 from souverix.cli.session import Verb
 from souverix.v1 import domain_pb2, history_pb2, node_pb2, rollout_pb2
@@ -241,7 +241,7 @@ async def test_domains_get_and_lose_windows_freezes_and_demands(
     )  # fmt: skip
     declared, removed = controller.requests(domain_pb2.UpdateDomainRequest)
     [freeze] = declared.domain.spec.freezes
-    assert (show_exact(freeze.begin_time), show_exact(freeze.end_time), freeze.reason) == (
+    assert (format_time(freeze.begin_time), format_time(freeze.end_time), freeze.reason) == (
         "2026-12-20T00:00:00Z",
         "2027-01-02T05:00:00Z",
         "winter holidays",

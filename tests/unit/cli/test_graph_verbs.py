@@ -307,8 +307,8 @@ async def test_relationships_are_listed_watched_and_deleted(
         [graph_pb2.EDGE_TYPE_MEMBER],
     )
     ran = await ctl("watch", "relationships", "--server", address)
-    assert "n1  domains/c1  MEMBER" in ran.out
-    assert "removed  a1/r1" in ran.out
+    assert re.search("n1 +domains/c1 +MEMBER", ran.out)
+    assert re.search("removed +a1/r1", ran.out)
     ran = await ctl("delete", "relationship", "a1/r1", "--reason", "gone", "--server", address)
     assert ran.exit_code == ExitCode.OK
     (gone,) = controller.requests(graph_pb2.DeleteRelationshipRequest)

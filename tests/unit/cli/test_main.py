@@ -118,6 +118,8 @@ async def test_every_help_shows_examples_that_the_program_understands() -> None:
         assert shown or path in {("completion",), ("version",)}
         for example in shown:
             ran = await ctl(*shlex.split(example)[1:])
+            if path[:1] == ("config",) and ran.exit_code == ExitCode.OK:
+                continue  # It needs no server.
             assert ran.exit_code == ExitCode.USAGE, example
             # It ends where its server, its file or an abbreviated id is missing; wrong usage begins otherwise.
             assert ran.err.startswith("error: "), ran.err
@@ -206,7 +208,8 @@ async def test_an_interrupted_watch_ends_quietly(
     serve: Serve, controller: ScriptedController
 ) -> None:
     entry = audit_pb2.WatchAuditEntriesResponse(changed=audit_pb2.AuditEntry(controller="c1"))
-    controller.on(audit_pb2.WatchAuditEntriesRequest, [entry, Silence()])
+    bookmark = audit_pb2.WatchAuditEntriesResponse(bookmark=True)
+    controller.on(audit_pb2.WatchAuditEntriesRequest, [bookmark, entry, Silence()])
     process = await asyncio.create_subprocess_exec(
         *COMMAND, "watch", "audit", "--server", await serve(controller),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
@@ -215,7 +218,7 @@ async def test_an_interrupted_watch_ends_quietly(
         raise AssertionError("both are pipes")
     try:
         async with asyncio.timeout(DEADLINE_S):
-            assert b"c1" in await process.stdout.readline()
+            await process.stdout.readuntil(b"c1")
             process.send_signal(signal.SIGINT)
             errors = await process.stderr.read()
             assert await process.wait() == ExitCode.INTERRUPTED
@@ -223,7 +226,7 @@ async def test_an_interrupted_watch_ends_quietly(
         if process.returncode is None:
             process.kill()
             await process.wait()
-    assert errors.decode().strip() == "interrupted"
+    assert errors.decode().splitlines()[1:] == ["", "interrupted"]
 
 
 @pytest.mark.usefixtures("outside")

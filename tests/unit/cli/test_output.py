@@ -17,8 +17,9 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.errors import ExitCode
 from souverix.cli.global_options import Format
-from souverix.cli.output.describe import counted, describe
+from souverix.cli.output.describe import describe
 from souverix.cli.output.output import Cell, Output, styled
+from souverix.formatting import counted
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2, reconnect_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl

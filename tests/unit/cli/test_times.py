@@ -8,13 +8,8 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.errors import BadInput
-from souverix.cli.output.times import (
-    parse_duration,
-    seconds_of,
-    show_age,
-    show_duration,
-    show_exact,
-)
+from souverix.cli.output.times import format_age, format_time, parse_duration, seconds_of
+from souverix.formatting import format_duration
 
 
 @pytest.mark.parametrize(
@@ -36,7 +31,7 @@ def test_what_is_no_duration_is_refused(text: str) -> None:
     [(0, "0"), (0.25, "250ms"), (45, "45s"), (13500, "3.75h"), (61200, "17h"), (-1.5, "-1.5s")],
 )
 def test_durations_are_shown(seconds: float, text: str) -> None:
-    assert show_duration(seconds) == text
+    assert format_duration(seconds) == text
 
 
 @pytest.mark.parametrize(
@@ -54,14 +49,14 @@ def test_durations_are_shown(seconds: float, text: str) -> None:
 def test_ages_are_shown_in_whole_units(seconds_ago: float, text: str) -> None:
     shown = Timestamp()
     shown.FromMilliseconds(int((time.time() - seconds_ago) * 1000))
-    assert show_age(shown) == text
+    assert format_age(shown) == text
 
 
 def test_a_time_that_is_absent_shows_as_nothing() -> None:
-    assert show_age(None) == "-"
-    assert show_age(Timestamp()) == "-"
+    assert format_age(None) == "-"
+    assert format_age(Timestamp()) == "-"
 
 
 def test_exact_times_are_utc() -> None:
-    assert show_exact(Timestamp(seconds=1772163900)) == "2026-02-27T03:45:00Z"
-    assert show_exact(Timestamp(seconds=1772163900, nanos=5_000_000)) == "2026-02-27T03:45:00.005Z"
+    assert format_time(Timestamp(seconds=1772163900)) == "2026-02-27T03:45:00Z"
+    assert format_time(Timestamp(seconds=1772163900, nanos=5_000_000)) == "2026-02-27T03:45:00.005Z"

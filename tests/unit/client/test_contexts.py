@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.client import BadInput, Context
+from souverix.client import BadInput, Client, Context
 
 
 @pytest.mark.parametrize(
@@ -76,14 +76,57 @@ def test_a_context_is_read_by_its_name_or_by_default(contexts: Path) -> None:
         '[contexts.lab]\nserver = "127.0.0.1:1"\ntimeout_s = 5\n'
         '[contexts.field]\nserver = "a1.example:1"\ntls = "/keys"\ncurrent = true\n'
     )
-    assert Context.named() == Context(server="127.0.0.1:1", timeout_s=5)
-    assert Context.named("field") == Context(server="a1.example:1", tls="/keys", current=True)
-    with pytest.raises(BadInput, match="no entry 'attic'"):
-        Context.named("attic")
+    assert Context.load() == Context(server="127.0.0.1:1", timeout_s=5)
+    assert Context.load("field") == Context(server="a1.example:1", tls="/keys", current=True)
+    with pytest.raises(BadInput, match="no context 'attic'"):
+        Context.load("attic")
 
 
 @pytest.mark.parametrize("line", ["server = 7400", 'servers = "127.0.0.1:1"', "current = 1", "="])
 def test_what_is_no_context_is_refused(contexts: Path, line: str) -> None:
     contexts.write_text(f'default = "lab"\n[contexts.lab]\n{line}\n')
     with pytest.raises(BadInput, match=r"contexts\.toml"):
-        Context.named()
+        Context.load()
+
+
+@pytest.mark.parametrize(
+    ("variables", "name", "overrides", "expected"),
+    [
+        ({}, "", {}, ("lab:1", "user:lab", 10)),
+        ({"PRINCIPAL": "user:env", "TIMEOUT": "1m"}, "", {}, ("lab:1", "user:env", 60)),
+        # The credentials of the default context do not go to another server.
+        ({"SERVER": "env:1"}, "", {}, ("env:1", "", 10)),
+        ({}, "", {"server": "given:1"}, ("given:1", "", 10)),
+        (
+            {"CONTEXT": "field", "SERVER": "env:1", "PRINCIPAL": "user:env"},
+            "",
+            {},
+            ("field:1", "", 10),
+        ),
+        ({"CONTEXT": "field"}, "lab", {"principal": "user:given"}, ("lab:1", "user:given", 10)),
+    ],
+)
+def test_overrides_win_then_a_named_context_then_variables_then_the_default(
+    contexts: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    variables: dict[str, str],
+    name: str,
+    overrides: dict[str, str],
+    expected: tuple[str, str, float],
+) -> None:
+    contexts.write_text(
+        'default = "lab"\n[contexts.lab]\nserver = "lab:1"\nprincipal = "user:lab"\n'
+        '[contexts.field]\nserver = "field:1"\n'
+    )
+    for variable, value in variables.items():
+        monkeypatch.setenv(f"SOUVERIX_{variable}", value)
+    context = Context.load(name, **overrides)
+    assert (context.server, context.principal, context.timeout_s) == expected
+
+
+@pytest.mark.usefixtures("contexts")
+def test_a_client_without_a_context_reads_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(BadInput, match="no server address"):
+        Client()
+    monkeypatch.setenv("SOUVERIX_SERVER", "127.0.0.1:1")
+    assert Client().context == Context(server="127.0.0.1:1")

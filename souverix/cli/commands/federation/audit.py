@@ -15,16 +15,18 @@ from souverix.cli.commands.federation.bundle import fetch_export, read_public_ke
 from souverix.cli.commands.federation.bundle_inspection import format_chain, not_intact
 from souverix.cli.commands.federation.peers import STREAM
 from souverix.cli.errors import BadInput, CtlError, NotIntact
+from souverix.cli.listing import send_list, send_watch
 from souverix.cli.options import FILE
-from souverix.cli.output.describe import counted
 from souverix.cli.output.output import as_document
-from souverix.cli.output.times import show_exact
-from souverix.cli.requests import fill, send_list, send_watch
+from souverix.cli.output.table import Key, Minor
+from souverix.cli.output.times import format_time
+from souverix.cli.requests import fill
 from souverix.cli.results import Columns, coloured, columns_of, exact_time, present, show_table
 from souverix.cli.session import Session, Verbs
 from souverix.formats.bundle.audit import AuditReport, Standing, StreamReport, verify_audit
 from souverix.formats.bundle.errors import BundleRefused
 from souverix.formats.bundle.root_chain import root_keys
+from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.v1 import audit_pb2, controller_pb2
 
@@ -47,9 +49,9 @@ COLUMNS: Columns = {
     "ACTION": _action,
     **columns_of("record.resource", "record.outcome"),
     "REASON": _reason,
-    "FROM": "record.source",
+    Minor("FROM"): "record.source",
     "DOMAIN": "domain",
-    "AT": lambda entry: f"{entry.controller}:{entry.sequence}",
+    Key("AT"): lambda entry: f"{entry.controller}:{entry.sequence}",
 }
 #: What a watch shows of an entry.
 WATCHED: Columns = {**COLUMNS, "AGE": exact_time("time")}
@@ -261,7 +263,7 @@ def _show(session: Session, path: Path, report: AuditReport) -> None:
     show_table(session, EXPORT_COLUMNS, report.streams, "no streams")
     session.output.line(
         f"{path}: exported by {report.manifest.exporter} ({report.manifest.exporter_domain}) at"
-        f" {show_exact(report.manifest.create_time)}, with the log that it held then"
+        f" {format_time(report.manifest.create_time)}, with the log that it held then"
     )
     if report.manifest.root_chain:
         session.output.line(format_chain(report.manifest))

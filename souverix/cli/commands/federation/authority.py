@@ -10,11 +10,12 @@ import click
 from souverix.cli import options, verbs
 from souverix.cli.commands.federation.domains import DOMAINS, fetch_domains
 from souverix.cli.errors import BadInput, WaitedTooLong
-from souverix.cli.output.describe import field_word
-from souverix.cli.output.times import parse_duration, seconds_of, show_duration
+from souverix.cli.output.table import Minor
+from souverix.cli.output.times import parse_duration, seconds_of
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, present_rows, present_write, show_table
 from souverix.cli.session import Session, Verbs
+from souverix.formatting import enum_field_name, format_duration
 from souverix.settings.options import option
 from souverix.v1 import authority_pb2, domain_pb2
 
@@ -37,8 +38,8 @@ def autonomy(record: authority_pb2.AuthorityRecord) -> str:
 
 def sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
     """Formats how a controller syncs: "periodic 15m"."""
-    mode = (field_word(sync, "mode") or "CONTINUOUS").lower()
-    every = f" {show_duration(seconds_of(sync.frequency))}" if sync.HasField("frequency") else ""
+    mode = (enum_field_name(sync, "mode") or "CONTINUOUS").lower()
+    every = f" {format_duration(seconds_of(sync.frequency))}" if sync.HasField("frequency") else ""
     return mode + every
 
 
@@ -50,9 +51,9 @@ def _state(domain: domain_pb2.Domain) -> str:
 
 COLUMNS: Columns = {
     "DOMAIN": "id",
-    "LEVEL": "authority.record.level",
+    Minor("LEVEL"): "authority.record.level",
     "MASTER": "authority.record.master_of_record",
-    "TERM": "authority.term_path",
+    Minor("TERM"): "authority.term_path",
     "CONTROLLER": "authority.record.controller",
     "AUTONOMY": lambda domain: autonomy(domain.authority.record),
     "SYNC": lambda domain: sync_strategy(domain.authority.record.sync),
@@ -142,7 +143,7 @@ def _settled(session: Session, domain: str, limit_s: float) -> domain_pb2.Domain
             return settled
         if time.monotonic() >= deadline:
             raise WaitedTooLong(
-                f"{record.master_of_record} has not released {domain} after {show_duration(limit_s)}",
+                f"{record.master_of_record} has not released {domain} after {format_duration(limit_s)}",
                 f"the transfer continues; see: souverixctl get authority {domain}; --force does not wait",
             )
         time.sleep(POLL_S)

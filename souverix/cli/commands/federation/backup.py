@@ -17,11 +17,11 @@ from souverix.cli.commands.federation.bundle import FILES, new_file, plain_name,
 from souverix.cli.commands.federation.bundle_inspection import write_new_key
 from souverix.cli.errors import BadInput, CtlError, NotIntact
 from souverix.cli.options import FILE
-from souverix.cli.output.describe import counted
-from souverix.cli.output.times import show_exact
+from souverix.cli.output.times import format_time
 from souverix.cli.session import Session, Verbs
 from souverix.formats.backup.layout import PIECE_BYTES, BackupRefused, file_name
 from souverix.formats.backup.reader import BackupReader
+from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.keys import MAX_KEY_BYTES, read_encryption_key
@@ -220,7 +220,7 @@ def _show(session: Session, path: Path, backup: backup_pb2.Backup) -> None:
     session.output.line(
         f"  {backup.controller} ({backup.domain}), replica {backup.replica}, release {backup.release}"
     )
-    session.output.line(f"  made {show_exact(backup.create_time)}, {encrypted}")
+    session.output.line(f"  made {format_time(backup.create_time)}, {encrypted}")
     session.output.line(
         f"  event log with {counted(backup.commits, 'commit')}, {counted(backup.blobs, 'piece')} of blobs,"
         f" {counted(backup.payloads, 'payload')}"

@@ -17,13 +17,13 @@ from rich.filesize import decimal
 
 from souverix.cli.errors import BadInput, CtlError
 from souverix.cli.options import FILE
-from souverix.cli.output.describe import counted, field_word
 from souverix.cli.output.output import Cell
 from souverix.cli.output.sizes import parse_size
-from souverix.cli.output.times import parse_duration, show_exact
+from souverix.cli.output.times import format_time, parse_duration
 from souverix.cli.requests import fill
 from souverix.cli.results import present, word
 from souverix.cli.session import Session, Verbs
+from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2, payload_pb2
 
@@ -211,7 +211,7 @@ def _show_export(
                 f"payload {payload.digest} is needed there, but is not here for that domain: upload it to the master "
                 "with --domain, and export again"
             )
-    until = show_exact(summary.expire_time)
+    until = format_time(summary.expire_time)
     session.output.note(
         f"{counted(summary.events, 'event')} for {audience}; the bundle can be imported until {until}"
     )
@@ -266,7 +266,7 @@ def _import_one(session: Session, path: Path, *, check_only: bool) -> controller
             if reply.HasField("result"):
                 return reply.result
             at = reply.progress
-            said = f"{field_word(at, 'phase').lower()} {path.name}"
+            said = f"{enum_field_name(at, 'phase').lower()} {path.name}"
             progress.update(task, description=said, completed=at.done, total=at.total or None)
     raise CtlError(f"the controller did not report the result for {path}", "import it again")
 

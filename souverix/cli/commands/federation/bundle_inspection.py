@@ -15,13 +15,13 @@ from rich.filesize import decimal
 from souverix.cli.commands.federation.bundle import FILES, group, read_public_key
 from souverix.cli.errors import BadInput, NotIntact
 from souverix.cli.options import FILE
-from souverix.cli.output.describe import counted
-from souverix.cli.output.times import show_exact
+from souverix.cli.output.times import format_time
 from souverix.cli.session import Session
 from souverix.formats.bundle.encryption import recipient_key_id
 from souverix.formats.bundle.errors import BundleRefused
 from souverix.formats.bundle.reader import BundleReader
 from souverix.formats.bundle.root_chain import root_keys
+from souverix.formatting import counted
 from souverix.internal.v1 import bundle_pb2
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
@@ -106,7 +106,7 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
     session.output.line(
         f"  set {manifest.set_id}, volume {manifest.volume} of {manifest.volumes}, counter {manifest.counter}"
     )
-    made, until = show_exact(manifest.create_time), show_exact(manifest.expire_time)
+    made, until = format_time(manifest.create_time), format_time(manifest.expire_time)
     session.output.line(f"  created {made}, can be imported until {until}")
     encrypted = (
         f"encrypted to key {manifest.encryption.recipient_key_id}"

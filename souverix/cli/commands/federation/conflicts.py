@@ -7,7 +7,9 @@ from typing import Any
 import click
 
 from souverix.cli import options, verbs
-from souverix.cli.requests import send, send_list, send_watch
+from souverix.cli.listing import send_list, send_watch
+from souverix.cli.output.table import Minor
+from souverix.cli.requests import send
 from souverix.cli.results import Columns, columns_of, present_details, present_write
 from souverix.cli.session import Session, Verbs
 from souverix.settings.options import option
@@ -22,11 +24,11 @@ def _winner(conflict: conflict_pb2.Conflict) -> str:
 COLUMNS: Columns = {
     "CONFLICT": lambda conflict: conflict.name.removeprefix("conflicts/"),
     **columns_of("domain", "resource", "aspect"),
-    "VALUES": lambda conflict: str(len(conflict.values)),
+    Minor("VALUES"): lambda conflict: str(len(conflict.values)),
     "WINNER": _winner,
     "WHY": "win_reason",
     "STATE": "state",
-    "RECORDED": "record_time",
+    Minor("RECORDED"): "record_time",
 }
 
 group = Verbs(

@@ -11,10 +11,11 @@ from souverix.cli import options, verbs
 from souverix.cli.documents import read_resource
 from souverix.cli.errors import BadInput
 from souverix.cli.output.sizes import parse_size
+from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration, parse_time
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
-from souverix.cli.results import marks, note_freshness, present_rows, present_write
+from souverix.cli.results import labels, marks, note_freshness, present_rows, present_write
 from souverix.cli.session import Session
 from souverix.settings.options import combined, option
 from souverix.v1 import child_limit_pb2, data_policy_pb2, domain_pb2
@@ -112,14 +113,15 @@ DOMAINS = Resource(
     columns={
         "ID": "id",
         "PARENT": "parent",
-        "KIND": "spec.kind",
+        Minor("KIND"): "spec.kind",
         "NODES": "summary.node_count",
         "SUBTREE": "summary.subtree_node_count",
-        "LEVEL": "authority.record.level",
+        Minor("LEVEL"): "authority.record.level",
         "MASTER": "authority.record.master_of_record",
-        "TERM": "authority.term_path",
-        "AS OF": "as_of_time",
+        Minor("TERM"): "authority.term_path",
+        Minor("AS OF"): "as_of_time",
         "MARKS": marks,
+        Wide("LABELS"): labels,
     },
     spec_options=(
         option("--kind", "Kind of the domain.", type=options.EnumChoice(domain_pb2.DomainKind)),

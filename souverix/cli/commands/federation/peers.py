@@ -18,13 +18,14 @@ from souverix.cli import options, verbs
 from souverix.cli.commands.federation.authority import autonomy, sync_strategy
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.errors import Refused, WaitedTooLong
-from souverix.cli.output.describe import counted, field_word
 from souverix.cli.output.output import as_document, styled
-from souverix.cli.output.times import NOTHING, parse_duration, seconds_of, show_duration, show_exact
+from souverix.cli.output.table import NOTHING, Key, Minor
+from souverix.cli.output.times import format_time, parse_duration, seconds_of
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, age, columns_of, exact_time, present, present_rows, word
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
+from souverix.formatting import counted, enum_field_name, format_duration, format_size
 from souverix.settings.options import option
 from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2
 
@@ -37,27 +38,27 @@ def _limit_used(peer: controller_pb2.Peer) -> Text:
     """Returns the share that a child has used of its limits, or until when data waits because of them."""
     if peer.limit_waits:
         last = max(peer.limit_waits, key=lambda wait: wait.until_time.ToNanoseconds())
-        return styled(f"waits until {show_exact(last.until_time)}: {last.reason}", "yellow")
+        return styled(f"waits until {format_time(last.until_time)}: {last.reason}", "yellow")
     shares = [use.used / use.limit for use in peer.limit_uses]
     return styled(f"{max(shares):.0%}" if shares else "")
 
 
 #: The columns about the stream of a message. The log itself has no lane.
 STREAM: Columns = {
-    "DOMAIN": "stream.domain",
-    "ORIGIN": _origin,
-    "LANE": lambda held: field_word(held.stream, "lane").lower() or "log",
+    Key("DOMAIN"): "stream.domain",
+    Key("ORIGIN"): _origin,
+    Key("LANE"): lambda held: enum_field_name(held.stream, "lane").lower() or "log",
 }
 PEER_COLUMNS: Columns = {
     **columns_of("controller", "domain", "role", "state"),
     "SEEN": "last_seen_time",
     "BEHIND": "lag.behind",
     "BACKLOG": lambda peer: str(backlog_of(peer.lag)) if peer.HasField("lag") else "",
-    "SKEW": "clock_skew",
-    "LIMIT USED": _limit_used,
-    "EXPORTED": "export_time",
-    "IMPORTED": "import_time",
-    "NEXT TRY": "next_attempt_time",
+    Minor("SKEW"): "clock_skew",
+    Minor("LIMIT USED"): _limit_used,
+    Minor("EXPORTED"): "export_time",
+    Minor("IMPORTED"): "import_time",
+    Minor("NEXT TRY"): "next_attempt_time",
     "LAST ERROR": "last_error",
 }
 STREAM_COLUMNS: Columns = {
@@ -99,10 +100,10 @@ def lag_text(lag: connectivity_pb2.ReplicationLag) -> str:
         f"{count} {field.name.removesuffix('_updates')}"
         for field, count in lag.backlog.ListFields()
     )
-    text = f"{show_duration(behind_s)} behind, {counted(events, 'event')}"
+    text = f"{format_duration(behind_s)} behind, {counted(events, 'event')}"
     text += f" ({kinds})" if kinds else ""
     if lag.HasField("estimated_duration"):
-        text += f", in sync in {show_duration(seconds_of(lag.estimated_duration))}"
+        text += f", in sync in {format_duration(seconds_of(lag.estimated_duration))}"
     return text
 
 
@@ -112,7 +113,7 @@ def backlog_of(lag: connectivity_pb2.ReplicationLag) -> int:
 
 
 def _peer_text(peer: controller_pb2.Peer) -> Text:
-    text = styled(f"{field_word(peer, 'role').lower()} link ").append_text(word(peer, "state"))
+    text = styled(f"{enum_field_name(peer, 'role').lower()} link ").append_text(word(peer, "state"))
     if peer.HasField("last_seen_time"):
         text.append(f", seen {age(peer, 'last_seen_time')} ago")
     lag = lag_text(peer.lag) if peer.HasField("lag") else "replication lag unknown"
@@ -125,7 +126,7 @@ def _label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
     record = domain.authority.record
     authority = [
         (domain.id, "bold"),
-        (field_word(record, "level") or "level unknown", "cyan"),
+        (enum_field_name(record, "level") or "level unknown", "cyan"),
         (f"master {record.master_of_record or NOTHING}", ""),
         (f"term {'.'.join(map(str, domain.authority.term_path)) or NOTHING}", ""),
         (f"autonomy: {autonomy(record)}", "dim"),
@@ -170,7 +171,7 @@ def format_storage(held: controller_pb2.LogStorage) -> list[str]:
     """Describes how much disk space a log uses."""
     used = held.store_bytes - held.store_free_bytes
     store, used_of_it, archive = (
-        f"{count / (1 << 20):.1f} MiB" for count in (held.store_bytes, used, held.archive_bytes)
+        format_size(count) for count in (held.store_bytes, used, held.archive_bytes)
     )
     parts = [
         f"store {used_of_it} used of {store} from commit {held.start_offset}",
@@ -336,7 +337,7 @@ def sync_now(session: Session, wait: Duration) -> None:
         for last in session.connection.stream(request, seconds_of(wait) + SYNC_MARGIN_S):
             left = backlog_of(last.parent.lag)
             most = max(most, left)
-            said = f"{field_word(last.parent, 'state').lower()}: {lag_text(last.parent.lag)}"
+            said = f"{enum_field_name(last.parent, 'state').lower()}: {lag_text(last.parent.lag)}"
             progress.update(task, total=most or None, completed=most - left, description=said)
     # Some modes close the session after the sync. So the state of the link is shown only if the sync is not complete.
     text = styled("in sync", "green") if last.in_sync else word(last.parent, "state")
@@ -344,7 +345,7 @@ def sync_now(session: Session, wait: Duration) -> None:
     present(session, last, lambda: session.output.line(text, owed))
     if not last.in_sync:
         raise WaitedTooLong(
-            f"both sides were not in sync within {show_duration(seconds_of(wait))}",
+            f"both sides were not in sync within {format_duration(seconds_of(wait))}",
             "check the link with `souverixctl federation peers`, then repeat with a longer --wait",
         )
 

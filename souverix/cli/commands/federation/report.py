@@ -14,10 +14,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.cli import options
 from souverix.cli.commands.federation.bundle import new_file
 from souverix.cli.errors import BadInput, CtlError
-from souverix.cli.output.describe import counted
 from souverix.cli.output.output import as_document
-from souverix.cli.output.times import seconds_of, show_duration, show_exact
+from souverix.cli.output.times import format_time, seconds_of
 from souverix.cli.session import Session, Verbs
+from souverix.formatting import counted, format_duration
 from souverix.settings.options import option
 from souverix.v1 import availability_pb2
 
@@ -172,7 +172,7 @@ def _present(
                 domain,
                 str(sums.nodes),
                 f"{sums.percent} %" if sums.percent else "",
-                *map(show_duration, (sums.up_s, sums.down_s, sums.unknown_s)),
+                *map(format_duration, (sums.up_s, sums.down_s, sums.unknown_s)),
                 str(sums.outages),
             )
             for domain, sums in domains.items()
@@ -184,6 +184,6 @@ def _present(
         )
     if summary.incomplete_nodes:
         session.output.warn(
-            f"the log no longer reaches back to {show_exact(summary.start_time)} for"
+            f"the log no longer reaches back to {format_time(summary.start_time)} for"
             f" {counted(summary.incomplete_nodes, 'node')}; that time is counted as unknown"
         )

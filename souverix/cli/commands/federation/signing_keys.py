@@ -9,11 +9,12 @@ import click
 from souverix.cli import options
 from souverix.cli.commands.federation.bundle import read_public_key
 from souverix.cli.commands.federation.peers import group
-from souverix.cli.output.describe import counted
+from souverix.cli.listing import send_list
 from souverix.cli.output.times import time_ago
-from souverix.cli.requests import send, send_list
+from souverix.cli.requests import send
 from souverix.cli.results import Columns, columns_of, present, present_write
 from souverix.cli.session import Session
+from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2, signing_key_pb2
 

@@ -18,20 +18,23 @@ from cryptography import x509
 from souverix.cli import options
 from souverix.cli.commands.fleet.payloads import digest_of, upload_file
 from souverix.cli.errors import BadInput
-from souverix.cli.output.describe import counted, field_word
+from souverix.cli.listing import send_list
 from souverix.cli.output.output import Cell
-from souverix.cli.requests import fill, send, send_list
+from souverix.cli.output.table import Minor, Wide
+from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import (
     cell,
     coloured,
     columns_of,
+    labels,
     present,
     present_write,
     scoped_id,
     show_table,
 )
 from souverix.cli.session import Session, Verbs
+from souverix.formatting import counted, enum_field_name
 from souverix.node.host.measurements import UNREADABLE, file_part, program_register
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
@@ -58,7 +61,7 @@ group = Verbs(
 
 
 def _state(verdict: Any) -> Cell:
-    return coloured(field_word(verdict, "state") or "not verified yet")
+    return coloured(enum_field_name(verdict, "state") or "not verified yet")
 
 
 def _proved(artifact: artifact_pb2.Artifact) -> str:
@@ -87,9 +90,10 @@ ARTIFACTS = Resource(
         **columns_of("spec.kind", "spec.component", "spec.version"),
         "STATE": lambda artifact: _state(artifact.verdict),
         "PROVED": _proved,
-        "SIGNED BY": _signers,
-        "AGE": "update_time",
+        Minor("SIGNED BY"): _signers,
+        Minor("AGE"): "update_time",
         "MARKS": _marks,
+        Wide("LABELS"): labels,
     },
     listed_by="artifact list",
     filters=(

@@ -11,36 +11,39 @@ import click
 
 from souverix.cli import options
 from souverix.cli.errors import BadInput
-from souverix.cli.output.describe import counted, enum_word, field_word
+from souverix.cli.listing import send_list, send_watch
 from souverix.cli.output.output import Cell
-from souverix.cli.output.times import parse_duration, seconds_of, show_exact
-from souverix.cli.requests import send, send_list, send_watch
+from souverix.cli.output.table import Key, Minor
+from souverix.cli.output.times import format_time, parse_duration, seconds_of
+from souverix.cli.requests import send
 from souverix.cli.results import Columns, coloured, columns_of, present_details, present_write
 from souverix.cli.session import Session, ShowingVerbs
+from souverix.formatting import counted, enum_field_name, enum_name
 from souverix.settings.options import option
 from souverix.v1 import attention_pb2
 
 
 def _kind(item: attention_pb2.AttentionItem) -> str:
-    return options.plain(field_word(item, "kind"))
+    return options.plain(enum_field_name(item, "kind"))
 
 
 def _state(item: attention_pb2.AttentionItem) -> Cell:
     """Returns the state, and who set it: "ACKNOWLEDGED by user:alice". Says so if the item may be outdated."""
     by = f" by {item.mark_principal}" if item.mark_principal else ""
     known = " (as last known)" if item.HasField("unreachable_since_time") else ""
-    return coloured(f"{field_word(item, 'state')}{by}{known}")
+    return coloured(f"{enum_field_name(item, 'state')}{by}{known}")
 
 
 COLUMNS: Columns = {
-    "SCORE": lambda item: f"{item.score:.4g}",
+    Minor("SCORE"): lambda item: f"{item.score:.4g}",
     "SEVERITY": "severity",
     "KIND": _kind,
-    **columns_of("domain", "resource"),
-    "NODES": lambda item: str(item.node_count or ""),
-    "AGE": "since",
+    Minor("DOMAIN"): "domain",
+    Key("RESOURCE"): "resource",
+    Minor("NODES"): lambda item: str(item.node_count or ""),
+    Minor("AGE"): "since",
     "STATE": _state,
-    "ITEM": "id",
+    Key("ITEM"): "id",
     **columns_of("cause", "next_step"),
 }
 
@@ -111,7 +114,7 @@ def list_items(session: Session, watch: bool, **given: Any) -> None:
             )
         if reply.unknown_kinds:
             kinds = (
-                enum_word(attention_pb2.AttentionKind.DESCRIPTOR, k) for k in reply.unknown_kinds
+                enum_name(attention_pb2.AttentionKind.DESCRIPTOR, k) for k in reply.unknown_kinds
             )
             session.output.note(f"not known of the past: {', '.join(map(options.plain, kinds))}")
 
@@ -179,5 +182,5 @@ def reopen(session: Session, **given: Any) -> None:
 def _mark(session: Session, state: str, done: str, given: dict[str, Any]) -> None:
     request = attention_pb2.MarkAttentionItemRequest(state=f"ATTENTION_STATE_{state}")
     reply = send(session, request, given)
-    done = done.format(show_exact(reply.item.mark.snooze_until))
+    done = done.format(format_time(reply.item.mark.snooze_until))
     present_write(session, reply, f"{_kind(reply.item)} of {reply.item.resource} {done}")

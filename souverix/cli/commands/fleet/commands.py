@@ -13,10 +13,12 @@ from souverix.cli import options, verbs
 from souverix.cli.documents import read_configuration, refuse_secret
 from souverix.cli.encryption import for_node
 from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
-from souverix.cli.output.describe import counted, field_word, time_text, whole_numbers
+from souverix.cli.listing import send_list
+from souverix.cli.output.describe import whole_numbers
 from souverix.cli.output.output import as_document
-from souverix.cli.output.times import parse_duration, seconds_of, show_duration
-from souverix.cli.requests import fill, send, send_list
+from souverix.cli.output.table import Minor
+from souverix.cli.output.times import format_time_with_age, parse_duration, seconds_of
+from souverix.cli.requests import fill, send
 from souverix.cli.results import (
     Columns,
     present_details,
@@ -26,6 +28,7 @@ from souverix.cli.results import (
     word,
 )
 from souverix.cli.session import Session, Verbs
+from souverix.formatting import counted, enum_field_name, format_duration
 from souverix.settings.options import combined, option
 from souverix.v1 import command_pb2
 
@@ -58,10 +61,10 @@ def _answer(delivery: command_pb2.Delivery) -> str:
 COLUMNS: Columns = {
     "COMMAND": "id",
     "ACTION": lambda issued: options.plain(issued.action.WhichOneof("action") or ""),
-    "SEMANTICS": "semantics",
-    "BY": "principal",
+    Minor("SEMANTICS"): "semantics",
+    Minor("BY"): "principal",
     "ISSUED": "issue_time",
-    "EXPIRES": "expire_time",
+    Minor("EXPIRES"): "expire_time",
     "DONE": _done,
     "STATES": _states,
 }
@@ -207,7 +210,7 @@ def _changes(
         each = reply.changed
         if each.state > command_pb2.DELIVERY_STATE_DISPATCHED and each.node not in finished:
             finished.add(each.node)
-            results[field_word(each, "state")] += 1
+            results[enum_field_name(each, "state")] += 1
         yield reply, results
         if len(finished) >= issued.target_count:
             return
@@ -227,7 +230,7 @@ def _wait(session: Session, issued: command_pb2.Command, limit_s: float) -> None
     last = _present(session, issued.name, only_failed=issued.target_count > options.FEW_NODES)
     if not last.done:
         raise WaitedTooLong(
-            f"command {issued.id} is not finished after {show_duration(limit_s)}",
+            f"command {issued.id} is not finished after {format_duration(limit_s)}",
             f"it continues; follow it with: souverixctl watch command {issued.id}",
         )
     _check(last)
@@ -464,7 +467,10 @@ def _present(
     else:
         show_table(session, COLUMNS, [shown])
         if shown.HasField("cancel_time"):
-            asked, why = time_text(shown.cancel_time), shown.cancel_reason or "no reason given"
+            asked, why = (
+                format_time_with_age(shown.cancel_time),
+                shown.cancel_reason or "no reason given",
+            )
             session.output.line(
                 f"cancellation requested {asked} by {shown.cancel_principal}: {why}"
             )

@@ -10,10 +10,11 @@ from typing import Any
 import click
 
 from souverix.cli import options
-from souverix.cli.output.describe import counted
-from souverix.cli.requests import send, send_list
+from souverix.cli.listing import send_list
+from souverix.cli.requests import send
 from souverix.cli.results import Columns, age, columns_of, note_freshness, present, show_table, word
 from souverix.cli.session import Session, Verb, Verbs
+from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.v1 import artifact_pb2
 

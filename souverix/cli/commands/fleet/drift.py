@@ -18,9 +18,10 @@ from souverix.cli import options
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.commands.fleet.nodes import NODES, follow_nodes
 from souverix.cli.errors import Refused
-from souverix.cli.output.describe import counted, whole_numbers
+from souverix.cli.output.describe import whole_numbers
 from souverix.cli.output.output import Cell, as_document
-from souverix.cli.output.times import seconds_of, show_duration, show_exact, time_in
+from souverix.cli.output.table import Minor
+from souverix.cli.output.times import format_time, seconds_of, time_in
 from souverix.cli.requests import send
 from souverix.cli.results import (
     Columns,
@@ -34,6 +35,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session, ShowingVerbs
 from souverix.client import StatusCode
+from souverix.formatting import counted, format_duration
 from souverix.settings.options import option
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
@@ -42,7 +44,7 @@ def _stale(message: drift_pb2.Drift | drift_pb2.DriftSums) -> str:
     """Returns the age of the compared state, in whole seconds."""
     if not message.HasField("stale_by"):
         return ""
-    return show_duration(float(int(seconds_of(message.stale_by))))
+    return format_duration(float(int(seconds_of(message.stale_by))))
 
 
 DOMAIN_COLUMNS: Columns = {
@@ -51,10 +53,10 @@ DOMAIN_COLUMNS: Columns = {
     "DRIFTING": "summary.drift.drifting_node_count",
     "UNKNOWN": "summary.drift.unknown_node_count",
     "OBJECTS": "summary.drift.drifting_object_count",
-    "WAIVED": "summary.drift.waived_objects",
+    Minor("WAIVED"): "summary.drift.waived_objects",
     "SEVERITY": "summary.drift.severity",
     "SCORE": "summary.drift.score",
-    "HIGHEST": "summary.drift.highest_score",
+    Minor("HIGHEST"): "summary.drift.highest_score",
     "STALE BY": lambda domain: _stale(domain.summary.drift),
     "AS OF": "as_of_time",
 }
@@ -63,7 +65,7 @@ NODE_COLUMNS: Columns = {
     "DOMAIN": "domain",
     **columns_of("drift.state", "drift.score"),
     "OBJECTS": "drift.drifting_object_count",
-    "WAIVED": "drift.waived_objects",
+    Minor("WAIVED"): "drift.waived_objects",
     "SEVERITY": "drift.severity",
     "STALE BY": lambda twin: _stale(twin.drift),
 }
@@ -223,7 +225,7 @@ def waive(session: Session, **given: Any) -> None:
     souverixctl drift waive a1-gw-1 configuration.log --any-value --reason "debugging" --for 12h
     """
     reply = send(session, node_pb2.WaiveDriftRequest(), given)
-    until = show_exact(given["expire_time"])
+    until = format_time(given["expire_time"])
     present_write(session, reply, f"{given['field']} of {reply.node.id} waived until {until}")
 
 
@@ -255,7 +257,7 @@ def field_rows(found: drift_pb2.Drift) -> list[list[Cell]]:
     rows += [[name, "", "", "", coloured("UNKNOWN")] for name in found.unknown_fields]
     for each in found.waived:
         waiver = each.waiver
-        end = show_exact(waiver.expire_time)
+        end = format_time(waiver.expire_time)
         note = f"waived until {end} by {waiver.principal}: {waiver.reason}"
         rows.append(_field_row(getattr(each, str(each.WhichOneof("difference"))), note))
     return rows
@@ -302,7 +304,7 @@ def _is_other_policy(each: drift_pb2.PolicyDrift) -> bool:
 
 def _policy_note(each: drift_pb2.PolicyDrift) -> str:
     is_dated = each.HasField("stale_by")
-    return f"declared {show_duration(seconds_of(each.stale_by))} ago" if is_dated else ""
+    return f"declared {format_duration(seconds_of(each.stale_by))} ago" if is_dated else ""
 
 
 def _value(value: Value) -> str:

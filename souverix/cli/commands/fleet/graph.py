@@ -15,12 +15,12 @@ from souverix.cli import options
 from souverix.cli.commands.fleet.graph_drawing import dot_lines, draw_tree, health_word, start_of
 from souverix.cli.commands.fleet.graph_watching import watch_graph
 from souverix.cli.errors import BadInput, Refused
-from souverix.cli.output.describe import counted, field_word
 from souverix.cli.output.output import styled
 from souverix.cli.requests import fill, send
 from souverix.cli.results import Columns, coloured, note_freshness, present, present_rows
 from souverix.cli.session import Session, ShowingVerbs
 from souverix.client import StatusCode
+from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import Decorator, option
 from souverix.v1 import graph_pb2
 
@@ -207,7 +207,7 @@ def paths(session: Session, start: str, end: str, **given: Any) -> None:
                 session.output.line(
                     "  ",
                     styled(f"{start_of(edge)} → {edge.to}"),
-                    styled(field_word(edge, "type").lower(), "cyan"),
+                    styled(enum_field_name(edge, "type").lower(), "cyan"),
                     coloured(health_word(edge)),
                 )
         if not reply.paths:

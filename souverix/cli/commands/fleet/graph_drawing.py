@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from rich.text import Text
 from rich.tree import Tree
 
-from souverix.cli.output.describe import field_word
 from souverix.cli.output.output import clean, styled
 from souverix.cli.results import coloured
+from souverix.formatting import enum_field_name
 from souverix.v1 import graph_pb2
 
 _HEALTH_STYLES = {"OK": "green", "DEGRADED": "yellow", "DOWN": "red", "UNKNOWN": "magenta"}
@@ -28,11 +28,11 @@ def start_of(edge: graph_pb2.Edge) -> str:
 
 def kind_labels(vertex: graph_pb2.Vertex) -> list[str]:
     """Returns the kind and the state of a vertex: ["NODE", "LIVE"]."""
-    domain_kind = field_word(vertex, "domain_kind")
-    parts = [domain_kind or field_word(vertex, "kind"), field_word(vertex, "mode")]
+    domain_kind = enum_field_name(vertex, "domain_kind")
+    parts = [domain_kind or enum_field_name(vertex, "kind"), enum_field_name(vertex, "mode")]
     if vertex.HasField("unreachable_since_time"):
         parts.append("UNKNOWN")
-    health = field_word(vertex, "runtime_health")
+    health = enum_field_name(vertex, "runtime_health")
     if health not in ("", "OK"):
         parts.append(health)
     if vertex.missing:
@@ -42,7 +42,7 @@ def kind_labels(vertex: graph_pb2.Vertex) -> list[str]:
 
 def health_word(edge: graph_pb2.Edge) -> str:
     """Returns the health of an edge, or "" if it has none."""
-    return field_word(edge.health, "state") if edge.HasField("health") else ""
+    return enum_field_name(edge.health, "state") if edge.HasField("health") else ""
 
 
 def draw_tree(reply: graph_pb2.GetGraphResponse) -> Tree:
@@ -93,13 +93,15 @@ def vertex_line(vertex: graph_pb2.Vertex) -> Text:
 
 def _edge_text(edge: graph_pb2.Edge, *, outwards: bool) -> Text:
     arrow = "→" if outwards else "←"
-    return _with_health(Text(f"{arrow} {field_word(edge, 'type').lower()}", style="cyan"), edge)
+    return _with_health(
+        Text(f"{arrow} {enum_field_name(edge, 'type').lower()}", style="cyan"), edge
+    )
 
 
 def edge_line(edge: graph_pb2.Edge, before: graph_pb2.Edge | None = None) -> Text:
     """Formats an edge with both ends and its health, and also its earlier health if that was different."""
     text = Text(f"{clean(start_of(edge))} → {clean(edge.to)}  ")
-    text.append(field_word(edge, "type").lower(), style="cyan")
+    text.append(enum_field_name(edge, "type").lower(), style="cyan")
     was = health_word(before) if before is not None else ""
     if was and was != health_word(edge):
         text.append(f" {was} →", style="dim")
@@ -123,10 +125,10 @@ def dot_lines(reply: graph_pb2.GetGraphResponse) -> Iterator[str]:
         label = "\n".join(
             [vertex.display_name or vertex.name.partition("/")[2], *kind_labels(vertex)]
         )
-        shape = _DOT_SHAPES.get(field_word(vertex, "kind"), "box")
+        shape = _DOT_SHAPES.get(enum_field_name(vertex, "kind"), "box")
         yield f"  {quoted(vertex.name)} [label={quoted(label)}, shape={shape}];"
     for edge in reply.edges:
-        kind = field_word(edge, "type")
+        kind = enum_field_name(edge, "type")
         colour = _DOT_COLOURS.get(health_word(edge), "black")
         style = _DOT_STYLES.get(kind, "solid")
         yield (

@@ -11,11 +11,11 @@ import click
 
 from souverix.cli import options
 from souverix.cli.errors import BadInput, CtlError, Refused
-from souverix.cli.output.describe import counted, field_word
 from souverix.cli.output.times import time_in
 from souverix.cli.requests import send
 from souverix.cli.results import present_write
 from souverix.cli.session import Session, Verb
+from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import combined, option
 from souverix.v1 import lifecycle_pb2, node_pb2
 
@@ -93,7 +93,9 @@ def transition(session: Session, **given: Any) -> None:
     reply = send(session, node_pb2.TransitionNodeRequest(), given)
     entered = reply.node.lifecycle
     state = f" ({entered.state})" if entered.state else ""
-    present_write(session, reply, f"node {reply.node.id} is {field_word(entered, 'phase')}{state}")
+    present_write(
+        session, reply, f"node {reply.node.id} is {enum_field_name(entered, 'phase')}{state}"
+    )
 
 
 @click.command("lifecycle-all", cls=Verb)

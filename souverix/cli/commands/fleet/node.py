@@ -15,9 +15,8 @@ from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.drift import FIELD_COLUMNS, field_rows
 from souverix.cli.commands.fleet.nodes import NODES, follow_nodes
 from souverix.cli.errors import BadInput
-from souverix.cli.output.describe import field_word
 from souverix.cli.output.output import Cell, as_document
-from souverix.cli.output.times import show_exact
+from souverix.cli.output.times import format_time
 from souverix.cli.requests import fill
 from souverix.cli.results import (
     Columns,
@@ -33,6 +32,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session, Verb
 from souverix.client.aspects import UNKNOWN_ASPECTS
+from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import (
     attestation_pb2,
@@ -57,7 +57,7 @@ MAX_CONTENT = 60
 
 
 def _standing(event: history_pb2.NodeEvent) -> str:
-    standing = field_word(event, "standing").lower()
+    standing = enum_field_name(event, "standing").lower()
     return f"{standing}, unconfirmed" if event.unconfirmed else standing
 
 
@@ -82,7 +82,7 @@ def _content(event: history_pb2.NodeEvent) -> str:
     """Returns the content of an event as short text."""
     if event.aspect == "local_event":
         local = _local(event)
-        return f"{field_word(local, 'severity')} {local.program}: {local.type} {local.text}".strip()
+        return f"{enum_field_name(local, 'severity')} {local.program}: {local.type} {local.text}".strip()
     parts = []
     for name, value in MessageToDict(event.document).items():
         if isinstance(value, (dict, list)):
@@ -107,7 +107,7 @@ def _last_update(component: node_pb2.ComponentState) -> str:
     if not component.updates:
         return ""
     newest = component.updates[0]
-    known = (newest.version, field_word(newest, "state"), age(newest, "update_time"), "ago")
+    known = (newest.version, enum_field_name(newest, "state"), age(newest, "update_time"), "ago")
     return " ".join(filter(None, known)) + (f": {newest.reason}" if newest.reason else "")
 
 
@@ -129,7 +129,7 @@ EVENTS: Columns = {
     "CONTENT": _content,
 }
 REASONS: Columns = {
-    "ROLE": lambda reason: field_word(reason, "role").lower(),
+    "ROLE": lambda reason: enum_field_name(reason, "role").lower(),
     "SOURCE": "event.resource",
     "TIME": "event.write_time",
     "BY": "event.principal",
@@ -231,19 +231,21 @@ def node_verb(
         session.output.document({"node": as_document(twin), **as_document(timeline)})
         return
     if as_of_time:
-        session.output.note(f"state as known at {show_exact(as_of_time)}")
+        session.output.note(f"state as known at {format_time(as_of_time)}")
     show_table(session, NODES.columns, [twin])
     session.output.line()
     session.output.table(("", "DESIRED", "ACTUAL", ""), _side_by_side(twin), "")
     obstacle = twin.effective_desired_state.change_obstacle
     if obstacle.reasons:
         end = (
-            f"; it may be from {show_exact(obstacle.end_time)}" if obstacle.end_time.seconds else ""
+            f"; it may be from {format_time(obstacle.end_time)}"
+            if obstacle.end_time.seconds
+            else ""
         )
         session.output.line(f"it must not be changed now: {'; '.join(obstacle.reasons)}{end}")
     for kept in twin.kept_data:
         session.output.line(
-            f"{field_word(kept, 'kind').lower()} are kept in {kept.domain} by its data policy"
+            f"{enum_field_name(kept, 'kind').lower()} are kept in {kept.domain} by its data policy"
         )
     session.output.line()
     session.output.table(FIELD_COLUMNS, field_rows(twin.drift), "no differences")

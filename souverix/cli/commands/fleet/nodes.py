@@ -8,14 +8,15 @@ from typing import Any, TypeVar
 import click
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.errors import POLICIES_NOT_CURRENT, Refused
-from souverix.cli.output.describe import field_word
 from souverix.cli.output.output import Cell, styled
+from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
-from souverix.cli.results import Columns, age, marks, note_freshness, present_rows, word
+from souverix.cli.results import Columns, age, labels, marks, note_freshness, present_rows, word
 from souverix.cli.session import Session, Verb
+from souverix.formatting import enum_field_name
 from souverix.settings.options import combined, option
 from souverix.v1 import drift_pb2, node_pb2
 
@@ -37,7 +38,7 @@ def mode(twin: node_pb2.Node) -> Cell:
     if not known.HasField("unreachable_since_time"):
         return word(known.link, "mode")
     since = age(known, "unreachable_since_time")
-    return styled(f"unknown {since} (was {field_word(known.last_known, 'mode')})", "magenta")
+    return styled(f"unknown {since} (was {enum_field_name(known.last_known, 'mode')})", "magenta")
 
 
 def last_seen(twin: node_pb2.Node) -> str:
@@ -64,16 +65,17 @@ NODES = Resource(
     columns={
         "ID": "id",
         "DOMAIN": "domain",
-        "KIND": "spec.kind",
+        Minor("KIND"): "spec.kind",
         "MODE": mode,
         "PHASE": "lifecycle.phase",
         "DESIRED": "effective_desired_state.desired_state.target_version",
         "ACTUAL": "actual_state.reported_version",
-        "DRIFT": drift_score,
-        "HEALTH": "actual_state.runtime.health",
-        "SEEN": last_seen,
-        "AS OF": "as_of_time",
+        Minor("DRIFT"): drift_score,
+        Minor("HEALTH"): "actual_state.runtime.health",
+        Minor("SEEN"): last_seen,
+        Minor("AS OF"): "as_of_time",
         "MARKS": marks,
+        Wide("LABELS"): labels,
     },
     spec_options=(
         option("--kind", "Kind of the node.", type=options.EnumChoice(node_pb2.NodeKind)),
@@ -100,9 +102,8 @@ _selection = combined(
 @verbs.get.command("nodes", short_help="List nodes, with filters and in any order.")
 @_selection
 @option("--order-by FIELDS", "Fields to sort by, such as 'score desc, version'. Default: id.")
-@option("--watch", "Then show every change, until interrupted.")
 @options.as_of_option
-@options.limit_option
+@listing.options(node_pb2.ListNodesRequest)
 def nodes_verb(session: Session, watch: bool, limit: int, **given: Any) -> None:
     """List nodes. `nodes` and `get nodes` are the same.
 
@@ -114,9 +115,9 @@ def nodes_verb(session: Session, watch: bool, limit: int, **given: Any) -> None:
     souverixctl nodes --filter "hardware.batch_id = BATCH-2024-Q3-001"
     """
     if watch:
-        options.refuse_past(given)
-        follow_nodes(session, given)
-        return
+        listing.send_list(
+            session, node_pb2.ListNodesRequest(), {**given, "watch": True}, NODES.columns, ""
+        )
     request = node_pb2.ListNodesRequest()
     fill(request, given)
     reply = _by_facts_at_least(
@@ -224,7 +225,7 @@ def follow_nodes(
         if not session.output.is_table:
             session.output.step(reply)
         elif reply.deleted:
-            cause = field_word(reply, "cause").lower().replace("_", " ")
+            cause = enum_field_name(reply, "cause").lower().replace("_", " ")
             where = f"to {reply.moved_to_domain}" if reply.moved_to_domain else ""
             session.output.line("removed ", reply.deleted, cause, where)
         elif reply.bookmark:

@@ -13,10 +13,11 @@ from rich.text import Text
 
 from souverix.cli import options
 from souverix.cli.commands.federation.domains import fetch_domains
-from souverix.cli.output.describe import field_word
 from souverix.cli.output.output import styled
+from souverix.cli.output.table import Minor
 from souverix.cli.results import Columns, coloured, note_freshness, present_rows, show_table
 from souverix.cli.session import Session, Verb
+from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import domain_pb2
 
@@ -30,7 +31,9 @@ def _counts(counts: Iterable[Any], field: str) -> Text:
     Nodes that have never reported, and nodes whose controller cannot be reached, are UNKNOWN.
     """
     parts = [
-        Text(" ").join([coloured(field_word(each, field) or "UNKNOWN"), Text(str(each.node_count))])
+        Text(" ").join(
+            [coloured(enum_field_name(each, field) or "UNKNOWN"), Text(str(each.node_count))]
+        )
         for each in counts
     ]
     return Text(", ").join(parts) if parts else styled("")
@@ -47,14 +50,14 @@ COLUMNS: Columns = {
     "CONTROLLER": "controller_mode",
     "NODES": "summary.subtree_node_count",
     "CONNECTIVITY": lambda domain: _counts(domain.summary.modes, "mode"),
-    "PHASES": lambda domain: _counts(domain.summary.phases, "phase"),
+    Minor("PHASES"): lambda domain: _counts(domain.summary.phases, "phase"),
     "HEALTH": lambda domain: _counts(
         (each for each in domain.summary.healths if each.health), "health"
     ),
-    "VERSIONS": _versions,
+    Minor("VERSIONS"): _versions,
     "DRIFTING": "summary.drift.drifting_node_count",
-    "OBJECTS": "summary.drift.drifting_object_count",
-    "SEVERITY": "summary.drift.severity",
+    Minor("OBJECTS"): "summary.drift.drifting_object_count",
+    Minor("SEVERITY"): "summary.drift.severity",
     "CONFLICTS": "summary.open_conflict_count",
     "AS OF": "as_of_time",
 }

@@ -5,8 +5,9 @@ from __future__ import annotations
 import click
 
 from souverix.cli import options, verbs
+from souverix.cli.output.table import Minor, Wide
 from souverix.cli.resources import Resource
-from souverix.cli.results import marks, present, scoped_id, word
+from souverix.cli.results import labels, marks, present, scoped_id, word
 from souverix.cli.session import Session, Verb
 from souverix.settings.options import option
 from souverix.v1 import advice_pb2, policy_pb2
@@ -23,10 +24,11 @@ POLICIES = Resource(
         "TARGET": "spec.target_version",
         "PRIORITY": "spec.priority",
         "ENFORCED": "spec.enforced",
-        "WRITTEN BY": "update_principal",
-        "AT": "last_controller",
-        "AGE": "update_time",
+        Minor("WRITTEN BY"): "update_principal",
+        Minor("AT"): "last_controller",
+        Minor("AGE"): "update_time",
         "MARKS": marks,
+        Wide("LABELS"): labels,
     },
     spec_options=(
         option("--display-name NAME", "Name shown to people."),

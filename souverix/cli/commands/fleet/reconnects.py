@@ -8,11 +8,12 @@ from typing import Any
 import click
 
 from souverix.cli import options
-from souverix.cli.output.describe import counted
-from souverix.cli.output.times import show_duration
-from souverix.cli.requests import fill, send_list
+from souverix.cli.listing import send_list
+from souverix.cli.output.table import Minor
+from souverix.cli.requests import fill
 from souverix.cli.results import Columns, cells, columns_of
 from souverix.cli.session import Session, Verb
+from souverix.formatting import counted, format_duration
 from souverix.settings.options import option
 from souverix.v1 import node_pb2, reconnect_pb2
 
@@ -29,18 +30,20 @@ def _percent(replay: reconnect_pb2.Reconnect) -> str:
 def _remaining(replay: reconnect_pb2.Reconnect) -> str:
     if not replay.HasField("estimated_end_time"):
         return ""
-    return show_duration(max(0.0, replay.estimated_end_time.seconds - time.time()))
+    return format_duration(max(0.0, replay.estimated_end_time.seconds - time.time()))
 
 
 COLUMNS: Columns = {
     **columns_of("node", "domain", "state"),
-    "STARTED": "begin_time",
+    Minor("STARTED"): "begin_time",
     "DONE": lambda replay: str(_done(replay)),
     "TOTAL": "reports_total",
     "PERCENT": _percent,
-    "RATE": lambda replay: f"{replay.rate_per_s:.4g}/s" if replay.HasField("rate_per_s") else "",
+    Minor("RATE"): lambda replay: (
+        f"{replay.rate_per_s:.4g}/s" if replay.HasField("rate_per_s") else ""
+    ),
     "REMAINING": _remaining,
-    "ELAPSED": "elapsed",
+    Minor("ELAPSED"): "elapsed",
     "DRIFT": "drift_objects",
     "REASON": "reason",
 }

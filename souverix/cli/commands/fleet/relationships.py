@@ -10,9 +10,10 @@ from typing import Any
 import click
 
 from souverix.cli import options, verbs
+from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
-from souverix.cli.results import marks, present_write, scoped_id
+from souverix.cli.results import labels, marks, present_write, scoped_id
 from souverix.cli.session import Session
 from souverix.settings.options import option
 from souverix.v1 import graph_pb2
@@ -40,8 +41,9 @@ RELATIONSHIPS = Resource(
         "TYPE": "spec.type",
         "HEALTH": "health.state",
         "WHY": "health.reason",
-        "AGE": "update_time",
+        Minor("AGE"): "update_time",
         "MARKS": marks,
+        Wide("LABELS"): labels,
     },
     filters=(
         option(

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from souverix.cli.output.describe import counted
-from souverix.cli.output.times import seconds_of, show_duration
+from souverix.cli.output.times import seconds_of
 from souverix.cli.results import Columns, cells, scoped_id, show_table, word
 from souverix.cli.session import Session
+from souverix.formatting import counted, format_duration
 from souverix.v1 import rollout_pb2
 
 #: Characters of a full bar.
@@ -58,7 +58,7 @@ def show_plan(
     session.output.line()
     show_table(session, PLANNED, plan.domains, "no node matches")
     nodes = sum(domain.ready + domain.deferred for domain in plan.domains)
-    time = show_duration(seconds_of(plan.shortest_time))
+    time = format_duration(seconds_of(plan.shortest_time))
     session.output.note(
         f"{counted(nodes, 'node')}; about {time}, as long as their updates usually take, or 10m for a node without any"
     )

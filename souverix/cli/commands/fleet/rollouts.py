@@ -18,10 +18,11 @@ from souverix.cli.commands.fleet.rollout_views import (
     show_rollout,
 )
 from souverix.cli.errors import BadInput
+from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
-from souverix.cli.results import present, present_write, scoped_id
+from souverix.cli.results import labels, present, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.settings.options import option
 from souverix.v1 import command_pb2, rollout_pb2
@@ -77,9 +78,10 @@ ROLLOUTS = Resource(
         "STATE": "state",
         "UPDATED": _updated,
         "VERSION": "spec.target.target_version",
-        "WRITTEN BY": "update_principal",
-        "AGE": "update_time",
+        Minor("WRITTEN BY"): "update_principal",
+        Minor("AGE"): "update_time",
         "REASON": "reason",
+        Wide("LABELS"): labels,
     },
     spec_options=(
         option("--display-name NAME", "Name shown to people."),

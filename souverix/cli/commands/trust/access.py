@@ -9,12 +9,13 @@ import click
 from google.protobuf.message import Message
 
 from souverix.cli import options
-from souverix.cli.output.describe import field_word
-from souverix.cli.output.times import show_exact
+from souverix.cli.output.table import Minor, Wide
+from souverix.cli.output.times import format_time
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
-from souverix.cli.results import Columns, present, present_write, scoped_id, show_table
+from souverix.cli.results import Columns, labels, present, present_write, scoped_id, show_table
 from souverix.cli.session import Session, Verbs
+from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import access_pb2, options_pb2
 
@@ -26,7 +27,7 @@ MADE_ID_DIGITS = 10
 
 def role(message: Message) -> str:
     """Returns the name of the role in a message, such as domain-admin."""
-    return options.plain(field_word(message, "role"))
+    return options.plain(enum_field_name(message, "role"))
 
 
 BINDINGS = Resource(
@@ -39,9 +40,10 @@ BINDINGS = Resource(
         "BINDING": scoped_id,
         "ROLE": lambda binding: role(binding.spec),
         "MEMBERS": "spec.members",
-        "WRITTEN BY": "update_principal",
-        "AGE": "update_time",
+        Minor("WRITTEN BY"): "update_principal",
+        Minor("AGE"): "update_time",
         "REASON": "spec.reason",
+        Wide("LABELS"): labels,
     },
     listed_by="access list",
     filters=(option("--member MEMBER", "Only bindings of this member, such as user:alice."),),
@@ -128,7 +130,7 @@ def _proof(reply: access_pb2.WhoAmIResponse) -> str:
     if reply.token_issuer:
         proof = f"token issued by {reply.token_issuer}, accepted in domain {reply.issued_by}"
     has_end = reply.HasField("expire_time")
-    return f", {proof}" + (f", valid until {show_exact(reply.expire_time)}" if has_end else "")
+    return f", {proof}" + (f", valid until {format_time(reply.expire_time)}" if has_end else "")
 
 
 @group.command("check")

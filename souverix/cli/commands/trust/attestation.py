@@ -11,12 +11,12 @@ from typing import Any
 from souverix.cli import options
 from souverix.cli.commands.fleet.node import show_history
 from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
-from souverix.cli.output.describe import field_word
 from souverix.cli.output.times import parse_duration, seconds_of
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, age, columns_of, present, present_write, show_table, word
 from souverix.cli.session import Session, Verbs
+from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import attestation_pb2, supply_chain_pb2
 
@@ -234,7 +234,7 @@ def _wait(session: Session, name: str, demanded_ns: int, limit_s: float) -> None
     present(session, reply, lambda: _show(session, reply.attestation))
     if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
         raise CtlError(
-            f"node {options.short_name(name)} is {field_word(entry, 'state')}",
+            f"node {options.short_name(name)} is {enum_field_name(entry, 'state')}",
             "correct the cause and let the node attest again, or accept the values with `souverixctl attestation"
             " accept`",
         )

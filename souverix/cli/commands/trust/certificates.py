@@ -10,7 +10,8 @@ from cryptography import x509
 from souverix.cli import options
 from souverix.cli.commands.trust.authority_files import certificates_at
 from souverix.cli.errors import BadInput
-from souverix.cli.output.times import show_exact, time_ago
+from souverix.cli.output.table import Key, Minor
+from souverix.cli.output.times import format_time, time_ago
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
 from souverix.cli.results import exact_time, present_write
@@ -39,7 +40,7 @@ def what(revoked: revocation_pb2.RevokedCertificates) -> str:
         case "serial_number":
             return f"serial {revoked.serial_number}"
         case _:
-            before = show_exact(revoked.identity.issued_before)
+            before = format_time(revoked.identity.issued_before)
             return f"{revoked.identity.principal} issued before {before}"
 
 
@@ -145,9 +146,9 @@ Resource(
     names="domains/*/revocations/*",
     example="",
     columns={
-        "DOMAIN": "domain",
-        "REVOKED": lambda revocation: what(revocation.spec.certificates),
-        "BY": "update_principal",
+        Key("DOMAIN"): "domain",
+        Key("REVOKED"): lambda revocation: what(revocation.spec.certificates),
+        Minor("BY"): "update_principal",
         "AGE": "spec.revoke_time",
         "UNTIL": exact_time("spec.expire_time"),
         "REASON": "spec.reason",

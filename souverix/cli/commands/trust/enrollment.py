@@ -13,12 +13,13 @@ import click
 from souverix.cli import options
 from souverix.cli.commands.trust.authority_files import require_new
 from souverix.cli.options import plain
-from souverix.cli.output.describe import field_word
+from souverix.cli.output.table import Minor
 from souverix.cli.output.times import time_in
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import present_write, scoped_id
 from souverix.cli.session import Session, Verbs
+from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.trust.files import write_file
 from souverix.v1 import enrollment_pb2
@@ -39,7 +40,7 @@ TOKENS = Resource(
         "APPROVAL": lambda token: "needed" if token.spec.needs_approval else "",
         "STATE": "state",
         "EXPIRES": "spec.expire_time",
-        "CREATED BY": "create_principal",
+        Minor("CREATED BY"): "create_principal",
         "USED BY": "used_by",
         "REASON": "spec.reason",
     },
@@ -59,7 +60,7 @@ ENROLLMENTS = Resource(
         "FROM": "source",
         "AGE": "request_time",
         "KEY": lambda enrollment: enrollment.key_fingerprint[:KEY_DIGITS],
-        "DECIDED BY": "decide_principal",
+        Minor("DECIDED BY"): "decide_principal",
         "REASON": "reason",
     },
     listed_by="enrollment list",
@@ -72,7 +73,7 @@ ENROLLMENTS = Resource(
 
 
 def _machine(spec: enrollment_pb2.JoinTokenSpec) -> str:
-    kind = plain(field_word(spec, "kind"))
+    kind = plain(enum_field_name(spec, "kind"))
     return f"{kind} {spec.node}" if spec.node else f"any {kind}"
 
 

@@ -17,7 +17,6 @@ from souverix.cli import options
 from souverix.cli.commands.federation.bundle import read_public_key
 from souverix.cli.commands.trust.authority_files import ask_passphrase
 from souverix.cli.errors import BadInput, NotIntact
-from souverix.cli.output.describe import counted
 from souverix.cli.requests import send
 from souverix.cli.results import present, present_write
 from souverix.cli.session import Session, Verbs
@@ -30,6 +29,7 @@ from souverix.formats.bundle.root_chain import (
     read_genesis,
     root_keys,
 )
+from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import KeyUnreadable

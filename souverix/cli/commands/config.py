@@ -1,0 +1,168 @@
+"""`config`: the contexts, each of which names a controller and the credentials for it."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import click
+import tomlkit
+
+from souverix.cli.errors import BadInput
+from souverix.cli.global_options import complete_context, list_format_option
+from souverix.cli.output.table import Key, Minor, Wide
+from souverix.cli.session import Session, Verbs
+from souverix.client import Context
+from souverix.client.contexts import ContextsFile, context_in_use
+from souverix.trust.durable_files import write_durably
+
+#: The fields of a context that are paths.
+_PATHS = ("tls", "cert", "key", "ca", "token_file")
+_COLUMNS: dict[str, str] = {
+    "SERVER": "server",
+    Minor("PRINCIPAL"): "principal",
+    Minor("TLS"): "tls",
+    **{Wide(field.replace("_", " ").upper()): field for field in (*_PATHS[1:], "server_name")},
+}
+
+group = Verbs(
+    "config",
+    help="Choose and change contexts: controllers, and your credentials for them.\n\n"
+    "They are in ~/.config/souverix/contexts.toml, or in the file that SOUVERIX_CONTEXTS names. The Python client"
+    " reads the same file.\n\n"
+    "\b\nsouverixctl config get-contexts\nsouverixctl config use-context region-a",
+)
+_name = click.argument("name", metavar="CONTEXT", shell_complete=complete_context)
+
+
+@group.command("get-contexts")
+@list_format_option
+def get_contexts(session: Session) -> None:
+    """List the contexts. A star marks the one in use.
+
+    \b
+    souverixctl config get-contexts
+    """
+    file = ContextsFile.read()
+    current = context_in_use(session.context_name)
+    if not session.output.is_table:
+        session.output.document({"current": current, "contexts": file.contexts})
+        return
+    rows = [
+        [
+            "*" if name == current else "",
+            name,
+            *(fields.get(field, "") for field in _COLUMNS.values()),
+        ]
+        for name, fields in file.contexts.items()
+    ]
+    session.output.table(("CURRENT", Key("NAME"), *_COLUMNS), rows, f"no contexts in {file.path}")
+
+
+@group.command("current-context")
+def current_context(session: Session) -> None:
+    """Print the name of the context in use.
+
+    \b
+    souverixctl config current-context
+    """
+    file = ContextsFile.read()
+    name = context_in_use(session.context_name)
+    if not name:
+        cause = "SOUVERIX_SERVER is set" if file.default else f"{file.path} has no default"
+        raise BadInput(
+            f"no context is in use: {cause}", "see `souverixctl config use-context --help`"
+        )
+    file.fields_of(name)
+    _report(session, name, name)
+
+
+@group.command("use-context")
+@_name
+def use_context(session: Session, name: str) -> None:
+    """Make a context the default. --context, SOUVERIX_CONTEXT and SOUVERIX_SERVER override the default.
+
+    \b
+    souverixctl config use-context region-a
+    """
+    file = ContextsFile.read()
+    file.fields_of(name)
+    with _editing(file) as document:
+        document["default"] = name
+    _report(session, name, f"the default context is {name}")
+    if context_in_use() != name:
+        session.output.warn(
+            "SOUVERIX_CONTEXT or SOUVERIX_SERVER overrides it in this shell: unset them"
+        )
+
+
+@group.command("set-context")
+@_name
+def set_context(session: Session, name: str) -> None:
+    """Create a context, or change its fields. The first context becomes the default.
+
+    It stores the options --server, --principal, --tls, --cert, --key, --ca, --token-file, --server-name, --timeout and
+    --current. An empty value removes a field.
+
+    \b
+    souverixctl config set-context region-a --server c1.region-a.example:7400 --tls ~/keys
+    """
+    changes = session.context_fields
+    if not name or not changes:
+        raise BadInput("a context needs a name and a field", "give an option such as --server")
+    changes |= {field: os.path.abspath(changes[field]) for field in _PATHS if changes.get(field)}
+    file = ContextsFile.read()
+    Context(**file.contexts.get(name, {}) | changes).addresses()
+    with _editing(file) as document:
+        if not file.contexts:
+            document["default"] = name
+        contexts = document.setdefault("contexts", tomlkit.table(is_super_table=True))
+        fields = contexts.setdefault(name, {})
+        for field, value in changes.items():
+            if value == "":
+                fields.pop(field, None)
+            else:
+                fields[field] = value
+    _report(session, name, f"context {name} {'changed' if name in file.contexts else 'created'}")
+
+
+@group.command("delete-context")
+@_name
+def delete_context(session: Session, name: str) -> None:
+    """Delete a context. Its certificates and keys stay.
+
+    \b
+    souverixctl config delete-context region-a
+    """
+    file = ContextsFile.read()
+    file.fields_of(name)
+    with _editing(file) as document:
+        del document["contexts"][name]
+        if file.default == name:
+            del document["default"]
+    _report(session, name, f"context {name} deleted")
+    if file.default == name:
+        session.output.warn(
+            "it was the default: choose another one with `souverixctl config use-context`"
+        )
+
+
+@contextmanager
+def _editing(file: ContextsFile) -> Iterator[Any]:
+    """Yields the document of the file, and then writes it with its comments. Raises `OSError`."""
+    path = file.path.resolve()
+    document = tomlkit.parse(path.read_text("utf-8") if path.exists() else "")
+    is_private = not path.exists() or not path.stat().st_mode & stat.S_IROTH
+    yield document
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_durably(path, tomlkit.dumps(document).encode(), private=is_private)
+
+
+def _report(session: Session, name: str, message: str) -> None:
+    if session.output.is_table:
+        session.output.line(message)
+    else:
+        session.output.document({"context": name})

@@ -1,0 +1,80 @@
+"""Completes the names of resources in a shell. It waits only briefly for the controller, and never shows an error."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from importlib import import_module
+from typing import Any
+
+import click
+
+from souverix.cli.global_options import settings_of
+from souverix.cli.session import client_context
+from souverix.client import Client, ClientError
+
+#: Longest wait for names, with all addresses of the controller.
+MAX_WAIT_S = 2.0
+#: Names that are fetched: one page. Of nodes, the controller returns only those that begin as typed.
+MAX_NAMES = 1000
+
+#: The request that lists each collection, as its module in the contract and its name.
+LIST_REQUESTS = {
+    "artifacts": ("artifact_pb2", "ListArtifactsRequest"),
+    "attention": ("attention_pb2", "ListAttentionItemsRequest"),
+    "bindings": ("access_pb2", "ListRoleBindingsRequest"),
+    "commands": ("command_pb2", "ListCommandsRequest"),
+    "conflicts": ("conflict_pb2", "ListConflictsRequest"),
+    "domains": ("domain_pb2", "ListDomainsRequest"),
+    "enrollments": ("enrollment_pb2", "ListEnrollmentsRequest"),
+    "join-tokens": ("enrollment_pb2", "ListJoinTokensRequest"),
+    "nodes": ("node_pb2", "ListNodesRequest"),
+    "policies": ("policy_pb2", "ListPoliciesRequest"),
+    "relationships": ("graph_pb2", "ListRelationshipsRequest"),
+    "revocations": ("revocation_pb2", "ListRevocationsRequest"),
+    "rollouts": ("rollout_pb2", "ListRolloutsRequest"),
+}
+
+
+def names(pattern: str) -> Callable[[click.Context, click.Parameter, str], list[str]]:
+    """Returns click's `shell_complete` for names of this form, such as "domains/*/policies/*". It offers `d1/p1`."""
+    collection = pattern.rpartition("/*")[0].rpartition("/")[2]
+
+    def complete(context: click.Context, parameter: click.Parameter, typed: str) -> list[str]:
+        if collection not in LIST_REQUESTS:
+            return []
+        found: list[str] = []
+
+        def fetch() -> None:
+            with suppress(ClientError):
+                found.extend(_fetch_names(context, collection, typed))
+
+        # The client's time limit is for each address, so only a thread bounds the whole.
+        thread = threading.Thread(target=fetch, daemon=True)
+        thread.start()
+        thread.join(MAX_WAIT_S)
+        return [name for name in found if name.startswith(typed) and name.isprintable()]
+
+    return complete
+
+
+def _fetch_names(context: click.Context, collection: str, typed: str) -> list[str]:
+    """Raises `ClientError`."""
+    module, request_type = LIST_REQUESTS[collection]
+    request: Any = getattr(import_module(f"souverix.v1.{module}"), request_type)(
+        page_size=MAX_NAMES
+    )
+    if collection == "nodes":
+        request.filter = f'id = "{typed}*"'
+        request.read_mask.paths.append("name")
+    settings = replace(
+        client_context(settings_of(context)), timeout_s=MAX_WAIT_S / 2, retry_for_s=0
+    )
+    with Client(settings) as client:
+        reply = client.call(request)
+    items = next(
+        getattr(reply, field.name) for field in reply.DESCRIPTOR.fields if field.is_repeated
+    )
+    return ["/".join(item.name.split("/")[1::2]) for item in items]

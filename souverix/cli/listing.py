@@ -1,0 +1,215 @@
+"""What all lists share: the options -o, -l, -w and --limit, as far as the API of a kind allows them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, MutableSequence, Sequence
+from typing import Any, TypeVar
+
+import click
+from google.protobuf.message_factory import GetMessageClass
+
+from souverix.cli.errors import BadInput
+from souverix.cli.global_options import list_format_option
+from souverix.cli.options import selector_option, short_name
+from souverix.cli.output.output import Cell
+from souverix.cli.output.table import Key, key_columns
+from souverix.cli.requests import fill
+from souverix.cli.results import Columns, cells, present_rows
+from souverix.cli.selectors import Selector
+from souverix.cli.session import Session
+from souverix.client.client import Unary
+from souverix.formatting import enum_field_name
+from souverix.settings.options import Decorator, combined, option
+
+Reply = TypeVar("Reply")
+
+#: Rows of a watch's initial state that are printed together, so that their columns line up.
+MAX_BATCH_ROWS = 1000
+
+
+def options(request_type: Any = None, *, limit: int = 1000, watch: bool = False) -> Decorator:
+    """Returns the options of a command that prints rows, for `send_list`.
+
+    `request_type` is its List request, if it has one; `limit` is the default of --limit. With `watch`, the command
+    has -w even if no Watch method matches the request. Without labels or a watch, -l and -w are refused.
+    """
+    descriptor = request_type.DESCRIPTOR if request_type else None
+    fields = descriptor.fields_by_name if descriptor else {}
+    added = [list_format_option]
+    if descriptor and _has_labels(descriptor):
+        # `options.filter_option` has -l for requests with a filter.
+        added += [] if "filter" in fields else [selector_option()]
+    else:
+        added.append(_refused("-l --selector SELECTOR", "these have no labels", "remove -l"))
+    if watch or (descriptor and _watch_request(descriptor)):
+        added.append(option("-w --watch", "Then show every change, until interrupted."))
+    else:
+        added.append(
+            _refused("-w --watch", "the API cannot watch these", "repeat the command instead")
+        )
+    if "page_size" in fields:
+        help = "Maximum number of entries; 0 means all. A watch has no limit."
+        added.append(option("--limit N", help, type=click.IntRange(min=0), default=limit))
+    return combined(*added)
+
+
+def _refused(usage: str, reason: str, next_step: str) -> Decorator:
+    """Returns a hidden option that says why the command does not have it."""
+
+    def refuse(context: click.Context, parameter: click.Parameter, value: object) -> None:
+        if value not in (None, False):
+            raise BadInput(
+                f"{context.command_path} has no {parameter.opts[0]}: {reason}", next_step
+            )
+
+    return option(usage, f"Refused: {reason}.", hidden=True, expose_value=False, callback=refuse)
+
+
+def refuse_selector(given: Mapping[str, Any]) -> None:
+    """For a command that was given a name. Raises `BadInput` if it was also given -l or --filter."""
+    if given.get("selector") or given.get("filter"):
+        raise BadInput("a name cannot be combined with -l or --filter", "remove one of them")
+
+
+def send_list(
+    session: Session,
+    request: Unary[Reply],
+    given: Mapping[str, Any],
+    columns: Columns,
+    none: str,
+    only: str = "",
+) -> Reply:
+    """Fills a List request from the options, prints the items, and returns the reply. `none` is the note without items.
+
+    With -w it watches instead, and ends only by an error or an interrupt. `only` limits the watch to the resource with
+    this full name. Raises `BadInput` if the watch does not support an option, and `Refused` if a call fails.
+    """
+    fill(request, given)
+    if given.get("watch"):
+        send_watch(session, _as_watch(request, only), given, columns, only)
+    selector: Selector | None = given.get("selector")
+    limit = given.get("limit", 0)
+    reply: Any
+    if not hasattr(request, "page_size"):
+        reply = session.connection.call(request)
+    else:
+        reply = session.connection.fetch_all(request, 0 if selector else limit)
+    if selector:
+        items = items_of(reply)
+        selected = [item for item in items if selector.matches(item.spec.labels)]
+        if 0 < limit < len(selected):
+            session.output.note(f"the list is longer than {limit}; `limit` 0 shows all")
+        del items[:]
+        items.extend(selected[: limit or None])
+    present_rows(session, reply, columns, items_of(reply), none)
+    found: Reply = reply
+    return found
+
+
+def items_of(reply: Any) -> MutableSequence[Any]:
+    """Returns the items in the reply of a list."""
+    items: MutableSequence[Any] = getattr(reply, _items_field(reply.DESCRIPTOR).name)
+    return items
+
+
+def send_watch(
+    session: Session, request: Any, given: Mapping[str, Any], columns: Columns, only: str = ""
+) -> None:
+    """Does the same as `send_list` for a Watch request: prints the present state, and then each change."""
+    fill(request, given)
+    replies = session.connection.watch(request)
+    if only or given.get("selector"):
+        replies = _select(replies, only, given.get("selector"))
+    if session.output.is_table:
+        _print_changes(session, replies, columns)
+    else:
+        for reply in replies:
+            session.output.step(reply)
+
+
+def _select(replies: Iterable[Any], only: str, selector: Selector | None) -> Iterator[Any]:
+    """Yields the replies about the selected resources. One that stops matching is reported as deleted."""
+    shown: set[str] = set()
+    for reply in replies:
+        if reply.bookmark:
+            yield reply
+            continue
+        name = reply.deleted or reply.changed.name
+        is_selected = not reply.deleted and only in ("", name)
+        if is_selected and (selector is None or selector.matches(reply.changed.spec.labels)):
+            shown.add(name)
+            yield reply
+        elif name in shown:
+            shown.remove(name)
+            reply.deleted = name
+            yield reply
+
+
+def _print_changes(session: Session, replies: Iterable[Any], columns: Columns) -> None:
+    output = session.output
+    keys = key_columns(tuple(columns))
+    headings = [Key(name) if at in keys else name for at, name in enumerate(columns)]
+    write = output.open_table([Key("EVENT"), *headings])
+    event = "existing"
+    rows: list[Sequence[Cell]] = []
+    try:
+        for reply in replies:
+            step = reply.WhichOneof("step")
+            if step == "changed" and output.prints_names and hasattr(reply.changed, "name"):
+                output.name(reply.changed.name)
+            elif step == "changed":
+                rows.append([event, *cells(columns, reply.changed)])
+            elif step == "deleted" and output.prints_names:
+                output.name(reply.deleted)
+            elif step == "deleted":
+                name = short_name(reply.deleted)
+                rows.append(
+                    ["removed", *(name if at == keys[-1] else "" for at in range(len(columns)))]
+                )
+            if reply.bookmark or event != "existing" or len(rows) >= MAX_BATCH_ROWS:
+                write(rows)
+                rows.clear()
+            if step == "deleted" and getattr(reply, "cause", 0):
+                cause = enum_field_name(reply, "cause").lower().replace("_", " ")
+                where = f" to {reply.moved_to_domain}" if reply.moved_to_domain else ""
+                output.note(f"{reply.deleted}: {cause}{where}")
+            if reply.bookmark and event == "existing":
+                output.note("this is the present state; changes follow")
+                event = "changed"
+    finally:
+        write(rows)
+
+
+def _as_watch(request: Any, only: str) -> Any:
+    """Returns the Watch request that selects the same as a List request. Raises `BadInput` if there is none."""
+    watch_type = GetMessageClass(_watch_request(request.DESCRIPTOR))
+    fields = {field.name: value for field, value in request.ListFields()}
+    for name in fields.keys() - watch_type.DESCRIPTOR.fields_by_name.keys():
+        parameters = click.get_current_context().command.params
+        flag = next((each.opts[0] for each in parameters if each.name == name), name)
+        raise BadInput(f"{flag} and --watch cannot be combined", "remove one of them")
+    # The controller leaves out most of the others.
+    collection, _, rest = only.partition("/")
+    if collection == "domains":
+        fields["domain"] = rest.partition("/")[0]
+    elif collection == "nodes":
+        fields["filter"] = f'id = "{rest}"'
+    return watch_type(**fields)
+
+
+def _watch_request(list_request: Any) -> Any:
+    """Returns the descriptor of the Watch request that belongs to that of a List request, or None."""
+    name = f"Watch{list_request.name.removeprefix('List')}"
+    return list_request.file.message_types_by_name.get(name)
+
+
+def _has_labels(list_request: Any) -> bool:
+    reply = list_request.file.message_types_by_name[
+        list_request.name.replace("Request", "Response")
+    ]
+    spec = _items_field(reply).message_type.fields_by_name.get("spec")
+    return spec is not None and "labels" in spec.message_type.fields_by_name
+
+
+def _items_field(reply: Any) -> Any:
+    return next(field for field in reply.fields if field.is_repeated)

@@ -1,0 +1,95 @@
+"""Durations, sizes, counts and enums as people read and write them, the same in all programs.
+
+It imports only the standard library, so that every program and the client can use it.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+_UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+_UNITS_S = {unit: milliseconds / 1000 for unit, milliseconds in _UNITS_MS.items()}
+_DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|[smhd])", re.ASCII)
+_DURATION = re.compile(f"(?:{_DURATION_PART.pattern})+", re.ASCII)
+#: From how many seconds on each unit is used. "36h" says more than "1d".
+_THRESHOLDS_S = {"d": 2 * 86_400, "h": 3600, "m": 60, "s": 0}
+
+_BINARY_UNITS = {"GiB": 2**30, "MiB": 2**20, "KiB": 2**10}
+_SIZE_UNITS = {"": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9} | {
+    unit.lower(): size for unit, size in _BINARY_UNITS.items()
+}
+
+
+def duration_ms(text: str) -> float | None:
+    """Returns the milliseconds of a duration such as "250ms", "3.75h" or "1h30m", or None if the text is invalid."""
+    if not _DURATION.fullmatch(text):
+        return None
+    return sum(float(number) * _UNITS_MS[unit] for number, unit in _DURATION_PART.findall(text))
+
+
+def format_duration(seconds: float) -> str:
+    """Formats a measured duration, rounded to two decimals: "250ms", "45s", "3.75h"."""
+    if seconds < 0:
+        return f"-{format_duration(-seconds)}"
+    if seconds == 0:
+        return "0"
+    unit = _unit_for(seconds) if seconds >= 1 else "ms"
+    return f"{seconds / _UNITS_S[unit]:.2f}".rstrip("0").rstrip(".") + unit
+
+
+def format_whole_duration(seconds: float) -> str:
+    """Formats an age, rounded down to a whole number of one unit: "45s", "17h". It must not be negative."""
+    unit = _unit_for(seconds)
+    return f"{int(seconds / _UNITS_S[unit])}{unit}"
+
+
+def format_exact_duration(seconds: float) -> str:
+    """Formats a configured duration without rounding, in the largest unit that divides it: "90s", "15m", "7d"."""
+    unit = next((unit for unit in "dhm" if seconds and seconds % _UNITS_S[unit] == 0), "s")
+    return f"{seconds / _UNITS_S[unit]:g}{unit}"
+
+
+def _unit_for(seconds: float) -> str:
+    return next(unit for unit, threshold_s in _THRESHOLDS_S.items() if seconds >= threshold_s)
+
+
+def size_bytes(text: str) -> int | None:
+    """Returns the bytes of a size such as "100MB", "4MiB" or "512", or None if the text is invalid."""
+    parts = re.fullmatch(r"([0-9]{1,30})([a-z]*)", text.strip().lower())
+    return int(parts[1]) * _SIZE_UNITS[parts[2]] if parts and parts[2] in _SIZE_UNITS else None
+
+
+def format_size(byte_count: int) -> str:
+    """Formats a size in the largest binary unit that fits: "512 B", "1.5 MiB"."""
+    for unit, size in _BINARY_UNITS.items():
+        if byte_count >= size:
+            return f"{byte_count / size:.1f} {unit}"
+    return f"{byte_count} B"
+
+
+def counted(number: int, noun: str) -> str:
+    """Returns a number with its noun: "1 node", "2 nodes", "2 batches"."""
+    ending = "" if number == 1 else "es" if noun.endswith("ch") else "s"
+    return f"{number} {noun}{ending}"
+
+
+def enum_prefix(descriptor: Any) -> str:
+    """Returns what the values of a protobuf enum begin with, such as "CONNECTIVITY_MODE_"."""
+    return str(descriptor.values_by_number[0].name).removesuffix("UNSPECIFIED")
+
+
+def enum_name(descriptor: Any, number: int) -> str:
+    """Returns a value of a protobuf enum without its prefix, such as "LIVE".
+
+    The unspecified value is "". A value of a later release is its number.
+    """
+    value = descriptor.values_by_number.get(number)
+    if value is None:
+        return str(number)
+    return str(value.name).removeprefix(enum_prefix(descriptor)) if number else ""
+
+
+def enum_field_name(message: Any, field: str) -> str:
+    """Returns the `enum_name` of the value in a field of a protobuf message."""
+    return enum_name(message.DESCRIPTOR.fields_by_name[field].enum_type, getattr(message, field))

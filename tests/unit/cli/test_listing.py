@@ -1,0 +1,165 @@
+"""What all lists share: formats, label selectors, watches, and the completion of names."""
+
+from __future__ import annotations
+
+import csv
+import json
+import time
+
+import grpc
+import pytest
+
+from souverix.cli import completion
+from souverix.cli.errors import BadInput, ExitCode
+from souverix.cli.selectors import parse_selector
+from souverix.v1 import node_pb2, policy_pb2
+from tests.unit.cli.conftest import Serve
+from tests.unit.cli.scripted import Answer, Fail, ScriptedController, Silence, completions, ctl
+
+END = Fail(grpc.StatusCode.PERMISSION_DENIED, "enough")
+LABELS = {
+    "a": {"site": "harbour", "tier": "edge"},
+    "b": {"site": "hill"},
+    "c": {},
+    "d": {"site": ""},
+}
+SELECTIONS = {
+    "site=harbour": "a",
+    "site == harbour": "a",
+    "site!=harbour": "bcd",
+    "site=": "d",
+    "site in (harbour, hill)": "ab",
+    "site notin (harbour,hill)": "cd",
+    "site": "abd",
+    "!site": "c",
+    "site in (harbour,hill), !tier": "b",
+}
+
+
+def policy(id: str, **labels: str) -> policy_pb2.Policy:
+    spec = policy_pb2.PolicySpec(labels=labels)
+    return policy_pb2.Policy(name=f"domains/z/policies/{id}", domain="z", id=id, spec=spec)
+
+
+@pytest.fixture
+async def address(serve: Serve, controller: ScriptedController) -> str:
+    policies = [policy(id, **labels) for id, labels in LABELS.items()]
+    controller.on(
+        policy_pb2.ListPoliciesRequest, policy_pb2.ListPoliciesResponse(policies=policies)
+    )
+    nodes = [node_pb2.Node(name=f"nodes/{id}", id=id) for id in ("edge-7", "edge-8")]
+    controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=nodes))
+    reply = policy_pb2.WatchPoliciesResponse
+    changes: list[Answer] = [
+        reply(changed=policy("a", site="harbour")),
+        reply(changed=policy("b", site="hill")),
+        reply(bookmark=True),
+        reply(changed=policy("b", site="harbour")),
+        reply(changed=policy("a", site="hill")),
+        reply(deleted="domains/z/policies/c"),
+        END,
+    ]
+    controller.on(policy_pb2.WatchPoliciesRequest, changes)
+    return await serve(controller)
+
+
+@pytest.mark.parametrize(("text", "selected"), SELECTIONS.items())
+def test_a_selector_means_what_it_means_to_kubectl(text: str, selected: str) -> None:
+    selector = parse_selector(text)
+    assert "".join(id for id, labels in LABELS.items() if selector.matches(labels)) == selected
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", " ", ",", "a,", "=b", "a b", "a in ()", "a in (b", "!a=b", "a=b=c", "a=*", 'a="b"', "a>1"],
+)
+def test_an_invalid_or_empty_selector_is_refused(text: str) -> None:
+    with pytest.raises(BadInput, match="not a label selector"):
+        parse_selector(text)
+
+
+async def test_the_limit_counts_what_the_selector_matches(address: str) -> None:
+    ran = await ctl(
+        "get", "policies", "-l", "!tier", "--limit", "2", "-o", "name", "--server", address
+    )
+    assert ran.out.split() == ["domains/z/policies/b", "domains/z/policies/c"]
+    assert "longer than 2" in ran.err
+    ran = await ctl("get", "policies", "-l", "tier", "-o", "json", "--server", address)
+    assert [each["id"] for each in json.loads(ran.out)["policies"]] == ["a"]
+
+
+async def test_the_controller_selects_nodes(address: str, controller: ScriptedController) -> None:
+    selection = ("--filter", "mode = LIVE OR unknown", "-l", "site=harbour")
+    ran = await ctl("get", "nodes", *selection, "-o", "name", "--server", address)
+    assert ran.out.split() == ["nodes/edge-7", "nodes/edge-8"]
+    (request,) = controller.requests(node_pb2.ListNodesRequest)
+    assert request.filter == 'mode = LIVE OR unknown AND (labels."site" = "harbour")'
+
+
+async def test_wide_and_csv_add_the_labels(address: str) -> None:
+    plain, wide, as_csv = [
+        await ctl("-o", format, "get", "policies", "--server", address)
+        for format in ("table", "wide", "csv")
+    ]
+    assert "site=harbour" not in plain.out
+    assert "site=harbour,tier=edge" in wide.out
+    first = next(csv.DictReader(as_csv.out.splitlines()))
+    assert (first["POLICY"], first["LABELS"], first["TARGET"]) == (
+        "z/a",
+        "site=harbour,tier=edge",
+        "",
+    )
+
+
+async def test_a_watch_shows_what_enters_and_leaves_the_selection(address: str) -> None:
+    ran = await ctl("get", "policies", "-w", "-l", "site=harbour", "--server", address)
+    assert [line.split()[:2] for line in ran.out.splitlines()] == [
+        ["EVENT", "POLICY"],
+        ["existing", "z/a"],
+        ["changed", "z/b"],
+        ["removed", "z/a"],
+    ]
+    ran = await ctl(
+        "get", "policies", "-w", "-l", "site=harbour", "-o", "json", "--server", address
+    )
+    assert json.loads(ran.out.splitlines()[-1]) == {"deleted": "domains/z/policies/a"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (("certificate", "revocations", "-l", "a=b"), "no labels"),
+        (("certificate", "revocations", "-w"), "cannot watch"),
+        (("get", "nodes", "-w", "--order-by", "id"), "--order-by and --watch cannot be combined"),
+        (("delete", "node", "edge-7", "-o", "csv"), "-o csv is for lists"),
+    ],
+)
+async def test_what_a_command_cannot_do_is_refused_before_any_call(
+    address: str, controller: ScriptedController, arguments: tuple[str, ...], reason: str
+) -> None:
+    ran = await ctl(*arguments, "--server", address)
+    assert (ran.exit_code, controller.calls) == (ExitCode.USAGE, [])
+    assert reason in ran.err
+
+
+async def test_names_are_completed(address: str, controller: ScriptedController) -> None:
+    assert await completions(f"describe policy --server {address}", "z/a") == ["z/a"]
+    assert await completions(f"--server {address} delete node", "edge") == ["edge-7", "edge-8"]
+    assert controller.requests(node_pb2.ListNodesRequest)[0].filter == 'id = "edge*"'
+
+
+@pytest.mark.parametrize("answer", [END, Silence()])
+async def test_completion_is_quick_and_silent_without_an_answer(
+    serve: Serve,
+    controller: ScriptedController,
+    answer: Fail | Silence,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(completion, "MAX_WAIT_S", 0.5)
+    controller.on(node_pb2.ListNodesRequest, answer)
+    address = await serve(controller)
+    began_s = time.monotonic()
+    assert await completions(f"delete node --timeout 1m --server {address}", "") == []
+    assert time.monotonic() - began_s < 10
+    assert capsys.readouterr() == ("", "")
