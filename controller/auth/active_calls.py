@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
+from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
-
-if TYPE_CHECKING:
-    from controller.auth.client_identity import ClientIdentity
 
 P = TypeVar("P")
 

@@ -15,19 +15,18 @@ import contextlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, ClassVar
+from typing import Any
 
 import grpc
 from cryptography import x509
 
 from controller.auth.active_calls import ActiveCalls, ClientRefused
+from controller.auth.identities import ClientIdentity, Proof, TokenIdentity
 from controller.fleet.revocation.targets import ASPECT as REVOCATION
 from controller.fleet.revocation.targets import Issued
 from federation.events.identifiers import Key
 from federation.state.state import Applied, State
-from souverix.trust.authority import BACKDATED
 from souverix.trust.certificates import (
     check_issued,
     fingerprint,
@@ -40,8 +39,8 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.files import ReloadedCredentials
-from souverix.trust.identity import Identity, Kind
-from souverix.trust.lineage import Lineage, lineage_of
+from souverix.trust.identity import Kind
+from souverix.trust.lineage import lineage_of
 
 #: Aspect of the facts that name certificate authorities.
 ASPECT = "certificate_authority"
@@ -57,63 +56,6 @@ AUTHORIZATION = "authorization"
 _LEAF = "x509_pem_cert"
 _SECURITY = "transport_security_type"
 
-
-@dataclass(frozen=True, slots=True)
-class ClientIdentity:
-    """The identity that a certificate proves, and the certificate's validity."""
-
-    identity: Identity
-    fingerprint: str
-    #: The certificate, in PEM.
-    leaf: bytes = field(repr=False)
-    not_before: datetime
-    not_after: datetime
-    #: The certificate and the authorities above it, without the root.
-    rests_on: tuple[Issued, ...] = ()
-    #: The earlier certificates that this one was renewed from, as far as it names them.
-    line: Lineage | None = None
-    #: Certificates name no groups.
-    groups: ClassVar[tuple[str, ...]] = ()
-
-    @property
-    def renewed_from(self) -> tuple[bytes, ...]:
-        """SHA-256 of the certificates that this one was renewed from, the latest first."""
-        return self.line.renewed_from if self.line is not None else ()
-
-    @property
-    def began_s(self) -> int:
-        """When the first certificate of this line of renewals was issued, in seconds since the epoch."""
-        first = self.line.began if self.line is not None else self.not_before
-        return int((first + BACKDATED).timestamp())
-
-    @property
-    def principal(self) -> str:
-        """The principal, such as `user:alice`."""
-        return self.identity.principal
-
-    @property
-    def domain(self) -> str:
-        """Domain whose authority issued the certificate. The client has no permissions outside its subtree."""
-        return self.identity.domain
-
-
-@dataclass(frozen=True, slots=True)
-class TokenIdentity:
-    """The identity that an OIDC token proves."""
-
-    #: For example `oidc:alice@corp`.
-    principal: str
-    #: For example `group:noc@corp`.
-    groups: tuple[str, ...]
-    issuer: str
-    not_after: datetime
-    #: Domain of the controller that accepted the token. The client has no permissions outside its subtree.
-    domain: str
-    token: str = field(repr=False)
-
-
-#: What authenticates a caller.
-Proof = ClientIdentity | TokenIdentity
 
 _PROOF: ContextVar[Proof | None] = ContextVar("proof", default=None)
 

@@ -15,7 +15,8 @@ from typing import Any, Final
 import grpc
 
 from controller.auth.active_calls import ActiveCalls, ClientRefused
-from controller.auth.client_identity import AUTHORIZATION, TokenIdentity
+from controller.auth.client_identity import AUTHORIZATION
+from controller.auth.identities import TokenIdentity
 from souverix.trust.errors import TokenReason, TokenRefused, TrustError
 from souverix.trust.tokens import Person, ReloadedTokenKeys, TokenRules, verify_token
 

@@ -14,12 +14,8 @@ from typing import Any
 import grpc
 
 from controller.auth.active_calls import ClientRefused
-from controller.auth.client_identity import (
-    CertificateAuthentication,
-    ClientIdentity,
-    Proof,
-    TokenIdentity,
-)
+from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.identities import ClientIdentity, Proof, TokenIdentity
 from controller.auth.oidc import OidcAuthentication, presented_token
 from souverix.trust.certificate_tokens import certificate_in, verify_signed
 from souverix.trust.errors import CertificateRefused, TokenReason, TokenRefused

@@ -1,4 +1,4 @@
-"""Refuses revoked clients, and records their attempts. `controller.fleet.revocation` decides who is revoked."""
+"""Refuses revoked clients. `controller.fleet.revocation` decides who is revoked."""
 
 from __future__ import annotations
 
@@ -7,22 +7,16 @@ from datetime import UTC, datetime
 import grpc
 
 from controller.auth.active_calls import ClientRefused
-from controller.auth.client_identity import CertificateAuthentication, ClientIdentity
-from controller.fleet.revocation.entries import Entry, Revocations, RevokedCallers
+from controller.auth.identities import ClientIdentity
+from controller.fleet.revocation.entries import Entry, Revocations
 from souverix.trust.errors import Reason
 
 
 class RevocationCheck:
     """Checks the clients of one replica against the revocations."""
 
-    def __init__(self, revocations: Revocations, knocks: RevokedCallers) -> None:
+    def __init__(self, revocations: Revocations) -> None:
         self._revocations = revocations
-        self._knocks = knocks
-
-    def watch(self, bearers: CertificateAuthentication) -> None:
-        """Adds this check to the authentication of clients."""
-        bearers.checks.append(self.check)
-        bearers.on_refusal.append(self._note)
 
     def check(self, bearer: ClientIdentity) -> None:
         """Raises `ClientRefused` if a certificate that the client relies on is revoked.
@@ -49,11 +43,6 @@ class RevocationCheck:
                 f"{format_revocation(entry, renewed=not itself)}",
                 {"revocation": f"domains/{entry.domain}/{entry.subject}"},
             )
-
-    def _note(self, bearer: ClientIdentity, refusal: ClientRefused) -> None:
-        if refusal.reason == Reason.REVOKED.value:
-            identity = bearer.identity
-            self._knocks.take(identity.domain, identity.principal, str(refusal))
 
 
 def format_revocation(entry: Entry, *, renewed: bool) -> str:

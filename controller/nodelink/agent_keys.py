@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from cryptography import x509
 
-from controller.auth.client_identity import ClientIdentity
+from controller.auth.identities import ClientIdentity
 from controller.fleet.facts import Facts, body_of, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.replica.writes import write_audit

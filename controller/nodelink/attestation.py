@@ -32,8 +32,8 @@ from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import Sending, note_updates
 from controller.replica.journal import Journal
-from controller.replica.patient_commits import commit
 from controller.replica.replica import Replica
+from controller.replica.retrying_commits import commit
 from controller.scheduling.deadline_queue import DeadlineQueue
 from federation.events.chain import Verifier
 from federation.state.applied import Applied

@@ -50,12 +50,12 @@ from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import Sending, note_updates
 from controller.nodelink.session_states import SessionState
 from controller.replica.journal import Journal
-from controller.replica.patient_commits import (
+from controller.replica.recovery import LOOK_S
+from controller.replica.replica import Replica
+from controller.replica.retrying_commits import (
     commit,
     submissions,
 )
-from controller.replica.recovery import LOOK_S
-from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
 from federation.events.clock import MAX_AHEAD_MS, wall_ms_of

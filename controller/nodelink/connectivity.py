@@ -22,8 +22,8 @@ from controller.nodelink.connectivity_history import Transition, TransitionQueue
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.replica.journal import Journal
-from controller.replica.patient_commits import MAX_SUBMISSION_FACTS, commit
 from controller.replica.replica import Replica
+from controller.replica.retrying_commits import MAX_SUBMISSION_FACTS, commit
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
 from federation.events.identifiers import Key

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from controller.auth.client_identity import ClientIdentity
+from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.connectivity.table import MAX_BACKLOG
 from controller.fleet.facts import Facts, Home, exists, home_of, state_of
@@ -15,7 +15,7 @@ from controller.fleet.twin.fields import check_node_spec
 from controller.nodelink.agent_keys import draft_pin
 from controller.replica.journal import Journal
 from controller.replica.node_rules import draft_node
-from controller.replica.patient_commits import commit
+from controller.replica.retrying_commits import commit
 from controller.replica.writes import WriteContext, write_audit
 from controller.scheduling.token_bucket import TokenBucket
 from federation.errors import AlreadyExists, InvalidWrite

@@ -12,7 +12,7 @@ from controller.fleet.facts import Facts, body_of, exists, timestamp
 from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
 from controller.replica.journal import Journal
-from controller.replica.patient_commits import commit
+from controller.replica.retrying_commits import commit
 from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
 from federation.events.identifiers import Key

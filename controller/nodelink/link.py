@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 
-from controller.auth.client_identity import ClientIdentity
+from controller.auth.identities import ClientIdentity
 from controller.nodelink.session_states import Session
 from souverix.agent.v1 import nodelink_pb2
 

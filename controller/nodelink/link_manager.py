@@ -32,7 +32,7 @@ from controller.nodelink.link import Link, Newcomer
 from controller.nodelink.links import Links
 from controller.nodelink.replays import Replays
 from controller.nodelink.staging import SuspendedReplays
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.time_slices import Turns
@@ -55,13 +55,16 @@ class LinkManager:
     """The shared state of one replica's links. `journal` is set while agents are served."""
 
     def __init__(
-        self, replica: Replica, values: ValueStore, bearers: CertificateAuthentication | None = None
+        self,
+        replica: Replica,
+        blobs: BlobStore,
+        authenticator: CertificateAuthentication | None = None,
     ) -> None:
         agents = replica.config.agents
         self.replica = replica
-        self.values = values
+        self.blobs = blobs
         #: Verifies the certificates that are bound to agents' keys. None without TLS; then no certificate is required.
-        self.bearers = bearers
+        self.authenticator = authenticator
         self.controller = replica.config.controller.id
         self.links = Links(agents.max_links, agents.heartbeat_interval_s)
         self.dispatcher = Dispatcher(replica, self.links)
@@ -76,10 +79,10 @@ class LinkManager:
         )
         #: Replay turns, given in the order of requests.
         self.turns = Turns(agents.max_replays)
-        self.parked = SuspendedReplays()
+        self.suspended_replays = SuspendedReplays()
         self.replays = Replays()
         self.incidents = Incidents(time.monotonic())
-        self.elsewhere = DuplicateAgents()
+        self.duplicate_agents = DuplicateAgents()
         self.verifier = Ed25519Verifier()
         self.budgets = Budgets(replica)
         self.attesting = Attesting(replica, self.links, self.verifier, self.budgets)
@@ -105,7 +108,7 @@ class LinkManager:
 
     def forget(self) -> None:
         """Clears measurements and staged backlogs of an earlier mastership."""
-        self.parked.clear()
+        self.suspended_replays.clear()
         self.replays.clear()
         for task in self._kept:
             task.cancel()

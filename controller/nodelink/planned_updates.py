@@ -15,7 +15,7 @@ from controller.fleet.attestation.record import baseline_of
 from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import Facts, body_of, timestamp
 from controller.replica.journal import Journal
-from controller.replica.patient_commits import commit
+from controller.replica.retrying_commits import commit
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import attestation_pb2, command_pb2

@@ -10,10 +10,10 @@ import math
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
-from controller.features.attention.nodes import DROPS_MATTER_S
 from controller.fleet.facts import Facts, body_of, home_of, set_time
+from controller.fleet.twin.node import DROPS_MATTER_S
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, Budgets
-from controller.replica.patient_commits import MAX_SUBMISSION_BYTES
+from controller.replica.retrying_commits import MAX_SUBMISSION_BYTES
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.writes.proposal import Proposal

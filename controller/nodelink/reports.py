@@ -25,10 +25,10 @@ from controller.nodelink.report_events import (
     draft_reports,
     newest_values,
 )
-from controller.replica.blobs import DIGEST_PATTERN, StoreFull, ValueStore
+from controller.replica.blobs import DIGEST_PATTERN, BlobStore, StoreFull
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
-from controller.replica.patient_commits import (
+from controller.replica.retrying_commits import (
     commit,
     room_for_reports,
 )
@@ -72,7 +72,7 @@ class ReportIntake:
         self,
         link: Link,
         highest: int,
-        values: ValueStore,
+        blobs: BlobStore,
         budgets: Budgets,
         durable: Callable[[int], None],
         storage: Callable[[], LogStorage | None],
@@ -81,7 +81,7 @@ class ReportIntake:
         self._durable = durable
         self._link = link
         self._budgets = budgets
-        self._values = values
+        self._blobs = blobs
         self._offered = highest
         self._waiting: deque[_Waiting] = deque()
         self._wanted: set[str] = set()
@@ -134,7 +134,7 @@ class ReportIntake:
             self._postpone(chunk.digest, "the node has used up its budget", wait_s)
             return
         try:
-            await self._values.put(chunk.digest, chunk.data, self._link.domain)
+            await self._blobs.put(chunk.digest, chunk.data, self._link.domain)
         except StoreFull as error:
             self._postpone(chunk.digest, str(error), ASK_AGAIN_S)
             return
@@ -179,7 +179,7 @@ class ReportIntake:
             named = chunks_of(waiting.checked.report.inventory)
             if len(self._wanted) + len(named) > MAX_CHUNKS_WANTED and self._wanted:
                 return
-            lacking = await self._values.lacking(Owned(self._link.domain, d) for d in named)
+            lacking = await self._blobs.lacking(Owned(self._link.domain, d) for d in named)
             missing = [each.digest for each in lacking]
             waiting.missing = set(missing)
             fresh = [digest for digest in missing if digest not in self._wanted]

@@ -7,7 +7,8 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Any
 
-from controller.auth.client_identity import CertificateAuthentication, ClientIdentity
+from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import exists, home_of
 from controller.nodelink.incidents import is_isolated
@@ -15,7 +16,7 @@ from controller.nodelink.link import NOT_MASTER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.session.agent_session import AgentSession
 from controller.nodelink.session_states import SessionState, Step
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from federation.state.state import Applied
@@ -26,20 +27,22 @@ Response = nodelink_pb2.ConnectResponse
 
 
 class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
-    """Serves `Connect`. Registers `duty` with the replica; links exist only while it runs."""
+    """Serves `Connect`. Streams exist only while `run` runs."""
 
     def __init__(
-        self, replica: Replica, values: ValueStore, bearers: CertificateAuthentication | None = None
+        self,
+        replica: Replica,
+        blobs: BlobStore,
+        authenticator: CertificateAuthentication | None = None,
     ) -> None:
-        """With `bearers`, an agent's key must be bound to the node's certificate."""
+        """With `authenticator`, an agent's key must be bound to the node's certificate."""
         self._replica = replica
-        self.link_manager = LinkManager(replica, values, bearers)
+        self.link_manager = LinkManager(replica, blobs, authenticator)
         self.links = self.link_manager.links
-        if bearers is not None:
-            bearers.on_recheck.append(lambda: self._end_unvouched(bearers.why_refused))
-        replica.add_duty(self.duty)
+        if authenticator is not None:
+            authenticator.on_recheck.append(lambda: self._end_unvouched(authenticator.why_refused))
 
-    async def duty(self, journal: Journal) -> None:
+    async def run(self, journal: Journal) -> None:
         """Serves agents until the mastership ends, then ends all links."""
         link_manager = self.link_manager
         link_manager.forget()
@@ -85,9 +88,9 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
     def _end_expired(self) -> None:
         """Ends the links of nodes whose certificate has expired, if their stream does not end with it anyway."""
-        bearers = self.link_manager.bearers
-        if bearers is not None:
-            self._end_unvouched(lambda b: "it has ended" if bearers.has_ended(b) else "")
+        authenticator = self.link_manager.authenticator
+        if authenticator is not None:
+            self._end_unvouched(lambda b: "it has ended" if authenticator.has_ended(b) else "")
 
     def _end_unvouched(self, why: Callable[[ClientIdentity], str]) -> None:
         for link in self.links:

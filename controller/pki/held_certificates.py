@@ -12,7 +12,8 @@ from collections.abc import Iterator
 
 from cryptography import x509
 
-from controller.auth.client_identity import CertificateAuthentication, ClientIdentity
+from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.identities import ClientIdentity
 from controller.config.sections import ControllerConfig
 from controller.fleet.attention.controllers import HeldCertificate
 from controller.pki.own_renewal import OwnRenewal
@@ -33,21 +34,21 @@ class HeldCertificates:
     def __init__(
         self,
         config: ControllerConfig,
-        bearers: CertificateAuthentication | None,
+        authenticator: CertificateAuthentication | None,
         renewal: OwnRenewal | None,
     ) -> None:
         self._config = config
-        self._bearers = bearers
+        self._authenticator = authenticator
         self._renewal = renewal
 
     def look(self) -> list[HeldCertificate]:
         """Returns the present certificates; of one that is being replaced, only the one that is valid for longer."""
-        if self._bearers is None:
+        if self._authenticator is None:
             return []
         return [
-            *self._own(self._bearers.held),
-            *self._authorities_below(self._bearers),
-            *_linked(self._bearers),
+            *self._own(self._authenticator.held),
+            *self._authorities_below(self._authenticator),
+            *_linked(self._authenticator),
         ]
 
     def _own(self, held: ReloadedCredentials) -> Iterator[HeldCertificate]:
@@ -74,18 +75,20 @@ class HeldCertificates:
             return f"{directory} cannot be written by this process; under systemd its unit names it in ReadWritePaths="
         return self._renewal.problem
 
-    def _authorities_below(self, bearers: CertificateAuthentication) -> Iterator[HeldCertificate]:
+    def _authorities_below(
+        self, authenticator: CertificateAuthentication
+    ) -> Iterator[HeldCertificate]:
         for child in self._config.children:
             if child.certificate_authority:
                 step = f"souverixctl pki inspect {shlex.quote(child.certificate_authority)}"
-                stated = bearers.stated_authorities(child.domain)
+                stated = authenticator.stated_authorities(child.domain)
                 for certificate in sorted(stated, key=lambda each: each.not_valid_after_utc)[-1:]:
                     yield _authority(certificate, step)
 
 
-def _linked(bearers: CertificateAuthentication) -> Iterator[HeldCertificate]:
+def _linked(authenticator: CertificateAuthentication) -> Iterator[HeldCertificate]:
     newest: dict[tuple[Kind, str], ClientIdentity] = {}
-    for bearer in bearers.linked():
+    for bearer in authenticator.linked():
         identity = bearer.identity
         held = newest.get((identity.kind, identity.name))
         if identity.kind in MACHINES and (held is None or held.not_after < bearer.not_after):

@@ -9,7 +9,7 @@ from pathlib import Path
 from cryptography import x509
 
 from controller.auth.client_identity import CertificateAuthentication
-from controller.config.sections import AuthoritySection
+from controller.config.sections import AuthoritySection, ConfigError, ControllerConfig
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from souverix.agent.v1 import join_pb2
 from souverix.trust.authority import Authority, ServerNames
@@ -33,13 +33,13 @@ class Issuer:
         self,
         section: AuthoritySection,
         own_domain: str,
-        bearers: CertificateAuthentication,
+        authenticator: CertificateAuthentication,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         passphrase = Path(section.passphrase_file) if section.passphrase_file else None
         self._files = ReloadedAuthority(Path(section.directory), passphrase)
         self.own_domain = own_domain
-        self._bearers = bearers
+        self._authenticator = authenticator
         self._machine_life = timedelta(hours=section.machine_life_h)
         #: How long after its expiry a certificate can still be recovered.
         self.recovery = timedelta(days=section.recovery_days)
@@ -98,7 +98,7 @@ class Issuer:
         Does not check whether others know the authority: see `check_stated`. Raises `AuthorityNotHeld`,
         `CertificateRefused`, `NameInvalid`.
         """
-        present, authority = self._bearers.held.current.leaf, self.authority()
+        present, authority = self._authenticator.held.current.leaf, self.authority()
         made = dns_name_of(authority.path, authority.identity.trust_domain)
         dns = [name for name in dns_names_of(present) if name not in (made, nodes_name_of(made))]
         leaf = authority.issue(
@@ -125,7 +125,7 @@ class Issuer:
         Other controllers would refuse the certificates it issues. If the log declares none at all, there is nothing to
         wait for.
         """
-        stated = self._bearers.stated_authorities(self.own_domain)
+        stated = self._authenticator.stated_authorities(self.own_domain)
         own_key = self.authority().certificate.public_key()
         if stated and own_key not in [each.public_key() for each in stated]:
             raise AuthorityNotHeld(
@@ -145,7 +145,7 @@ class Issuer:
     def _check_known(self, leaf: x509.Certificate) -> None:
         """Raises `AuthorityNotHeld` if this controller would refuse the certificate: its owner would be locked out."""
         try:
-            check_issued(leaf, self._bearers.authorities_of(self.own_domain), self.now())
+            check_issued(leaf, self._authenticator.authorities_of(self.own_domain), self.now())
         except CertificateRefused as error:
             raise AuthorityNotHeld(
                 f"{self._files.directory} holds an authority of {self.own_domain} that issued no certificate of this "
@@ -153,3 +153,17 @@ class Issuer:
                 "[[children]]; at the root, trust.certificate_authority)",
                 domain=self.own_domain,
             ) from error
+
+
+def load_issuer(
+    config: ControllerConfig, authenticator: CertificateAuthentication | None
+) -> Issuer | None:
+    """Returns the configured issuer; None without TLS or an authority. Raises `ConfigError` if it is unusable."""
+    if config.authority is None or authenticator is None:
+        return None
+    issuer = Issuer(config.authority, config.controller.domain, authenticator)
+    try:
+        issuer.authority()
+    except AuthorityNotHeld as error:
+        raise ConfigError(f"authority: {error}") from error
+    return issuer

@@ -30,19 +30,19 @@ MAX_STORE_BYTES = 4 * 1024 * 1024 * 1024
 DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
 
 
-class ValueStoreError(Exception):
+class BlobStoreError(Exception):
     """Base class of the store's errors."""
 
 
-class InvalidChunk(ValueStoreError, ValueError):
+class InvalidChunk(BlobStoreError, ValueError):
     """The bytes do not match the digest, or are too many. The sender must correct the request."""
 
 
-class ChunkMissing(ValueStoreError, KeyError):
+class ChunkMissing(BlobStoreError, KeyError):
     """The chunk is not here, or was damaged. Another controller or the sender may have it."""
 
 
-class StoreFull(ValueStoreError):
+class StoreFull(BlobStoreError):
     """The store or its disk is full. An operator must free space, or nodes must report less."""
 
 
@@ -51,7 +51,7 @@ def chunks_in(blob: observation_pb2.BlobRef) -> list[str]:
     return [chunk.digest for chunk in blob.chunks] or [blob.digest]
 
 
-class ValueStore:
+class BlobStore:
     """The chunks below one directory. Disk operations run in worker threads."""
 
     def __init__(self, directory: Path, max_bytes: int = MAX_STORE_BYTES) -> None:

@@ -78,7 +78,7 @@ class Compaction:
             if self._replica.is_master:
                 await self._trim()
         finally:
-            self._replica.log_storage = await self._log.storage()
+            await self._log.storage()
 
     async def _archive(self) -> None:
         replica, log = self._replica, self._log

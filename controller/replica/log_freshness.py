@@ -11,13 +11,12 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Callable
 
 from controller.eventlog.errors import LogError
-
-if TYPE_CHECKING:
-    from controller.replica.replica import Replica
+from controller.eventlog.port import Log
+from controller.readmodel.changes import Changes
+from federation.state.state import State
 
 _log = logging.getLogger(__name__)
 
@@ -29,22 +28,27 @@ ASK_INTERVAL_S = 1.0
 OLD_AFTER_S = 10.0
 
 
-class WentOld(Exception):
+class ReplicaStale(Exception):
     """The log is out of reach, and answers from this replica may be old."""
 
 
 class LogFreshness:
     """How current one replica is."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+    def __init__(
+        self, log: Log, state: State, changes: Changes, is_master: Callable[[], bool]
+    ) -> None:
+        self._log = log
+        self._state = state
+        self._changes = changes
+        self._is_master = is_master
         self._in_sync_s = time.monotonic()
         self._scopes: set[asyncio.Timeout] = set()
 
     @property
     def age_s(self) -> float:
         """Seconds since this replica was last known to hold the whole log."""
-        return 0.0 if self._replica.is_master else time.monotonic() - self._in_sync_s
+        return 0.0 if self._is_master() else time.monotonic() - self._in_sync_s
 
     @property
     def is_old(self) -> bool:
@@ -54,10 +58,10 @@ class LogFreshness:
     async def confirm(self) -> None:
         """Returns once this replica holds everything that was in the log at the time of the call. Raises `LogError`."""
         asked_s = time.monotonic()
-        head = await self._replica.log.head()
+        head = await self._log.head()
         read = asyncio.Event()
-        with self._replica.changes.listen(lambda _: read.set()):
-            while self._replica.state.next_offset < head.next_offset:
+        with self._changes.listen(lambda _: read.set()):
+            while self._state.next_offset < head.next_offset:
                 read.clear()
                 await read.wait()
         self._in_sync_s = max(self._in_sync_s, asked_s)
@@ -81,8 +85,8 @@ class LogFreshness:
             await asyncio.sleep(ASK_INTERVAL_S)
 
     @contextlib.asynccontextmanager
-    async def unless_it_goes_old(self) -> AsyncIterator[None]:
-        """Raises `WentOld` in the block if the replica's copy becomes old meanwhile."""
+    async def unless_stale(self) -> AsyncIterator[None]:
+        """Raises `ReplicaStale` in the block if the replica's copy becomes old meanwhile."""
         try:
             async with asyncio.timeout(None) as scope:
                 self._scopes.add(scope)
@@ -90,7 +94,7 @@ class LogFreshness:
         except TimeoutError as error:
             if not scope.expired():
                 raise
-            raise WentOld from error
+            raise ReplicaStale from error
         finally:
             self._scopes.discard(scope)
 

@@ -45,15 +45,15 @@ POLICIES_AND_VERSIONS: Permissions = (Permission.POLICIES, Permission.VERSIONS)
 def freshness_of(replica: Replica) -> Freshness:
     """Returns the as-of times for one answer."""
     own_domain = replica.config.controller.domain
-    sight = replica.sight(time.monotonic())
-    currency = replica.currency
+    live_view = replica.live_view(time.monotonic())
+    log_freshness = replica.freshness
     return Freshness(
         replica.state,
         own_domain,
         time.time_ns() // 1_000_000,
-        sight,
-        log_age_ms=int(currency.age_s * 1000),
-        is_old=currency.is_old,
+        live_view,
+        log_age_ms=int(log_freshness.age_s * 1000),
+        is_old=log_freshness.is_old,
     )
 
 

@@ -17,9 +17,9 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from controller.replica.journal import Journal
-from controller.replica.patient_commits import commit
 from controller.replica.recovery import LOOK_S
 from controller.replica.replica import Replica
+from controller.replica.retrying_commits import commit
 from controller.replica.writes import write_audit
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
@@ -40,7 +40,7 @@ KEYS_A_COMMIT = 16
 
 
 class Reconciler(ABC, Generic[K]):
-    """One reconciler of one replica. Register `run` with `Replica.add_duty`."""
+    """One reconciler of one replica. Register it with `Host.run_on_master`."""
 
     #: Shortest time between two commits, in seconds, unless many keys are to be written.
     pause_s = 0.05

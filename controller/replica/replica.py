@@ -19,13 +19,12 @@ from typing import Any, NoReturn
 from controller.auth.authorizer import Authorizer
 from controller.config.sections import ControllerConfig
 from controller.errors.exceptions import JournalClosed
-from controller.eventlog.archive.archived_log import LogStorage
+from controller.eventlog.archive.archived_log import ArchivedLog, LogStorage
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import EMPTY_HASH, Head, Log, MastershipLease, hash_after
 from controller.eventlog.witness import Continuity
-from controller.fleet.attention.controllers import BackupSignal
 from controller.fleet.connectivity.table import ConnectivityTable
-from controller.fleet.revocation.entries import Revocations, RevokedCallers
+from controller.fleet.revocation.entries import Revocations
 from controller.fleet.set_back import key_of, pause_s
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
@@ -45,7 +44,7 @@ from controller.replica.files_beside_log import (
 )
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.log_freshness import LogFreshness
-from controller.replica.patient_commits import RETRY_S, Duty, kept_up, reappend_all
+from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries
 from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
 from controller.scheduling.tasks import end, finish
@@ -107,15 +106,14 @@ class Replica:
         #: The clock that decides when something has expired for good.
         self.steady_clock = SteadyClock()
         #: Decides who may call which method.
-        self.gate = Authorizer(
+        self.authorizer = Authorizer(
             self.state,
             config.controller.domain,
             config.access.admins,
             enforced=config.access_enforced,
         )
-        #: Revoked certificates, and the callers that still present them.
+        #: The revoked certificates; follows the log.
         self.revocations = Revocations(self.state, self.steady_clock.now_ms)
-        self.knocks = RevokedCallers(self.steady_clock.now_ms)
         #: Measurements of the links to nodes; empty on a standby.
         self.connectivity = ConnectivityTable(
             config.connectivity, {own.domain: own for own in config.connectivity.domains}
@@ -131,7 +129,7 @@ class Replica:
         self.durability = Durability()
         self.log = log
         #: How current this replica's copy of the log is.
-        self.currency = LogFreshness(self)
+        self.freshness = LogFreshness(log, self.state, self.changes, lambda: self.is_master)
         self.writer = Writer(
             self.state,
             self.journal,
@@ -139,24 +137,19 @@ class Replica:
             forwarder,
             config.controller.domain,
             telemetry,
-            self.gate,
+            self.authorizer,
             Arrivals(self.state, self.changes),
         )
         #: Identifies the log; set once the log is open.
         self.log_nonce = b""
         #: Total size in bytes of the commits applied since the start.
         self.applied_bytes = 0
-        #: Disk usage of the log when last measured; None before the first measurement.
-        self.log_storage: LogStorage | None = None
-        #: The scheduled backups of this replica; None if there are none.
-        self.backups: BackupSignal | None = None
         #: The incarnation of this controller's own streams.
         self.incarnation = 1
         self._journal: Journal | None = None
         self._lease: MastershipLease | None = None
-        self._duties: list[Duty] = []
-        #: Those duties that also run while this controller may not sign.
-        self._patient: list[Duty] = []
+        #: What runs during a mastership, and whether it needs the signing key.
+        self._master_tasks: dict[MasterTask, bool] = {}
         #: Set when this controller may sign again.
         self._signing_allowed = asyncio.Event()
         self._recent: deque[tuple[event_pb2.Commit, int]] = deque()
@@ -182,11 +175,16 @@ class Replica:
         """Whether this replica may write now, as far as it knows."""
         return self._journal is not None and self.lease_valid()
 
+    @property
+    def log_storage(self) -> LogStorage | None:
+        """Disk usage of the log when last measured; None before the first measurement."""
+        return self.log.last_storage if isinstance(self.log, ArchivedLog) else None
+
     async def replayed(self) -> None:
         """Waits until the log has been read to its end once. Before that, reads would give incomplete answers."""
         await self._replayed.wait()
 
-    def sight(self, now_s: float) -> LiveView | None:
+    def live_view(self, now_s: float) -> LiveView | None:
         """Returns the live view at a monotonic time: what is not in the log. None on a standby: it has no links."""
         return LiveView(self.connectivity, self._forwarder, now_s) if self.is_master else None
 
@@ -201,18 +199,15 @@ class Replica:
         origin = Origin(identity.id, self.incarnation)
         return blocked_reason(self.state, origin, identity.domain, self.signer.key_id)
 
-    def add_duty(self, duty: Duty, *, patient: bool = False) -> None:
-        """Registers a duty, such as a reconciler's. It runs while this replica is master, and is cancelled when the
-        mastership ends.
+    def run_on_master(self, task: MasterTask, *, needs_signing_key: bool = True) -> None:
+        """Registers a task that runs while this replica is master, and is cancelled when the mastership ends.
 
-        A `patient` duty also runs while the master may not sign: it receives what others wrote. Raises `ValueError` if
-        the duty is registered already: two instances would undo each other's work.
+        With `needs_signing_key=False`, it also runs while the master may not sign, for example to receive what others
+        wrote. Raises `ValueError` if the task is registered already: two instances would undo each other's work.
         """
-        if duty in self._duties:
-            raise ValueError(f"{duty} is registered already")
-        self._duties.append(duty)
-        if patient:
-            self._patient.append(duty)
+        if task in self._master_tasks:
+            raise ValueError(f"{task} is registered already")
+        self._master_tasks[task] = needs_signing_key
 
     async def read_commits(
         self, first_offset: int, max_bytes: int, *, control_only: bool = False
@@ -260,7 +255,7 @@ class Replica:
             keep_witness(self._witness, self.log, self.state, self._known_head), name="witness"
         )
         nodes = asyncio.create_task(self.nodes.run(), name="nodes")
-        currency = asyncio.create_task(self.currency.run(), name="currency")
+        freshness = asyncio.create_task(self.freshness.run(), name="freshness")
         try:
             while True:
                 lease = await self._stand_by()
@@ -270,7 +265,7 @@ class Replica:
                     with contextlib.suppress(LogError):
                         await lease.release()
         finally:
-            await end(witness, nodes, currency)
+            await end(witness, nodes, freshness)
 
     async def _open(self) -> None:
         self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
@@ -336,7 +331,7 @@ class Replica:
             self._recent_bytes > MAX_RECENT_BYTES and len(self._recent) > 1
         ):
             self._recent_bytes -= self._recent.popleft()[1]
-        self.gate.note(applied)
+        self.authorizer.note(applied)
         self.revocations.note(applied)
         self.histories.take_note(applied)
         self.store.take_note(applied, log_hash)
@@ -360,7 +355,7 @@ class Replica:
         self.follow_keys()
         return None
 
-    async def forgot(self, incarnation: int, peer: str) -> NoReturn:
+    async def handle_log_rollback(self, incarnation: int, peer: str) -> NoReturn:
         """Handles a peer that holds more events of this controller's incarnation than this log does: the log was set
         back.
 
@@ -457,16 +452,16 @@ class Replica:
             return
         self._journal = journal
         _log.info("mastership is held", extra={"fencing_token": journal.fencing_token})
-        duties = self._duties
         if blocked:
-            duties = self._patient
             self._signing_allowed.clear()
             _log.error(
                 "nothing can be written: the signing key is not in force",
                 extra={"reason": blocked},
             )
         tasks: list[asyncio.Future[Any]] = [
-            asyncio.create_task(kept_up(duty, journal)) for duty in duties
+            asyncio.create_task(run_with_retries(task, journal))
+            for task, needs_key in self._master_tasks.items()
+            if not (needs_key and blocked)
         ]
         lost = asyncio.create_task(lease.lost())
         unblocked = asyncio.create_task(self._signing_allowed.wait()) if blocked else lost
@@ -479,7 +474,7 @@ class Replica:
                 for task in tasks:
                     if task.done():
                         task.result()
-                        raise RuntimeError("a duty of the master ended by itself")
+                        raise RuntimeError("a master task exited unexpectedly")
         finally:
             # A replica that is stopped gives its mastership up.
             level = logging.WARNING if lost.done() or journal.failed.done() else logging.INFO

@@ -148,11 +148,11 @@ class Writer:
         forwarder: Forwarder,
         own_domain: str,
         telemetry: Telemetry = OFF,
-        rights: Authorizer | None = None,
+        authorizer: Authorizer | None = None,
         arrivals: Arrivals | None = None,
     ) -> None:
         self._arrivals = arrivals
-        self._rights = rights
+        self._authorizer = authorizer
         self._telemetry = telemetry
         self._state = state
         self._journal = journal
@@ -258,8 +258,8 @@ class Writer:
 
     def _decide(self, call: WriteCall, journal: Journal, proposal: Proposal) -> _Decided:
         self._check_forwarder(call)
-        if self._rights is not None:
-            self._rights.check_domain(call.method, call.caller, call.domain)
+        if self._authorizer is not None:
+            self._authorizer.check_domain(call.method, call.caller, call.domain)
         earlier = proposal.earlier_request(call.caller.principal, call.request_id)
         digest = request_digest(call.method, call.request) if call.request_id else b""
         if earlier is not None:

@@ -8,7 +8,7 @@ from functools import cache
 from controller.auth.authorizer import Sees
 from controller.auth.caller import Caller
 from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
-from controller.replica.blobs import DIGEST_PATTERN, ChunkMissing, ValueStore, chunks_in
+from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunks_in
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.rpc.kept_data import check_reader
@@ -24,9 +24,9 @@ from souverix.v1 import node_pb2, observation_pb2
 class BlobDownloads(Part):
     """The blobs that one controller holds."""
 
-    def __init__(self, replica: Replica, values: ValueStore) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore) -> None:
         super().__init__(replica)
-        self._values = values
+        self._blobs = blobs
 
     async def download_blob(
         self, request: node_pb2.DownloadBlobRequest, caller: Caller
@@ -37,7 +37,7 @@ class BlobDownloads(Part):
         """
         check_digest(request.digest, "digest")
         check_reader(self._replica, caller, BLOBS)
-        sees = self._replica.gate.sees(caller)
+        sees = self._replica.authorizer.sees(caller)
         domain, reference, is_held = await self._find(request.digest, sees)
         if not is_held:
             raise self._not_held(request.digest, domain)
@@ -49,7 +49,7 @@ class BlobDownloads(Part):
         sent = False
         for digest in chunks:
             try:
-                data = await self._values.get(digest)
+                data = await self._blobs.get(digest)
             except ChunkMissing as error:
                 raise self._not_held(request.digest, domain) from error
             piece = data[max(0, request.offset - position) :]
@@ -70,11 +70,11 @@ class BlobDownloads(Part):
         """
         named_in = ""
         for domain, reference in _references_to(self._state, digest, sees):
-            if not await self._values.lacking(Owned(domain, d) for d in chunks_in(reference)):
+            if not await self._blobs.lacking(Owned(domain, d) for d in chunks_in(reference)):
                 return domain, reference, True
             named_in = domain
-        reporters = await self._values.owners.reported.of(digest)
-        uploaders = await self._values.owners.uploaded.of(digest)
+        reporters = await self._blobs.owners.reported.of(digest)
+        uploaders = await self._blobs.owners.uploaded.of(digest)
         # What no domain has reported belongs to the controller's own.
         return named_in, None, any(map(sees, (reporters or {self._own_domain}) | uploaders))
 

@@ -18,12 +18,12 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.client_identity import (
     AUTHORIZATION,
-    Proof,
     current_proof,
     is_secured,
     now_serving,
     serving,
 )
+from controller.auth.identities import Proof
 from controller.auth.scope import updated
 from controller.errors.exceptions import AccessDenied, JournalError, ServiceError
 from controller.errors.status import abort, status_of
@@ -269,16 +269,16 @@ async def _answer(
 
 
 class PermissionCheck:
-    """Checks one call's permission. `gate` is None if roles are not enforced."""
+    """Checks one call's permission. `authorizer` is None if roles are not enforced."""
 
     def __init__(
         self,
-        gate: Authorizer | None,
+        authorizer: Authorizer | None,
         method: str,
         request: Any,
         context: grpc.aio.ServicerContext[Any, Any],
     ) -> None:
-        self._gate = gate if gate is not None and gate.enforced else None
+        self._authorizer = authorizer if authorizer is not None and authorizer.enforced else None
         self._method = method
         self._request = request
         self._context = context
@@ -286,10 +286,10 @@ class PermissionCheck:
 
     def renew(self) -> None:
         """Checks the permission, and again whenever permissions have changed. Raises `AccessDenied`."""
-        if self._gate is None or self._version == self._gate.version:
+        if self._authorizer is None or self._version == self._authorizer.version:
             return
-        self._gate.admit(self._method, self._request, caller_of(self._context))
-        self._version = self._gate.version
+        self._authorizer.admit(self._method, self._request, caller_of(self._context))
+        self._version = self._authorizer.version
 
 
 class CallInterceptor(grpc.aio.ServerInterceptor):
@@ -301,14 +301,14 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         telemetry: Telemetry = OFF,
         authenticator: Authenticator | None = None,
         *,
-        gate: Authorizer | None = None,
+        authorizer: Authorizer | None = None,
         reads: CurrentReads | None = None,
     ) -> None:
         self._audit = audit
         #: None: callers are not told how old answers are.
         self._reads = reads
         #: None: roles are not enforced.
-        self._gate = gate
+        self._authorizer = authorizer
         #: None without TLS.
         self._authenticator = authenticator
         self._telemetry = CallTelemetry(telemetry)
@@ -347,7 +347,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                 try:
                     proof = self._authenticate(context)
                     _check_parsed(request)
-                    PermissionCheck(self._gate, method, request, context).renew()
+                    PermissionCheck(self._authorizer, method, request, context).renew()
                     if self._reads is not None:
                         await self._reads.begin(method, request, context)
                     if not isinstance(request, AsyncIterator):
@@ -364,7 +364,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             with serving():
                 try:
                     async with self._standing(self._authenticate(context)):
-                        permission = PermissionCheck(self._gate, method, request, context)
+                        permission = PermissionCheck(self._authorizer, method, request, context)
                         if self._reads is None:
                             await _answer(inner, request, context, permission)
                             return

@@ -23,7 +23,7 @@ from controller.auth.scope import Place, domains_of
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
 from controller.readmodel.fields import BY_NAME
-from controller.replica.log_freshness import WentOld
+from controller.replica.log_freshness import ReplicaStale
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from federation.state.state import State
@@ -111,7 +111,7 @@ class CurrentReads:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._currency = replica.currency
+        self._freshness = replica.freshness
 
     async def begin(self, method: str, request: Any, context: Any) -> None:
         """Tells the caller how old the answer is. Raises `ServiceError` if the caller demanded a current one."""
@@ -135,9 +135,9 @@ class CurrentReads:
             yield
             return
         try:
-            async with self._currency.unless_it_goes_old():
+            async with self._freshness.unless_stale():
                 yield
-        except WentOld as error:
+        except ReplicaStale as error:
             raise self._refusal() from error
 
     def _age(self, method: str, request: Any, place: Place) -> tuple[int, Cause] | None:
@@ -145,7 +145,7 @@ class CurrentReads:
         if they are current.
         """
         freshness, replica = freshness_of(self._replica), self._replica
-        if self._currency.is_old:
+        if self._freshness.is_old:
             return freshness.known_ms, Cause.LOG
         own_domain = replica.config.controller.domain
         # Responses about many domains give the age of each, if they have a field for it.
@@ -166,7 +166,7 @@ class CurrentReads:
             )
         try:
             async with asyncio.timeout(CONFIRM_TIMEOUT_S):
-                await self._currency.confirm()
+                await self._freshness.confirm()
         except (LogError, TimeoutError) as error:
             raise self._refusal() from error
         self._check_domains(method, request, place)

@@ -46,8 +46,8 @@ def is_serving(address: str, tls: ClientTls | None, service: str = "") -> bool:
 class HealthStatus:
     """The health status of one listener."""
 
-    def __init__(self, currency: LogFreshness) -> None:
-        self._currency = currency
+    def __init__(self, freshness: LogFreshness) -> None:
+        self._freshness = freshness
         self._servicer = health.aio.HealthServicer()
         #: Full names of the services.
         self.names: list[str] = []
@@ -68,15 +68,15 @@ class HealthStatus:
         await self._servicer.set(LIVENESS, health_pb2.HealthCheckResponse.SERVING)
         await self._publish()
 
-    async def follow(self) -> None:
+    async def run(self) -> None:
         """Keeps the reported status up to date until cancelled."""
         while True:
             await asyncio.sleep(LOOK_INTERVAL_S)
-            if self._reported_stale is not None and self._reported_stale != self._currency.is_old:
+            if self._reported_stale is not None and self._reported_stale != self._freshness.is_old:
                 await self._publish()
 
     async def _publish(self) -> None:
-        self._reported_stale = self._currency.is_old
+        self._reported_stale = self._freshness.is_old
         status = health_pb2.HealthCheckResponse
         for name in ("", *self.names):
             await self._servicer.set(

@@ -25,10 +25,10 @@ class HealthListener:
     Without an address, there is no listener.
     """
 
-    def __init__(self, currency: LogFreshness, address: str) -> None:
+    def __init__(self, freshness: LogFreshness, address: str) -> None:
         self._address = address
         self._server = grpc.aio.server(options=OPTIONS)
-        self.status = HealthStatus(currency)
+        self.status = HealthStatus(freshness)
         self.status.add_to(self._server)
 
     async def open(self) -> None:

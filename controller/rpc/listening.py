@@ -26,6 +26,9 @@ MIN_PING_INTERVAL_MS = 5_000
 #: gRPC would otherwise measure what each path carries, by pings that cost a quarter of the bytes of an idle link.
 READ_AHEAD_BYTES = 4 * 1024 * 1024
 
+#: Time in seconds that calls in progress get to finish when the process stops.
+STOP_GRACE_S = 2.0
+
 
 class GenericRegistration:
     """Registers services as generic handlers, which are found by name for each call.
@@ -36,6 +39,8 @@ class GenericRegistration:
 
     def __init__(self, servers: Sequence[grpc.aio.Server]) -> None:
         self._servers = servers
+        #: The full names of the services that generated code has added.
+        self.names: list[str] = []
 
     def add_generic_rpc_handlers(self, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
         """Adds the handlers to all servers."""
@@ -45,7 +50,8 @@ class GenericRegistration:
     def add_registered_method_handlers(
         self, service_name: str, handlers: Mapping[str, Any]
     ) -> None:
-        """Does nothing: generated code also adds the same handlers as generic ones."""
+        """Records the name only: generated code also adds the same handlers as generic ones."""
+        self.names.append(service_name)
 
 
 def new_server(interceptor: CallInterceptor) -> grpc.aio.Server:
@@ -69,8 +75,8 @@ async def listen(
     setting: str,
     address: str,
     credentials: grpc.ServerCredentials | None = None,
-) -> None:
-    """Binds a port and starts the server. Raises `OSError` if the port cannot be bound.
+) -> int:
+    """Binds a port, starts the server, and returns the port. Raises `OSError` if the port cannot be bound.
 
     The server starts at once, because gRPC releases a port only if its server was started, and a restarting
     replica needs the port again. Depending on its version, gRPC reports a failure by an exception or by
@@ -78,11 +84,12 @@ async def listen(
     """
     try:
         if credentials is None:
-            bound = server.add_insecure_port(address) != 0
+            port = server.add_insecure_port(address)
         else:
-            bound = server.add_secure_port(address, credentials) != 0
+            port = server.add_secure_port(address, credentials)
     except RuntimeError:
-        bound = False
-    if not bound:
+        port = 0
+    if not port:
         raise OSError(f"{setting} {address} {NOT_BOUND}")
     await finish(server.start())
+    return port

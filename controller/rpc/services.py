@@ -26,11 +26,6 @@ from federation.errors import FederationError
 Handler = Callable[[Any, Caller], Awaitable[Message] | AsyncIterator[Message]]
 
 
-def names_in(file: FileDescriptor) -> list[str]:
-    """Returns the full names of the services in a file of the contract."""
-    return [service.full_name for service in file.services_by_name.values()]
-
-
 class Part:
     """Handles some methods of a service."""
 
@@ -114,9 +109,9 @@ def _encoded(response: Message | bytes) -> bytes:
 class LocalCalls:
     """Executes writes that other controllers forwarded, with the same handlers that serve clients."""
 
-    def __init__(self, audit: RefusalAudit, gate: Authorizer, services: Services) -> None:
+    def __init__(self, audit: RefusalAudit, authorizer: Authorizer, services: Services) -> None:
         self._audit = audit
-        self._gate = gate
+        self._authorizer = authorizer
         self._services = services
 
     async def note_refusal(
@@ -151,7 +146,7 @@ class LocalCalls:
         check_known(parsed)
         try:
             check_times(parsed)
-            self._gate.admit(method, parsed, caller)
+            self._authorizer.admit(method, parsed, caller)
             response = await handler(parsed, caller)
         except FederationError as error:
             await self._audit.note(method, caller, error, parsed)

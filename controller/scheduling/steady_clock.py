@@ -39,16 +39,20 @@ class SteadyClock:
         wall_ms: Callable[[], int] = wall_clock_ms,
         steady_ms: Callable[[], int] = boot_clock_ms,
     ) -> None:
-        #: Returns the parent's clock, in milliseconds since the epoch, or None if the parent is not linked. Set by the
-        #: owner of the links.
+        #: Returns the parent's clock, in milliseconds since the epoch, or None if the parent is not linked.
         self.parent_ms: Callable[[], int | None] = lambda: None
-        #: Returns whether anything may expire yet (see `controller.replica.recovery`). Also set by the owner of the
-        #: links.
+        #: Returns whether anything may expire yet (see `controller.replica.recovery`).
         self.knows_past: Callable[[], bool] = lambda: True
         self._wall_ms = wall_ms
         self._steady_ms = steady_ms
         self._epoch_ms = self.shown_ms() - steady_ms()
         self._jumped_at_ms: int | None = None
+
+    def follow_parent(
+        self, parent_ms: Callable[[], int | None], knows_past: Callable[[], bool]
+    ) -> None:
+        """Connects this clock to the link with the parent."""
+        self.parent_ms, self.knows_past = parent_ms, knows_past
 
     def now_ms(self) -> int:
         """Returns the time, in milliseconds since the epoch."""

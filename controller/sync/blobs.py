@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 
 from controller.errors.exceptions import DataKept
 from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
-from controller.replica.blobs import ValueStore, ValueStoreError, chunks_in
+from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
@@ -77,12 +77,12 @@ class Blobs:
     def __init__(
         self,
         replica: Replica,
-        values: ValueStore,
+        blobs: BlobStore,
         budgets: ChildBudgets,
         note_refusal: Callable[[SessionDriver, str, DataKept], Awaitable[None]],
     ) -> None:
         self._replica = replica
-        self._values = values
+        self._blobs = blobs
         self._budgets = budgets
         self._note_refusal = note_refusal
         self._asked: dict[SessionDriver, _Asked] = {}
@@ -145,7 +145,7 @@ class Blobs:
                     for write in scan.siblings(Key(domain, subject, "inventory")):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)
                         named[stream, write.sequence] = _chunks_of(domain, write.body())
-                missing = await self._values.lacking(c for each in named.values() for c in each)
+                missing = await self._blobs.lacking(c for each in named.values() for c in each)
                 lacking = set(missing)
                 for (stream, sequence), chunks in named.items():
                     driver.session.hold(stream, sequence, [c for c in chunks if c in lacking])
@@ -158,7 +158,7 @@ class Blobs:
             self._pay(sync_pb2.Chunk(**owned._asdict(), missing=True))
 
     async def _look_up(self, driver: SessionDriver, asked: _Asked, chunks: Sequence[Owned]) -> None:
-        missing = await self._values.lacking(chunks)
+        missing = await self._blobs.lacking(chunks)
         for owned in set(chunks).difference(missing):
             asked.expected.discard(owned)
             driver.value_settled(owned)
@@ -220,8 +220,8 @@ class Blobs:
         if driver.is_child:
             self._budgets.of(driver.session.peer).take(Limited.BLOBS, 0, len(chunk.data))
         try:
-            await self._values.put(chunk.digest, chunk.data, chunk.domain)
-        except ValueStoreError as error:
+            await self._blobs.put(chunk.digest, chunk.data, chunk.domain)
+        except BlobStoreError as error:
             _log.warning("a chunk was not stored", extra={**facts, "error": str(error)})
             return False
         return True
@@ -236,8 +236,8 @@ class Blobs:
             waits = not driver.is_child and self._owe(driver, owned)
             chunk = sync_pb2.Chunk(**owned._asdict(), missing=True)
             if not is_foreign:
-                with contextlib.suppress(ValueStoreError, OSError):
-                    chunk.data, chunk.missing = await self._values.get_owned(owned), False
+                with contextlib.suppress(BlobStoreError, OSError):
+                    chunk.data, chunk.missing = await self._blobs.get_owned(owned), False
             if not waits or (not chunk.missing and self._settle(driver, owned)):
                 driver.send(sync_pb2.Frame(chunk=chunk))
 

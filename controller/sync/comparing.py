@@ -58,7 +58,7 @@ class StreamComparison:
         )
         outcome: fork_search.ForkFindings = await self._run(search)
         if outcome.forgotten_incarnation:
-            await self._replica.forgot(outcome.forgotten_incarnation, peer)
+            await self._replica.handle_log_rollback(outcome.forgotten_incarnation, peer)
         if outcome.here:
             await self._journal.submit(
                 lambda proposal: truncate(proposal, outcome.here, peer, outcome.adopted_offset)

@@ -9,12 +9,12 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
 
-from controller.errors.exceptions import DataKept, JournalError
+from controller.errors.exceptions import AccessDenied, DataKept, JournalError
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.fleet.connectivity.peer_links import InSyncPeriod
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
@@ -36,10 +36,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.run_verification import Examiner
-from souverix.internal.v1 import sync_pb2
-
-if TYPE_CHECKING:
-    from controller.sync.links import Links
+from souverix.internal.v1 import event_pb2, sync_pb2
 
 _log = logging.getLogger(__name__)
 
@@ -115,6 +112,27 @@ class Outgoing:
         return entry[0]
 
 
+class SessionListener(Protocol):
+    """What a session reports to. `links.Links` implements it."""
+
+    def live(self, driver: SessionDriver) -> None:
+        """The session now exchanges events."""
+
+    def acknowledged(
+        self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]
+    ) -> None:
+        """The peer has acknowledged positions as durable at a domain."""
+
+    def passed(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
+        """A frame has arrived that is not part of syncing."""
+
+    def arriving(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
+        """Runs are about to be committed."""
+
+    async def note_refusal(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
+        """The peer did not get what it requested with a frame."""
+
+
 class SessionDriver:
     """Runs one session over one stream. `run` returns how the session ended."""
 
@@ -123,7 +141,7 @@ class SessionDriver:
         replica: Replica,
         journal: Journal,
         session: Session,
-        links: Links,
+        links: SessionListener,
         address: str,
         certificate: str = "",
     ) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.connectivity.peer_links import InSyncPeriod, known_until_s, with_latest
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.sync.blobs import Blobs
 from controller.sync.child_budgets import ChildBudgets
@@ -80,7 +80,7 @@ class Links:
     budgets: ChildBudgets
     _replica: Replica
     _local: Local
-    _values: Blobs
+    _blob_exchange: Blobs
     _forwards: Forwards
 
     def __init__(self) -> None:
@@ -97,14 +97,14 @@ class Links:
         #: Asks the dialer to open a session now. The dialer sets this function.
         self.dial_now: Callable[[], None] = lambda: None
 
-    def attach(self, replica: Replica, values: ValueStore, local: Local) -> None:
+    def attach(self, replica: Replica, blobs: BlobStore, local: Local) -> None:
         """Connects the links to their replica. This is a separate step, because the replica's write path needs the
         links, and the links need the replica.
         """
         self._replica = replica
         self.budgets = ChildBudgets(replica)
         self._local = local
-        self._values = Blobs(replica, values, self.budgets, self.note_refusal)
+        self._blob_exchange = Blobs(replica, blobs, self.budgets, self.note_refusal)
         self._forwards = Forwards(replica, local, self._next_hop)
 
     # Sessions.
@@ -139,7 +139,7 @@ class Links:
                 driver.last_in_sync_wall_ms or earlier.last_in_sync_ms,
                 next_attempt_ms,
             )
-        self._values.ended(driver)
+        self._blob_exchange.ended(driver)
         self._forwards.ended(driver)
 
     def attempt_failed(self, controller: str, message: str, next_attempt_ms: int) -> None:
@@ -154,7 +154,7 @@ class Links:
     def live(self, driver: SessionDriver) -> None:
         """Registers a session that now exchanges events. Tells a child what is durable at higher levels."""
         self._exchanged[driver.session.peer] = driver.session
-        self._values.live(driver)
+        self._blob_exchange.live(driver)
         if not driver.is_child:
             if self.parent is not None and self.parent is not driver:
                 _go_on(self.parent, driver)
@@ -209,9 +209,9 @@ class Links:
         elif kind == "forward_reply":
             self._forwards.answered(driver, frame.forward_reply)
         elif kind == "want_chunks":
-            self._values.take_want(driver, frame.want_chunks)
+            self._blob_exchange.take_want(driver, frame.want_chunks)
         elif kind == "chunk":
-            self._values.take_chunk(driver, frame.chunk)
+            self._blob_exchange.take_chunk(driver, frame.chunk)
 
     async def note_refusal(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
         """Records in the audit log that a peer did not get what it requested with a frame, such as "WantChunks"."""
@@ -221,7 +221,7 @@ class Links:
 
     def arriving(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
         """Requests the blobs that arriving observations name."""
-        self._values.arriving(driver, runs)
+        self._blob_exchange.arriving(driver, runs)
 
     # Views.
 
@@ -229,6 +229,16 @@ class Links:
         """Returns the sessions that exchange events now, by the id of the peer."""
         drivers = [*self.children.values(), *([self.parent] if self.parent is not None else [])]
         return {d.session.peer: d for d in drivers if d.session.phase is Phase.SYNCING}
+
+    def parent_clock_ms(self) -> int | None:
+        """Returns the parent's time in milliseconds since the epoch; None if it is not linked."""
+        return self.parent.peer_clock_ms if self.parent is not None else None
+
+    def parent_has_given_back(self) -> bool | None:
+        """Returns whether the parent has returned this controller's streams; None if it is not linked."""
+        if self._replica.config.parent is None:
+            return True
+        return self.parent.session.has_given_back if self.parent is not None else None
 
     def latest_clock_ms(self) -> int | None:
         """Returns the latest time of our clock and those of linked peers, or None if no peer has sent its time."""

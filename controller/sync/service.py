@@ -13,6 +13,7 @@ from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import current_client
 from controller.errors.exceptions import JournalClosed
 from controller.replica.children import refused_children
+from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
 from controller.sync.driver import FAREWELL_S, SessionDriver
@@ -168,8 +169,20 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             message = driver.closed.message if driver.closed else "the connection was lost"
             self._links.ended(driver, message)
 
-    async def end_sessions(self, reason: int, message: str) -> None:
-        """Ends the sessions of all children, because this replica stops or is no longer the master."""
+    async def run(self, journal: Journal) -> None:
+        """Ends all sessions with the mastership: their events can no longer be committed here."""
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self._end_sessions(
+                sync_pb2.GOODBYE_REASON_NOT_MASTER, "this replica ceased to be the master"
+            )
+
+    async def stop(self) -> None:
+        """Ends all sessions because the process stops."""
+        self._end_sessions(sync_pb2.GOODBYE_REASON_SHUTDOWN, "the controller stops")
+
+    def _end_sessions(self, reason: int, message: str) -> None:
         for driver in list(self._drivers):
             driver.close(reason, message)
 

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from souverix.telemetry.port import Metric
 
+#: A gauge, its value, and the values of its attributes in their order.
+GaugeValue = tuple[Metric, float, *tuple[str, ...]]
+
 SECONDS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0)
 BYTES = (512.0, 4096.0, 16384.0, 65536.0, 262144.0, 1048576.0)
 COUNTS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0)

@@ -31,7 +31,7 @@ HASH_BYTES = 32
 ROOT_UNKNOWN = "ROOT_UNKNOWN"
 
 
-class Objection(enum.StrEnum):
+class RejectionReason(enum.StrEnum):
     """Why a succession is not added to a chain. The values are part of the API contract."""
 
     MALFORMED = "ROOT_SUCCESSION_MALFORMED"
@@ -45,14 +45,14 @@ class Objection(enum.StrEnum):
 
 
 _DESCRIPTIONS: Final = {
-    Objection.MALFORMED: "a key, a hash or a number in it is none",
-    Objection.SIGNATURE_INVALID: "one of the two roots did not sign it",
-    Objection.OUT_OF_ORDER: "it does not follow the one before it",
-    Objection.FORKED: "the root was followed by another one already",
-    Objection.ROOT_RETURNS: "the root that follows was a root of this chain before",
-    Objection.OTHER_GENESIS: "it stands for the genesis of another federation",
-    Objection.TOO_MANY: f"a chain has at most {MAX_SUCCESSIONS} successions",
-    Objection.FOREIGN: "the root that was given here is none of its roots",
+    RejectionReason.MALFORMED: "a key, a hash or a number in it is none",
+    RejectionReason.SIGNATURE_INVALID: "one of the two roots did not sign it",
+    RejectionReason.OUT_OF_ORDER: "it does not follow the one before it",
+    RejectionReason.FORKED: "the root was followed by another one already",
+    RejectionReason.ROOT_RETURNS: "the root that follows was a root of this chain before",
+    RejectionReason.OTHER_GENESIS: "it stands for the genesis of another federation",
+    RejectionReason.TOO_MANY: f"a chain has at most {MAX_SUCCESSIONS} successions",
+    RejectionReason.FOREIGN: "the root that was given here is none of its roots",
 }
 
 
@@ -73,7 +73,7 @@ class RootChainRefused(Exception):
     `number` is the position of the first invalid succession, or 0 if the error is about the whole chain.
     """
 
-    def __init__(self, objection: Objection, number: int = 0) -> None:
+    def __init__(self, objection: RejectionReason, number: int = 0) -> None:
         what = f"succession {number} of the root" if number else "the chain of roots"
         super().__init__(f"{what}: {_DESCRIPTIONS[objection]}")
         self.objection = objection
@@ -125,7 +125,7 @@ def succeed(
 def check_chain(verifier: Verifier, chain: Sequence[signing_key_pb2.RootSuccession]) -> None:
     """Verifies a whole chain from its first succession. Raises `RootChainRefused`."""
     if len(chain) > MAX_SUCCESSIONS:
-        raise RootChainRefused(Objection.TOO_MANY)
+        raise RootChainRefused(RejectionReason.TOO_MANY)
     for at, succession in enumerate(chain):
         objection = _objection_to(verifier, chain[:at], succession)
         if objection is not None:
@@ -152,7 +152,7 @@ class RootChain:
     ) -> None:
         check_chain(verifier, configured_chain)
         if configured_chain and root_key not in roots_of(configured_chain):
-            raise RootChainRefused(Objection.FOREIGN)
+            raise RootChainRefused(RejectionReason.FOREIGN)
         self.root_key = root_key
         self.configured_chain = tuple(configured_chain)
         #: Hash of the genesis in force; empty if there is none.
@@ -195,7 +195,7 @@ class RootChain:
         """Remembers the genesis that is now in force."""
         self.genesis_hash = genesis_hash(genesis)
 
-    def objection(self, succession: signing_key_pb2.RootSuccession) -> Objection | None:
+    def objection(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
         """Returns why a succession cannot be added, or None if it is the next one or already known."""
         number, known = succession.number, len(self._chain)
         before = self._chain[: number - 1] if 0 < number <= known else self._chain
@@ -204,10 +204,10 @@ class RootChain:
             return objection
         if number <= known:
             is_same = _said(self._chain[number - 1]) == _said(succession)
-            return None if is_same else Objection.FORKED
+            return None if is_same else RejectionReason.FORKED
         return None if before else self._objection_to_first(succession)
 
-    def take(self, succession: signing_key_pb2.RootSuccession) -> Objection | None:
+    def take(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
         """Adds a succession. Returns the objection, if there is one."""
         objection = self.objection(succession)
         if objection is None and succession.number > len(self._chain):
@@ -232,12 +232,14 @@ class RootChain:
             return None
         return Difference.FORKED if self.genesis_hash else Difference.NEEDED_HERE
 
-    def _objection_to_first(self, succession: signing_key_pb2.RootSuccession) -> Objection | None:
+    def _objection_to_first(
+        self, succession: signing_key_pb2.RootSuccession
+    ) -> RejectionReason | None:
         """Checks the first known succession: it must follow the configured root and vouch for the genesis in force."""
         if succession.old_public_key != self.root_key:
-            return Objection.OUT_OF_ORDER
+            return RejectionReason.OUT_OF_ORDER
         if self.genesis_hash and succession.genesis_hash != self.genesis_hash:
-            return Objection.OTHER_GENESIS
+            return RejectionReason.OTHER_GENESIS
         return None
 
 
@@ -245,7 +247,7 @@ def _objection_to(
     verifier: Verifier,
     before: Sequence[signing_key_pb2.RootSuccession],
     succession: signing_key_pb2.RootSuccession,
-) -> Objection | None:
+) -> RejectionReason | None:
     """Returns why a succession cannot follow the successions in `before`, or None if it can."""
     old, new = succession.old_public_key, succession.new_public_key
     if not (
@@ -253,23 +255,23 @@ def _objection_to(
         and len(old) == len(new) == KEY_BYTES
         and len(succession.genesis_hash) == HASH_BYTES
     ):
-        return Objection.MALFORMED
+        return RejectionReason.MALFORMED
     if succession.number > MAX_SUCCESSIONS:
-        return Objection.TOO_MANY
+        return RejectionReason.TOO_MANY
     said = _said(succession)
     if not (
         verifier.verify(old, ENDORSEMENT_TAG + said, succession.endorsement)
         and verifier.verify(new, ACCEPTANCE_TAG + said, succession.acceptance)
     ):
-        return Objection.SIGNATURE_INVALID
+        return RejectionReason.SIGNATURE_INVALID
     if old in roots_of(before)[:-1] and said not in map(_said, before):
-        return Objection.FORKED
+        return RejectionReason.FORKED
     if succession.number != len(before) + 1 or (before and before[-1].new_public_key != old):
-        return Objection.OUT_OF_ORDER
+        return RejectionReason.OUT_OF_ORDER
     if new == old or new in roots_of(before):
-        return Objection.ROOT_RETURNS
+        return RejectionReason.ROOT_RETURNS
     if before and before[0].genesis_hash != succession.genesis_hash:
-        return Objection.OTHER_GENESIS
+        return RejectionReason.OTHER_GENESIS
     return None
 
 

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import Clock, duration, timestamp
-from souverix.node.errors import CommandRefused, DiskRefuses, NumberingBegunAnew
+from souverix.node.errors import CommandRefused, DiskRefuses, SequenceReset
 from souverix.node.host.inventory import Host
 from souverix.node.link import link
 from souverix.node.link.authentication import Authenticator
@@ -369,7 +369,7 @@ class Agent:
             self._backlog.begin_anew()
             self._reporter.look_now()
             self._log.error("numbering_began_anew", controller_has=durable, expected=held)
-            raise NumberingBegunAnew(
+            raise SequenceReset(
                 f"the controller has {durable} reports, we expected {held}: one of us was restored"
             )
         self._backlog.acknowledge(durable)

@@ -78,7 +78,7 @@ class ReplayRefused(AgentError):
     """The controller asks for a replay of reports that this node does not have. The agent dials again."""
 
 
-class NumberingBegunAnew(AgentError):
+class SequenceReset(AgentError):
     """The controller's count of reports contradicts ours. The numbering began again at 1; a new hello must tell it."""
 
 

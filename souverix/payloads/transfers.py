@@ -113,7 +113,7 @@ class Payloads:
     """The payloads of one controller or relay. Without a source, only uploaded ones are there."""
 
     def __init__(self, store: PayloadStore, source: Source | None) -> None:
-        self._store = store
+        self.store = store
         self._source = source
         #: The payloads that are arriving or being looked up.
         self._arrivals: dict[str, _Arrival] = {}
@@ -149,7 +149,7 @@ class Payloads:
 
     async def look(self, digest: str) -> payload_pb2.Payload:
         """Returns how much of a payload is here. Raises `OSError`."""
-        held = await on_disk(self._store.look, digest)
+        held = await on_disk(self.store.look, digest)
         arrival = self._arrivals.get(digest)
         payload = payload_pb2.Payload(digest=digest, held_bytes=held.size_bytes if held else 0)
         if held is not None and held.place != ARRIVING:
@@ -166,12 +166,12 @@ class Payloads:
 
     async def complete(self) -> list[str]:
         """Returns the digests of all payloads that are complete here. Raises `OSError`."""
-        return await on_disk(self._store.complete)
+        return await on_disk(self.store.complete)
 
     async def delete(self, digest: str) -> None:
         """Deletes what is here of a payload. Raises `PayloadUnavailable` while it arrives, and `OSError`."""
         self._check_idle(digest)
-        await on_disk(self._store.delete, digest)
+        await on_disk(self.store.delete, digest)
 
     async def take(self, digest: str, source: Source) -> None:
         """Takes an upload, and keeps it until it is deleted. It continues a fetch. Raises `PayloadError`, `OSError`."""
@@ -193,7 +193,7 @@ class Payloads:
         lacking_bytes = sum(payload.size_bytes - payload.held_bytes for payload in coming)
         lacking_bytes += sum(self._lacking.values())
         if lacking_bytes:
-            await on_disk(self._store.make_room, lacking_bytes, in_use)
+            await on_disk(self.store.make_room, lacking_bytes, in_use)
 
     async def read(self, digest: str, offset: int, piece_bytes: int = 0) -> Pieces:
         """Yields a payload from an offset on; the first piece has no data. Raises `PayloadError`, `OSError`.
@@ -218,7 +218,7 @@ class Payloads:
 
     async def _open(self, digest: str, arrival: _Arrival) -> BinaryIO:
         try:
-            return await on_disk(self._store.open, digest)
+            return await on_disk(self.store.open, digest)
         except FileNotFoundError as error:
             # What has arrived was given up just now, or somebody has deleted it.
             await arrival.beyond(arrival.size_bytes)
@@ -245,7 +245,7 @@ class Payloads:
                 last = Piece(position - len(fresh) + at, fresh[at : at + piece_bytes], size_bytes)
         if f"sha256:{hasher.hexdigest()}" != digest:
             _log.error("a payload is damaged, and is given up", extra={"digest": digest})
-            await on_disk(self._store.delete, digest, file)
+            await on_disk(self.store.delete, digest, file)
             raise PayloadDamaged(f"{digest} was damaged on its way or on the disk")
         yield last
 
@@ -283,13 +283,13 @@ class Payloads:
         """Brings a payload here, unless it is here already. `arrival` gets the error, if there is one."""
         error: PayloadError | None = PayloadUnavailable(f"{digest}: the transfer was interrupted")
         try:
-            held = await on_disk(self._store.look, digest)
+            held = await on_disk(self.store.look, digest)
             if held is None or held.place == ARRIVING:
                 await self._receive(digest, arrival, source, place)
             else:
                 arrival.grew(held.size_bytes, held.size_bytes)
                 if place == KEPT and held.place == CACHED:
-                    await on_disk(self._store.keep, digest)
+                    await on_disk(self.store.keep, digest)
             error = None
         except PayloadError as failed:
             error = failed
@@ -310,14 +310,14 @@ class Payloads:
             raise PayloadUnavailable(f"{MAX_ARRIVALS} payloads are arriving, as many as possible")
         self._lacking[digest] = 0
         try:
-            with closing(await on_disk(self._store.draft, digest)) as draft:
+            with closing(await on_disk(self.store.draft, digest)) as draft:
                 async with aclosing(fill(draft, source)) as steps:
                     async for size_bytes in steps:
                         self._lacking[digest] = size_bytes - draft.held_bytes
                         if not arrival.size_bytes:
                             await self.make_room()
                         arrival.grew(size_bytes, draft.held_bytes)
-                await on_disk(self._store.finish, draft, place)
+                await on_disk(self.store.finish, draft, place)
         finally:
             del self._lacking[digest]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.owners import Owned
 from souverix.payloads.files import PIECE_BYTES
 from souverix.trust.documents import sha256_digest
@@ -106,8 +106,8 @@ def test_a_lost_controller_is_restored_on_an_empty_host(
     config = federation.config_path(ZONE)
     configured = config.read_text()
     blob, payload = b"a blob", tmp_path / "image"
-    values = ValueStore(federation.directory / f"{ZONE}-values")
-    asyncio.run(values.put(sha256_digest(blob), blob, ZONE))
+    blobs = BlobStore(federation.directory / f"{ZONE}-values")
+    asyncio.run(blobs.put(sha256_digest(blob), blob, ZONE))
     payload.write_bytes(bytes(3 * PIECE_BYTES + 1))
     federation.start_all()
     zone_ctl("payload", "upload", str(payload))
@@ -130,7 +130,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(
         # Alone, it has what was acknowledged before the backup, and can write.
         for name in writer.acknowledged[:before]:
             assert zone.policy_version(ZONE, name) == "v1"
-        assert asyncio.run(values.get_owned(Owned(ZONE, sha256_digest(blob)))) == blob
+        assert asyncio.run(blobs.get_owned(Owned(ZONE, sha256_digest(blob)))) == blob
         held = zone_ctl("payload", "status", sha256_digest(payload.read_bytes()), "-o", "json").json
         assert (held["payload"]["state"], held["payload"]["uploaded"]) == (
             "PAYLOAD_STATE_PRESENT",

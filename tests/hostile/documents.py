@@ -20,8 +20,9 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.features.supply.documents import BadDocument
 from controller.features.supply.sbom import read_sbom
-from controller.features.supply.verdict import Verification, verify_artifact
+from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import Trust, read_signer
+from controller.fleet.supply.verification import Verification
 from souverix.trust.authority import Authority, new_request, new_root, requested_key
 from souverix.trust.certificates import parse_der, parse_pem, to_der, to_pem, verify_chain
 from souverix.trust.documents import sha256_digest

@@ -85,16 +85,16 @@ class _Newcomers(InProcess):
     """Machines with a token: one that repeats its request, and a new one."""
 
     def __init__(
-        self, thread: _Thread, replica: Replica, bearers: CertificateAuthentication
+        self, thread: _Thread, replica: Replica, authenticator: CertificateAuthentication
     ) -> None:
         self._thread = thread
         self._replica = replica
         config = replica.config
         assert config.authority is not None
-        self._issuer = Issuer(config.authority, DOMAIN, bearers)
-        renewals = Renewals(replica, self._issuer, bearers)
+        self._issuer = Issuer(config.authority, DOMAIN, authenticator)
+        renewals = Renewals(replica, self._issuer, authenticator)
         self._service = JoinService(
-            replica, self._issuer, bearers, renewals, lambda: Waiting(replica.state)
+            replica, self._issuer, authenticator, renewals, lambda: Waiting(replica.state)
         )
         #: Each case has its own address, because the controller limits the failures of one address.
         self._hosts = itertools.count(1)

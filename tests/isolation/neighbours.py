@@ -26,7 +26,7 @@ from google.protobuf.message import Message
 
 from controller.auth.methods import CONTRACT
 from controller.config.sections import AccessSection
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.owners import Owned
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
@@ -220,7 +220,7 @@ class Neighbours:
             await self.as_root("zone-b", "CreateNode", domain=domain, node_id=node, **fields)
             await self._report("zone-b", domain, node, (f"{MARK}-{n}" for n in range(4)))
         digest = sha256_digest(BLOB)
-        blobs = ValueStore(self.tree["zone-b"].config.blob_directory)
+        blobs = BlobStore(self.tree["zone-b"].config.blob_directory)
         await blobs.put(digest, BLOB)
         await blobs.owners.reported.add([Owned("zone-b", digest)])
         chunk: dict[str, Any] = {"digest": digest, "size_bytes": len(BLOB)}

@@ -287,7 +287,7 @@ class HostileZone(RuleBasedStateMachine):
 
     def _check_rights(self) -> None:
         for at in CALLED:
-            grants = self._fleet.tree[at].replica.gate.grants()
+            grants = self._fleet.tree[at].replica.authorizer.grants()
             for who in (*ROLES, "friend"):
                 held = grants.of(Principal(f"user:{who}"))
                 highest = self._highest.get(who, Role.DOMAIN_ADMIN)

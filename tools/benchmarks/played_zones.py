@@ -25,7 +25,7 @@ from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.facts import body_of
 from controller.fleet.rollout.attempts import State, attempt_key
 from controller.pki.credentials import load_signer
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.rpc.calls import RefusalAudit
@@ -54,11 +54,11 @@ class PlayedZone:
         links = Links()
         log = SqliteLog(data_dir / "log.sqlite", uuid.uuid4().hex)
         self._replica = replica = Replica(config, log, load_signer(config.trust.signing_key), links)
-        calls = LocalCalls(RefusalAudit(replica), replica.gate, Services())
-        links.attach(replica, ValueStore(data_dir / "values"), calls)
-        replica.add_duty(Dialer(replica, links, config.parent).run, patient=True)
-        replica.add_duty(RolloutReconciler(replica).run)
-        replica.add_duty(self._play_nodes)
+        calls = LocalCalls(RefusalAudit(replica), replica.authorizer, Services())
+        links.attach(replica, BlobStore(data_dir / "values"), calls)
+        replica.run_on_master(Dialer(replica, links, config.parent).run, needs_signing_key=False)
+        replica.run_on_master(RolloutReconciler(replica).run)
+        replica.run_on_master(self._play_nodes)
 
     async def run(self) -> None:
         """Runs the zone until cancelled."""

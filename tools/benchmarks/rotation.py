@@ -154,9 +154,9 @@ async def _rotate(federation: LocalFederation, load: Load) -> None:
 
     told = _counts(federation, _IN_USE)
     await asyncio.to_thread(certificates.succeed)
-    bearers = [(ZONE, Kind.RELAY, RELAY), *((ZONE, Kind.NODE, node) for node in NODES)]
-    bearers += [(domain, Kind.USER, OPERATOR) for domain in LEVELS]
-    for bearer in bearers:
+    authenticator = [(ZONE, Kind.RELAY, RELAY), *((ZONE, Kind.NODE, node) for node in NODES)]
+    authenticator += [(domain, Kind.USER, OPERATOR) for domain in LEVELS]
+    for bearer in authenticator:
         await asyncio.to_thread(certificates.issue, *bearer)
     await load.renew()
     await until(lambda: _controllers_show_new(federation), "the controllers' new certificates")

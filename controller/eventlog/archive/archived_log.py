@@ -99,6 +99,8 @@ class ArchivedLog:
     ) -> None:
         self.directory = directory
         self._limit_bytes = limit_bytes
+        #: What `storage` returned last; None before its first call.
+        self.last_storage: LogStorage | None = None
         self._is_full = False
         #: Number and content of the segments when the size of their files was last read, and that size.
         self._sized = (0, 0, 0)
@@ -225,7 +227,7 @@ class ArchivedLog:
             store=await self.store.space(),
             limit_bytes=self._limit_bytes,
         )
-        self._is_full = found.used_share >= 1
+        self.last_storage, self._is_full = found, found.used_share >= 1
         return found
 
     # Moving commits into the archive.

@@ -6,7 +6,8 @@ from typing import Any, cast
 
 from controller.auth.bindings import ROLE_BINDING, Principal
 from controller.auth.caller import Caller
-from controller.auth.client_identity import TokenIdentity, current_proof
+from controller.auth.client_identity import current_proof
+from controller.auth.identities import TokenIdentity
 from controller.auth.methods import METHODS
 from controller.auth.roles import BINDABLE, Role
 from controller.errors.exceptions import AccessDenied
@@ -55,7 +56,7 @@ class AccessChecks(Part):
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        self._gate = replica.gate
+        self._authorizer = replica.authorizer
 
     async def check_access(
         self, request: access_pb2.CheckAccessRequest, caller: Caller
@@ -73,17 +74,17 @@ class AccessChecks(Part):
                 f"{request.method[:160]!r} is none; write it as souverix.v1.NodeService/UpdateNode",
             )
         domain = check_id(request.domain or self._own_domain, "domain")
-        principal = self._gate.principal_of(caller)
+        principal = self._authorizer.principal_of(caller)
         if request.principal and request.principal != caller.principal:
             if not is_member(request.principal):
                 raise InvalidField("principal", "is not one such as user:bob")
             self._check_may_ask(caller, domain)
             principal = Principal(request.principal)
-        denial = self._gate.denial(method, rule.role, principal, {domain}, {domain})
+        denial = self._authorizer.denial(method, rule.role, principal, {domain}, {domain})
         return access_pb2.CheckAccessResponse(
-            allowed=denial is None or not self._gate.enforced,
+            allowed=denial is None or not self._authorizer.enforced,
             role=_in_message(rule.role),
-            reason=str(denial) if denial is not None and self._gate.enforced else "",
+            reason=str(denial) if denial is not None and self._authorizer.enforced else "",
         )
 
     async def who_am_i(
@@ -91,7 +92,7 @@ class AccessChecks(Part):
     ) -> access_pb2.WhoAmIResponse:
         """Tells who the caller is."""
         proof = current_proof()
-        grants = self._gate.grants().of(self._gate.principal_of(caller))
+        grants = self._authorizer.grants().of(self._authorizer.principal_of(caller))
         return access_pb2.WhoAmIResponse(
             principal=caller.principal,
             issued_by=caller.issued_by,
@@ -104,12 +105,12 @@ class AccessChecks(Part):
                 )
                 for grant in sorted(grants)
             ],
-            enforced=self._gate.enforced,
+            enforced=self._authorizer.enforced,
         )
 
     def _check_may_ask(self, caller: Caller, domain: str) -> None:
-        principal = self._gate.principal_of(caller)
-        if self._gate.enforced and not self._gate.grants().covers(
+        principal = self._authorizer.principal_of(caller)
+        if self._authorizer.enforced and not self._authorizer.grants().covers(
             principal, Role.DOMAIN_ADMIN, domain
         ):
             raise AccessDenied(

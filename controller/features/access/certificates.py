@@ -29,10 +29,10 @@ class CertificateReloader:
     """Follows the certificate files while the process runs, on master and standby."""
 
     def __init__(
-        self, bearers: CertificateAuthentication, changes: Changes, addresses: Sequence[str]
+        self, authenticator: CertificateAuthentication, changes: Changes, addresses: Sequence[str]
     ) -> None:
-        self._held = bearers.held
-        self._bearers = bearers
+        self._held = authenticator.held
+        self._authenticator = authenticator
         self._changes = changes
         self._addresses = addresses
         self._logged_problem = ""
@@ -40,7 +40,7 @@ class CertificateReloader:
 
     async def run(self) -> None:
         """Checks the files and follows commits until cancelled."""
-        with self._changes.listen(self._bearers.note):
+        with self._changes.listen(self._authenticator.note):
             while True:
                 self._warn_of_expiry()
                 await asyncio.sleep(LOOK_S)
@@ -60,7 +60,7 @@ class CertificateReloader:
         if renewed:
             self._expiry_warned_s = 0.0
             # The trusted authorities may have changed too.
-            self._bearers.recheck()
+            self._authenticator.recheck()
         return renewed
 
     async def _probe(self, address: str) -> None:

@@ -1,1 +1,19 @@
-"""The attention queue: what needs an operator, most urgent first."""
+"""The queue of what needs an operator's attention."""
+
+from __future__ import annotations
+
+from controller.features.attention.api import AttentionService
+from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.reconciler import MarkEnding
+from controller.rpc.host import Host
+from souverix.v1 import attention_pb2
+
+
+def install(host: Host) -> None:
+    """Keeps and serves the queue. Other features add to it with `Host.add_conditions`."""
+    replica = host.replica
+    feed = AttentionFeed(replica, host.links.peers, host.condition_checks)
+    host.run_always(feed)
+    host.run_on_master(MarkEnding(replica, feed))
+    host.serve(attention_pb2, AttentionService(replica, feed))
+    host.add_gauges(feed.gauges)

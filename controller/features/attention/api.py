@@ -125,7 +125,7 @@ class AttentionService(Part):
         id_ = id_in_name(name, "attention")
         await self._feed.settle()
         item = self._feed.queue.get(id_)
-        if item is None or not self._replica.gate.sees(caller)(item.domain):
+        if item is None or not self._replica.authorizer.sees(caller)(item.domain):
             raise NotFound(
                 f"{name} is not there: its cause has ended, this controller does not know it, or it is of a domain "
                 "that you may not read",

@@ -12,7 +12,9 @@ import asyncio
 import contextlib
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, islice
 
 from controller.eventlog.disk import space_at
@@ -22,17 +24,13 @@ from controller.features.attention.sources import FactSources
 from controller.fleet.attention.conditions import CheckResult, Condition, Kind
 from controller.fleet.attention.controllers import (
     BacklogSignal,
-    HeldCertificate,
     LimitSignal,
     PeerSignals,
     RoomSignal,
     check_backlog,
-    check_backups,
-    check_certificates,
     check_disk_space,
     check_limits,
     check_peer,
-    check_revoked_caller,
     check_root,
     check_streams,
 )
@@ -42,11 +40,13 @@ from controller.fleet.facts import home_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.replica.children import refused_children
 from controller.replica.replica import Replica
+from controller.rpc.host import ConditionCheck
 from controller.scheduling.deadline_queue import DeadlineQueue
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.work_queue import Scan, WorkQueue
 from controller.sync.links import PeerView
 from controller.telemetry import catalogue
+from controller.telemetry.catalogue import GaugeValue
 from federation.state.state import Applied
 from federation.sync.phases import Phase
 from souverix.v1 import artifact_pb2
@@ -57,29 +57,28 @@ PAUSE_S = 0.2
 #: Seconds between two checks of links, streams and attestations.
 SWEEP_S = 2.0
 
-#: Seconds between two checks of certificates. The shortest notice is hours, and ten thousand links take some
-#: milliseconds.
-CERTIFICATES_S = 30.0
-
 #: Sources that one call evaluates first, so that it sees the writes just before it. This takes about five milliseconds.
 #: The rest is done in the background.
 MAX_SETTLED = 32
 
 
 class AttentionFeed:
-    """Feeds the attention queue of one replica while `run` runs. `peers` returns the links to controllers."""
+    """Feeds the attention queue of one replica while `run` runs. `peers` returns the links to controllers.
+
+    `checks` are those of other features.
+    """
 
     def __init__(
         self,
         replica: Replica,
         peers: Callable[[], Sequence[PeerView]],
-        certificates: Callable[[], Iterable[HeldCertificate]] = tuple,
+        checks: Sequence[ConditionCheck] = (),
     ) -> None:
         self._replica = replica
         self._state = replica.state
         self._domain = replica.config.controller.domain
         self._peers = peers
-        self._certificates = certificates
+        self._checks = checks
         self._limits: Limits = replica.config.attention
         self.weights: Weights = replica.config.attention.weights()
         self.queue = AttentionQueue(self._describe, replica.config.attention.group_above)
@@ -87,9 +86,8 @@ class AttentionFeed:
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         #: Sources of conditions, and the names of `_others`.
         self._sources: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
-        self._others = {
+        self._others: dict[str, Callable[[int], CheckResult]] = {
             "links": self._check_links,
-            "certificates": self._check_certificates,
             "columns": self._begin_with_columns,
         }
         #: When sources must be evaluated although nothing is written, in milliseconds since the epoch.
@@ -113,6 +111,8 @@ class AttentionFeed:
     async def run(self) -> None:
         """Feeds the queue until cancelled. Starts when the log has been replayed."""
         await self._replica.replayed()
+        for number, check in enumerate(self._checks):
+            self._others[f"check {number}"] = partial(self._run_check, f"check {number}", check)
         with self._replica.changes.listen(self._take_note, views=True):
             for name in self._others:
                 self._sources.add(name)
@@ -141,6 +141,12 @@ class AttentionFeed:
                 await changed.wait()
         except TimeoutError:
             return
+
+    def gauges(self) -> Iterator[GaugeValue]:
+        """Yields the number of items by kind and severity."""
+        counts = Counter((each.kind, each.severity) for each in self.queue.items())
+        for (kind, severity), count in counts.items():
+            yield catalogue.ATTENTION_ITEMS, count, kind.word, severity.name.lower()
 
     # Finding sources.
 
@@ -237,9 +243,9 @@ class AttentionFeed:
             self._scan_below(domain, self._gated)
         return CheckResult()
 
-    def _check_certificates(self, now_ms: int) -> CheckResult:
-        self._sources.add("certificates", CERTIFICATES_S)
-        return CheckResult(tuple(check_certificates(self._certificates(), self._limits, now_ms)))
+    def _run_check(self, source: str, check: ConditionCheck, now_ms: int) -> CheckResult:
+        self._sources.add(source, check.interval_s)
+        return CheckResult(tuple(check.check(now_ms)))
 
     def _check_links(self, now_ms: int) -> CheckResult:
         """Evaluates links, streams and attestations. A standby has no links, so it reports none."""
@@ -260,10 +266,6 @@ class AttentionFeed:
         found += check_root(state, state.controller, domain, now_ms)
         found += check_children(refused_children(self._replica.config, state), domain, now_ms)
         found += self._room(now_ms)
-        backups = self._replica.backups
-        if backups is not None:
-            found += check_backups(state.controller, domain, backups, now_ms)
-        found += (check_revoked_caller(each, domain) for each in self._replica.knocks.recent())
         return CheckResult(tuple(found))
 
     def _peer_signals(self) -> Iterator[PeerSignals]:

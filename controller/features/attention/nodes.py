@@ -11,6 +11,7 @@ from controller.fleet.attention.rules import Limits
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import some_of
 from controller.fleet.lifecycle.stages import MAINTENANCE, Stage
+from controller.fleet.twin.node import DROPS_MATTER_S
 from souverix.formatting import format_exact_duration
 from souverix.v1 import node_pb2, observation_pb2
 
@@ -21,9 +22,6 @@ NOT_IN_SERVICE: Final = frozenset({*MAINTENANCE, *_DECOMMISSIONING, Stage.UPDATE
 
 #: How many fields a text names.
 NAMED_FIELDS = 3
-
-#: How long dropped reports need attention, so that somebody sees them the next day. Then the counts begin again.
-DROPS_MATTER_S = 86_400.0
 
 #: How an update can end without success, and what this means for the component.
 UNSUCCESSFUL_UPDATES: Final = {

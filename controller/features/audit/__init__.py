@@ -1,1 +1,12 @@
-"""The audit trail: reading, exporting and verifying it."""
+"""Reads and verifies the audit log."""
+
+from __future__ import annotations
+
+from controller.features.audit.api import AuditService
+from controller.rpc.host import Host
+from souverix.v1 import audit_pb2
+
+
+def install(host: Host) -> None:
+    """Serves the audit log."""
+    host.serve(audit_pb2, AuditService(host.replica))

@@ -1,4 +1,23 @@
-"""Backups of a controller: making them (`making`), on a schedule (`schedule`), and putting them back (`restoring`).
+"""Makes, tests and restores backups. `souverix.formats.backup` has the file format."""
 
-`backups` has the file format. `controller/features/backup/api.py` sends a backup to an operator.
-"""
+from __future__ import annotations
+
+from functools import partial
+
+from controller.features.backup.api import BackupMethods
+from controller.features.backup.making import BackupMaker, BackupSources
+from controller.features.backup.schedule import BackupSchedule
+from controller.rpc.host import Host
+from souverix.v1 import backup_pb2
+
+
+def install(host: Host) -> None:
+    """Serves backups, and makes them on the configured schedule."""
+    sources = BackupSources(host.replica, host.blobs, host.payloads.store, host.config_file)
+    new_backup = partial(BackupMaker, sources)
+    host.serve(backup_pb2, BackupMethods(host.replica, new_backup))
+    if host.config.backup.directory:
+        schedule = BackupSchedule(host.replica, new_backup)
+        host.run_always(schedule)
+        host.add_conditions(schedule.conditions)
+        host.add_gauges(schedule.gauges)

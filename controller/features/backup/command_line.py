@@ -24,7 +24,7 @@ from controller.features.backup.restoring import (
     restore,
     summary,
 )
-from controller.replica.blobs import ValueStoreError
+from controller.replica.blobs import BlobStoreError
 from souverix.formats.backup.layout import BackupRefused
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.errors import PayloadError
@@ -34,7 +34,7 @@ from souverix.trust.keys import MAX_KEY_BYTES, EncryptionKey, read_encryption_ke
 
 #: What can go wrong with a backup, its key, the configuration, or the disks. Each message says what to do.
 _ERRORS = (
-    BackupRefused, RestoreRefused, ConfigError, LogError, TrustError, ValueStoreError, PayloadError, OSError,
+    BackupRefused, RestoreRefused, ConfigError, LogError, TrustError, BlobStoreError, PayloadError, OSError,
 )  # fmt: skip
 
 _file = click.argument("file", type=click.Path(path_type=Path))

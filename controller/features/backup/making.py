@@ -25,7 +25,7 @@ from controller.eventlog.archive.directory import file_name
 from controller.eventlog.archive.segment import Segment, encode_segment, segment_of
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import EMPTY_HASH, Head
-from controller.replica.blobs import ChunkMissing, ValueStore
+from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.replica import Replica
 from souverix.formats.backup.layout import BLOBS, FILES, LOG, OWNERS, PAYLOADS
 from souverix.formats.backup.writer import BackupWriter
@@ -44,7 +44,7 @@ class BackupSources:
     """Where the parts of a replica's backup are."""
 
     replica: Replica
-    values: ValueStore
+    blobs: BlobStore
     payloads: PayloadStore
     #: The replica's configuration file; None if it was not started from a file.
     configuration: Path | None
@@ -66,7 +66,7 @@ class BackupMaker:
         self._with_payloads = with_payloads
         self._head = Head(0, b"", b"")
         self._files: dict[str, bytes] = {}
-        self._blobs: list[str] = []
+        self._digests: list[str] = []
         self._payloads: dict[str, int] = {}
         self._writer: BackupWriter | None = None
 
@@ -86,18 +86,18 @@ class BackupMaker:
         self._head = head = await self._log.head()
         backup.commits, backup.log_hash, backup.log_nonce = head.next_offset, head.hash, head.nonce
         backup.omissions.extend(await asyncio.to_thread(self._read_files))
-        self._blobs = await asyncio.to_thread(sources.values.digests)
+        self._digests = await asyncio.to_thread(sources.blobs.digests)
         kept = await on_disk(sources.payloads.kept)
         if self._with_payloads:
             self._payloads = kept
         elif kept:
             backup.omissions.add(subject="payloads", reason="left out on request")
         backup.files.extend(self._files)
-        backup.blobs, backup.payloads = len(self._blobs), len(self._payloads)
+        backup.blobs, backup.payloads = len(self._digests), len(self._payloads)
         storage = replica.log_storage
         backup.estimated_bytes = (
             (storage.archive_bytes + storage.store.file_bytes if storage is not None else 0)
-            + await asyncio.to_thread(sources.values.size_bytes)
+            + await asyncio.to_thread(sources.blobs.size_bytes)
             + sum(self._payloads.values())
         )
         self._writer = BackupWriter(backup, self._recipient)
@@ -120,11 +120,11 @@ class BackupMaker:
             at = Head(segment.end, segment.hash_after, at.nonce)
         if at != self._head:
             raise LogCorrupt(f"the log does not come to its hash at {at.next_offset}")
-        yield writer.member(OWNERS, await sources.values.owners.dump())
-        for digest in self._blobs:
+        yield writer.member(OWNERS, await sources.blobs.owners.dump())
+        for digest in self._digests:
             # A damaged blob is as good as none: the controller requests it again.
             with suppress(ChunkMissing):
-                data = await sources.values.get(digest)
+                data = await sources.blobs.get(digest)
                 yield writer.member(f"{BLOBS}{digest.removeprefix('sha256:')}", data)
         for digest, size_bytes in self._payloads.items():
             async with aclosing(self._payload(digest, size_bytes)) as pieces:

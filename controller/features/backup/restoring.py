@@ -21,7 +21,7 @@ from controller.eventlog.errors import LogCorrupt, Trimmed
 from controller.eventlog.port import Head
 from controller.features.backup.making import MAX_FILE_BYTES
 from controller.readmodel.store.connections import Connections, StoreInUse
-from controller.replica.blobs import MAX_CHUNK_BYTES, ValueStore
+from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore
 from controller.replica.configured_log import open_log
 from controller.replica.files_beside_log import IncarnationFile, witness_in
 from controller.replica.owners import set_adopted
@@ -127,7 +127,7 @@ class _Restore:
     ) -> None:
         data_dir = config.controller.data_dir
         self._log = log
-        self._values = ValueStore(config.blob_directory)
+        self._blobs = BlobStore(config.blob_directory)
         self._payloads = PayloadStore(data_dir / "payloads", 0)
         self._named = {each.setting: each for each in files}
         self._restored = Restored()
@@ -150,11 +150,11 @@ class _Restore:
         if name.startswith(LOG):
             await asyncio.to_thread(self._log.directory.add, member.content(MAX_SEGMENT_BYTES))
         elif name == OWNERS:
-            await self._values.owners.load(member.content(MAX_OWNERS_BYTES))
+            await self._blobs.owners.load(member.content(MAX_OWNERS_BYTES))
             await asyncio.to_thread(self._set_adopted, True)
         elif name.startswith(BLOBS):
             data = member.content(MAX_CHUNK_BYTES)
-            await self._values.put(f"sha256:{name.removeprefix(BLOBS)}", data)
+            await self._blobs.put(f"sha256:{name.removeprefix(BLOBS)}", data)
         elif name.startswith(PAYLOADS):
             await on_disk(self._put_payload, f"sha256:{name.removeprefix(PAYLOADS)}", member)
         elif name.startswith(FILES):
@@ -163,7 +163,7 @@ class _Restore:
                 self._put_file(named, member.content(MAX_FILE_BYTES))
 
     def _set_adopted(self, adopted: bool) -> None:
-        for store in (self._values, self._payloads):
+        for store in (self._blobs, self._payloads):
             set_adopted(store.directory, adopted)
 
     def _put_payload(self, digest: str, member: Member) -> None:

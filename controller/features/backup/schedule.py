@@ -12,7 +12,7 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -21,8 +21,11 @@ from controller.eventlog.child_process import ChildFailed, run_module
 from controller.eventlog.disk import MIB, space_at
 from controller.eventlog.errors import LogError
 from controller.features.backup.making import BackupMaker
-from controller.fleet.attention.controllers import BackupSignal
+from controller.fleet.attention.conditions import Condition
+from controller.fleet.attention.controllers import BackupSignal, check_backups
 from controller.replica.replica import Replica
+from controller.telemetry import catalogue
+from controller.telemetry.catalogue import GaugeValue
 from souverix.formats.backup.layout import ENCRYPTED, PLAIN, TIME_FORMAT, file_name
 from souverix.trust.durable_files import sync_directory
 from souverix.trust.errors import TrustError
@@ -57,6 +60,19 @@ class BackupSchedule:
         #: Matches no backup of another replica, whatever its id is.
         self._names = f"{self._prefix}????????T??????Z.tar*"
         self._scratch = self._directory / f".{self._prefix}scratch"
+        #: None until the directory has been read.
+        self.status: BackupSignal | None = None
+
+    def conditions(self, now_ms: int) -> Iterator[Condition]:
+        """Yields a condition if the last backup has failed, or is overdue."""
+        if self.status is not None:
+            identity = self._replica.config.controller
+            yield from check_backups(identity.id, identity.domain, self.status, now_ms)
+
+    def gauges(self) -> Iterator[GaugeValue]:
+        """Yields the age of the newest backup, if there is one."""
+        if self.status is not None and self.status.newest_s is not None:
+            yield catalogue.BACKUP_AGE, time.time() - self.status.newest_s
 
     async def run(self) -> None:
         """Makes backups until cancelled. After a start, it continues with the schedule that the files show."""
@@ -65,7 +81,7 @@ class BackupSchedule:
         problem, pause_s = "", 0.0
         while True:
             newest_s = await asyncio.to_thread(self._newest)
-            self._replica.backups = BackupSignal(newest_s, interval_s, problem)
+            self.status = BackupSignal(newest_s, interval_s, problem)
             due_s = newest_s + interval_s - time.time() if newest_s is not None else 0.0
             await asyncio.sleep(max(due_s, pause_s))
             try:

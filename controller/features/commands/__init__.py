@@ -1,1 +1,12 @@
-"""Commands to nodes: issuing them, and following their delivery."""
+"""Commands to nodes."""
+
+from __future__ import annotations
+
+from controller.features.commands.api import CommandService
+from controller.rpc.host import Host
+from souverix.v1 import command_pb2
+
+
+def install(host: Host) -> None:
+    """Serves commands. The links of nodes deliver them."""
+    host.serve(command_pb2, CommandService(host.replica))

@@ -56,7 +56,7 @@ class CommandService(Part):
         self._replica.journal()
         command_id = command_id_of(caller.principal, request.request_id or secrets.token_hex(16))
         subject = subject_of_command(command_id)
-        sees = self._replica.gate.sees(caller)
+        sees = self._replica.authorizer.sees(caller)
         issued = command_facts(self._state, command_id)
         placed = {domain: tuple(part.body().nodes) for domain, part in issued if sees(domain)}
         facts = facts_of(
@@ -77,8 +77,8 @@ class CommandService(Part):
                 return
             for domain, fact in facts.items():
                 if request.override_constraints:
-                    gate = self._replica.gate
-                    fact.override_domain = gate.topmost(OVERRIDING_ROLE, caller, domain)
+                    authorizer = self._replica.authorizer
+                    fact.override_domain = authorizer.topmost(OVERRIDING_ROLE, caller, domain)
                 draft.write(domain, subject, "command", fact)
             if request.override_constraints:
                 audit_override(draft, next(iter(facts)), subject, request.override_constraints)
@@ -161,7 +161,7 @@ class CommandService(Part):
             f"{MAX_STAMP - stamp:020d}/{command_id}"
             for stamp, command_id in listed_commands(self._state, covers)
         )
-        sees = self._replica.gate.sees(caller)
+        sees = self._replica.authorizer.sees(caller)
         return listed(request, places, lambda at: self._listed(request, at.partition("/")[2], sees))
 
     async def list_deliveries(

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 import numpy as np
+import numpy.typing as npt
 
-from controller.features.rollouts.nodes import may_be_updated
 from controller.fleet.command.messages import CommandForNodes
 from controller.fleet.command.targets import check_count
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.stages import ISOLATED, MAINTENANCE
 from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION
-from controller.fleet.twin.change_rules import check_levels, freezes_above, levels_above
+from controller.fleet.twin.change_rules import (
+    Level,
+    allowed_span,
+    check_levels,
+    freezes_above,
+    least_battery_pct,
+    levels_above,
+)
 from controller.readmodel.filter import compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
-from souverix.v1 import command_pb2
+from souverix.v1 import command_pb2, node_pb2
 
 
 def matching_nodes(at: Snapshot, domains: Collection[str], node_filter: str) -> list[str]:
@@ -50,3 +57,24 @@ def forecast(at: Snapshot, facts: Facts, command: CommandForNodes) -> command_pb
         isolated_count=int(isolated.sum()),
         maintenance_count=int(at.in_stages(MAINTENANCE, rows).sum()),
     )
+
+
+def may_be_updated(
+    at: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
+) -> npt.NDArray[np.bool_]:
+    """Tells for each node whether its constraints, and its domains, allow that an update begins now."""
+    codes, which = np.unique(at.column("constraints", rows), return_inverse=True)
+    left_s, least_pct = np.zeros(len(codes)), np.zeros(len(codes))
+    needs_live = np.zeros(len(codes), np.bool_)
+    for number, code in enumerate(codes.tolist()):
+        own = at.columns.values["constraints"].values[code]
+        levels = [*above, Level("", node_pb2.Constraints.FromString(own))]
+        span = allowed_span(levels, at.now_ms)
+        if span is not None and span.begin_ms <= at.now_ms:
+            left_s[number] = (span.end_ms - at.now_ms) / 1000
+        least_pct[number] = least_battery_pct(levels)
+        needs_live[number] = any(level.constraints.requires_online for level in levels)
+    allowed: npt.NDArray[np.bool_] = at.column("usual_update_s", rows) <= left_s[which]
+    allowed &= at.column("battery_pct", rows) >= least_pct[which]
+    allowed &= (at.column("mode", rows) == Mode.LIVE) | ~needs_live[which]
+    return allowed

@@ -1,1 +1,12 @@
-"""Conflicts between concurrent writes: listing and resolving them."""
+"""Lists and resolves concurrent writes."""
+
+from __future__ import annotations
+
+from controller.features.conflicts.api import ConflictService
+from controller.rpc.host import Host
+from souverix.v1 import conflict_pb2
+
+
+def install(host: Host) -> None:
+    """Serves conflicts."""
+    host.serve(conflict_pb2, ConflictService(host.replica))

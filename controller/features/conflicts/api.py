@@ -141,7 +141,8 @@ class ConflictService(Part):
             return
         role = RULES[ruled_aspects(key)[0]].role
         if not (
-            is_known(facts, home.domain) and self._replica.gate.allows(role, caller, home.domain)
+            is_known(facts, home.domain)
+            and self._replica.authorizer.allows(role, caller, home.domain)
         ):
             raise AccessDenied(
                 f"{key.subject} has left domain {key.domain}; this conflict is settled by a {role.label} of both "

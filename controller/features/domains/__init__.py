@@ -1,1 +1,25 @@
-"""Domains: the tree, authority over its parts, their lag and their availability."""
+"""The tree of domains, and their lag, node counts and availability over time."""
+
+from __future__ import annotations
+
+from controller.features.domains.api import DomainMethods
+from controller.features.domains.availability_api import AvailabilityReports
+from controller.features.domains.lag_api import DomainLags
+from controller.features.domains.lag_recorder import LagRecorder
+from controller.features.domains.name_clashes import NameClashes
+from controller.features.domains.node_counts import NodeCountRecorder
+from controller.features.domains.outage_recorder import OutageRecorder
+from controller.rpc.host import Host
+from souverix.v1 import availability_pb2, domain_pb2
+
+
+def install(host: Host) -> None:
+    """Serves domains and availability, and records their history."""
+    replica, peers = host.replica, host.links.peers
+    lags, counts = LagRecorder(replica, peers), NodeCountRecorder(replica)
+    host.run_on_master(lags, needs_signing_key=False)
+    host.run_on_master(counts, needs_signing_key=False)
+    host.run_on_master(OutageRecorder(replica))
+    host.run_on_master(NameClashes(replica))
+    host.serve(domain_pb2, DomainMethods(replica, peers, lags, counts), DomainLags(replica, lags))
+    host.serve(availability_pb2, AvailabilityReports(replica))

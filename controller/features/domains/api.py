@@ -351,7 +351,7 @@ class DomainMethods(Part):
         parent = transferable(self._state, domain).parent
         served = self._state.keys.domain_of(target) or NOT_KNOWN
         is_above = self._state.authority.is_within(domain, served)
-        if not is_above and not self._replica.gate.sees(caller)(served):
+        if not is_above and not self._replica.authorizer.sees(caller)(served):
             raise unknown_target(target)
 
         def decide(draft: WriteContext) -> None:

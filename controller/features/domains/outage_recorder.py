@@ -10,8 +10,8 @@ import asyncio
 from controller.fleet.facts import timestamp
 from controller.replica.journal import Journal
 from controller.replica.kept_record import KeptRecord
-from controller.replica.patient_commits import commit
 from controller.replica.replica import Replica
+from controller.replica.retrying_commits import commit
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2

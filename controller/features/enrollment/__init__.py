@@ -1,1 +1,32 @@
-"""Enrollment: join tokens, the first certificate of a machine, its renewal, and wiping."""
+"""How machines get and renew their certificates."""
+
+from __future__ import annotations
+
+from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
+from controller.features.enrollment.join import JoinService
+from controller.features.enrollment.listener import EnrollmentListener
+from controller.features.enrollment.renewal import Renewals, RenewalService
+from controller.features.enrollment.waiting import WaitingCounter
+from controller.rpc.host import Host
+from souverix.agent.v1 import renewal_pb2
+from souverix.v1 import enrollment_pb2
+
+
+def install(host: Host) -> None:
+    """Serves join tokens, enrollments and renewals. Opens the enrollment listener, if one is configured."""
+    replica, issuer, authenticator = host.replica, host.issuer, host.authenticator
+    waiting = WaitingCounter(replica)
+    host.on_stop(waiting.stop)
+    renewals = None
+    if issuer is not None and authenticator is not None:
+        renewals = Renewals(replica, issuer, authenticator)
+        if host.config.listen.enrollment_address:
+            join = JoinService(replica, issuer, authenticator, renewals, waiting.get)
+            listener = EnrollmentListener(replica, authenticator.held, join)
+            host.run_always(listener)
+            host.on_serving(listener.open)
+            host.on_stop(listener.stop)
+    tokens = JoinTokenMethods(replica, issuer, waiting.get)
+    host.serve(enrollment_pb2, tokens, EnrollmentMethods(replica, issuer))
+    renewal = RenewalService(host.config.controller.domain, issuer, authenticator, renewals)
+    host.serve(renewal_pb2, renewal, machines_only=True)

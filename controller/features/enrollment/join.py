@@ -26,9 +26,7 @@ from controller.features.enrollment.renewal import Renewals, key_in
 from controller.features.enrollment.wiping import Wipes
 from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import Newcomer, Outcome, Waiting, admit
-from controller.fleet.enrollment.errors import (
-    EnrollmentRefused,
-)
+from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.enrollment.stages import Stage
 from controller.fleet.facts import resource_name
 from controller.fleet.twin.fields import check_id
@@ -64,24 +62,24 @@ class JoinService(Part):
         self,
         replica: Replica,
         issuer: Issuer,
-        bearers: CertificateAuthentication,
+        authenticator: CertificateAuthentication,
         renewals: Renewals,
         waiting: Callable[[], Waiting],
     ) -> None:
         super().__init__(replica)
         self._renewals = renewals
         self._issuer = issuer
-        self._bearers = bearers
+        self._authenticator = authenticator
         self._waiting = waiting
         self._failures = Attempts(FAILURES_PER_S, FAILURES_BURST)
         self._nonces = Nonces(os.urandom(NONCE_BYTES))
-        self._wipes = Wipes(replica, bearers)
+        self._wipes = Wipes(replica, authenticator)
 
     async def get_trust_anchors(
         self, request: join_pb2.GetTrustAnchorsRequest, caller: Caller
     ) -> join_pb2.GetTrustAnchorsResponse:
         """Returns the certificate chain and the roots, which are public."""
-        presented = self._bearers.held.current
+        presented = self._authenticator.held.current
         return join_pb2.GetTrustAnchorsResponse(
             certificates=[to_der(c) for c in presented.certificates if c not in presented.roots],
             roots=[to_der(c) for c in presented.roots],
@@ -126,7 +124,9 @@ class JoinService(Part):
             self._nonces.check(request.nonce, wall_clock_ms())
             self._nonces.use(request.nonce, wall_clock_ms())
             try:
-                bearer = self._bearers.of_presented(request.certificate, self._issuer.recovery)
+                bearer = self._authenticator.of_presented(
+                    request.certificate, self._issuer.recovery
+                )
             except ClientRefused as error:
                 if error.reason != Reason.EXPIRED.value:
                     raise
@@ -167,7 +167,7 @@ class JoinService(Part):
 
         def certificate(kind: Kind) -> bytes:
             leaf = self._issuer.issue(key, kind, newcomer.node)
-            self._bearers.of_presented(
+            self._authenticator.of_presented(
                 to_der(leaf)
             )  # Check the new certificate now, so that no machine gets one that is refused later.
             return to_der(leaf)

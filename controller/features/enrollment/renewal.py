@@ -9,11 +9,8 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.caller import Caller
-from controller.auth.client_identity import (
-    CertificateAuthentication,
-    ClientIdentity,
-    current_client,
-)
+from controller.auth.client_identity import CertificateAuthentication, current_client
+from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import Attempts
 from controller.fleet.enrollment.enrollments import certificate_of
@@ -46,11 +43,11 @@ class Renewals:
     """Issues replacement certificates: checks the proof of the old key, limits the rate, and writes the audit entry."""
 
     def __init__(
-        self, replica: Replica, issuer: Issuer, bearers: CertificateAuthentication
+        self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthentication
     ) -> None:
         self._replica = replica
         self._issuer = issuer
-        self._bearers = bearers
+        self._authenticator = authenticator
         self._issues = Attempts(ISSUES_PER_S, ISSUES_BURST)
 
     async def issue(
@@ -91,7 +88,7 @@ class Renewals:
         self._check_not_superseded(bearer)
         self._check_pace(identity.principal)
         leaf = self._issuer.issue(key, identity.kind, identity.name, present)
-        self._bearers.of_presented(to_der(leaf))
+        self._authenticator.of_presented(to_der(leaf))
         record = audit_pb2.AuditRecord(
             principal=identity.principal,
             action=action,
@@ -134,12 +131,12 @@ class RenewalService(Part):
         self,
         own_domain: str,
         issuer: Issuer | None,
-        bearers: CertificateAuthentication | None,
+        authenticator: CertificateAuthentication | None,
         renewals: Renewals | None,
     ) -> None:
         self._own_domain = own_domain
         self._issuer = issuer
-        self._bearers = bearers
+        self._authenticator = authenticator
         self._renewals = renewals
 
     async def renew_certificate(
@@ -149,7 +146,7 @@ class RenewalService(Part):
 
         Raises `EnrollmentRefused` if renewal is not due yet, and `ServiceError` if this controller holds no authority.
         """
-        if self._issuer is None or self._bearers is None or self._renewals is None:
+        if self._issuer is None or self._authenticator is None or self._renewals is None:
             # UNIMPLEMENTED is not audited as a refusal. Where certificates are renewed by files, every
             # machine makes this call, and the caller does nothing wrong.
             raise ServiceError(
@@ -159,7 +156,7 @@ class RenewalService(Part):
                 "(souverixctl pki issue --replace), or configure [authority]",
                 {"domain": self._own_domain},
             )
-        bearer = self._bearers.of_presented(request.certificate)
+        bearer = self._authenticator.of_presented(request.certificate)
         _check_bringer(bearer, current_client())
         certificate = parse_der(request.certificate)
         due = renewal_time(certificate, RENEWABLE_AT)

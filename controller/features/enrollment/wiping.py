@@ -42,9 +42,9 @@ class _Leaver(NamedTuple):
 class Wipes(Part):
     """The wipes of one replica."""
 
-    def __init__(self, replica: Replica, bearers: CertificateAuthentication) -> None:
+    def __init__(self, replica: Replica, authenticator: CertificateAuthentication) -> None:
         super().__init__(replica)
-        self._bearers = bearers
+        self._authenticator = authenticator
 
     def order(self, certificate: bytes) -> str:
         """Returns the id of the order for the node with this certificate. Raises `EnrollmentRefused`, `ClientRefused`,
@@ -108,7 +108,7 @@ class Wipes(Part):
         """Returns the node to which a revoked certificate belongs. Its domain must be decided here."""
         try:
             # The node may have been away for long.
-            bearer = self._bearers.of_presented(certificate, MAX_RECOVERY)
+            bearer = self._authenticator.of_presented(certificate, MAX_RECOVERY)
         except ClientRefused as refusal:
             if refusal.reason != Reason.REVOKED.value or refusal.bearer is None:
                 raise

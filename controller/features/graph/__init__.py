@@ -1,1 +1,12 @@
-"""The fleet graph: vertices, edges, paths, and the impact of failures."""
+"""The graph of nodes, domains and their relationships."""
+
+from __future__ import annotations
+
+from controller.features.graph.api import GraphService
+from controller.rpc.host import Host
+from souverix.v1 import graph_pb2
+
+
+def install(host: Host) -> None:
+    """Serves the graph."""
+    host.serve(graph_pb2, GraphService(host.replica, host.links.peers))

@@ -21,11 +21,11 @@ from controller.features.graph.surroundings import (
     declared_edge,
     read_all,
 )
-from controller.features.graph.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
 from controller.features.graph.watches import GraphWatch
 from controller.fleet.facts import Facts, home_of, resource_name, state_of
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_relationship
+from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, ends_of
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.rpc.facts.checks import homes_of_ends
@@ -143,7 +143,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.GetGraphRequest, caller: Caller
     ) -> graph_pb2.GetGraphResponse:
         """Returns the part of the graph around a vertex, now or as it was known at a past time."""
-        sees = self._replica.gate.sees(caller)
+        sees = self._replica.authorizer.sees(caller)
         if not request.HasField("as_of_time"):
             return self._reads(sees).surroundings_of(request)
         time_ms, domain = past_time_ms(request), self._domain_of(request.root)
@@ -157,7 +157,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.WatchGraphRequest, caller: Caller
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Streams the part of the graph around a vertex, then every change."""
-        reads = partial(self._reads, self._replica.gate.sees(caller))
+        reads = partial(self._reads, self._replica.authorizer.sees(caller))
         async for step in GraphWatch(reads, self._sign, request).steps(request.resume_token):
             yield step
 
@@ -165,13 +165,13 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.GetImpactRequest, caller: Caller
     ) -> graph_pb2.GetImpactResponse:
         """Returns what depends on a vertex."""
-        return self._reads(self._replica.gate.sees(caller)).impact(request)
+        return self._reads(self._replica.authorizer.sees(caller)).impact(request)
 
     async def find_paths(
         self, request: graph_pb2.FindPathsRequest, caller: Caller
     ) -> graph_pb2.FindPathsResponse:
         """Returns paths between two vertices."""
-        return self._reads(self._replica.gate.sees(caller)).paths(request)
+        return self._reads(self._replica.authorizer.sees(caller)).paths(request)
 
     def _reads(self, sees: Sees) -> GraphReads:
         freshness = freshness_of(self._replica)

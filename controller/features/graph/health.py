@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from controller.features.graph.surroundings import Surroundings
-from controller.features.graph.vertices import CONTROLLERS, NODES, Edge, EdgeType, id_of
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import Facts, authority_in, body_of, state_of, timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import Hop
+from controller.fleet.vertices import CONTROLLERS, NODES, Edge, EdgeType, id_of
 from federation.events.identifiers import Key
 from souverix.v1 import graph_pb2, lifecycle_pb2, node_pb2
 

@@ -17,7 +17,11 @@ from controller.features.graph.traversal import (
     around,
     paths_between,
 )
-from controller.features.graph.vertices import (
+from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.twin.connectivity import controller_mode, mode_now
+from controller.fleet.twin.freshness import Freshness
+from controller.fleet.vertices import (
     COLLECTIONS,
     CONTROLLERS,
     DOMAINS,
@@ -29,10 +33,6 @@ from controller.features.graph.vertices import (
     id_of,
     named,
 )
-from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import Facts, body_of, timestamp
-from controller.fleet.twin.connectivity import controller_mode, mode_now
-from controller.fleet.twin.freshness import Freshness
 from controller.rpc.paging import Page, Room, bad_token, page_of
 from federation.errors import InvalidField, NotFound
 from federation.events.identifiers import Key, is_valid_id

@@ -11,7 +11,18 @@ from functools import cache
 from heapq import nsmallest
 
 from controller.features.graph.traversal import MAX_VERTICES
-from controller.features.graph.vertices import (
+from controller.fleet.facts import (
+    Facts,
+    authority_in,
+    body_of,
+    domains_of,
+    exists,
+    resource_name,
+    state_of,
+)
+from controller.fleet.twin.domain import is_known
+from controller.fleet.twin.node import NodeAt, find_node
+from controller.fleet.vertices import (
     CONTROLLERS,
     DECLARABLE,
     DOMAINS,
@@ -25,17 +36,6 @@ from controller.features.graph.vertices import (
     id_of,
     named,
 )
-from controller.fleet.facts import (
-    Facts,
-    authority_in,
-    body_of,
-    domains_of,
-    exists,
-    resource_name,
-    state_of,
-)
-from controller.fleet.twin.domain import is_known
-from controller.fleet.twin.node import NodeAt, find_node
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 

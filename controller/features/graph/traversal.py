@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
-from controller.features.graph.vertices import Edge
+from controller.fleet.vertices import Edge
 
 #: Most vertices in one result. This is more than anyone can display, and few enough to compose within a second.
 MAX_VERTICES = 10_000

@@ -1,1 +1,17 @@
-"""Moves nodes through their lifecycle: maintenance, quarantine and decommissioning."""
+"""Moves nodes through their lifecycle: activation, maintenance, quarantine, decommissioning."""
+
+from __future__ import annotations
+
+from controller.features.lifecycle.decommissioning import DecommissionReconciler
+from controller.features.lifecycle.maintenance import MaintenanceExpiry
+from controller.features.lifecycle.quarantine import QuarantineReconciler
+from controller.features.lifecycle.reconciler import LifecycleReconciler
+from controller.rpc.host import Host
+
+
+def install(host: Host) -> None:
+    """Runs the reconcilers of the lifecycle."""
+    host.run_on_master(MaintenanceExpiry(host.replica))
+    host.run_on_master(LifecycleReconciler(host.replica))
+    host.run_on_master(QuarantineReconciler(host.replica))
+    host.run_on_master(DecommissionReconciler(host.replica))

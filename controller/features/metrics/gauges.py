@@ -8,29 +8,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
+import logging
 import os
-import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from pathlib import Path
 
 from controller.errors.exceptions import JournalClosed
 from controller.eventlog.disk import space_at
-from controller.features.attention.queue import AttentionQueue
-from controller.features.rollouts.accounts import NODE_STATES
-from controller.fleet.attention.controllers import HeldCertificate
-from controller.fleet.facts import body_of, exists
 from controller.replica.replica import Replica
 from controller.sync.links import Links
 from controller.telemetry import catalogue
-from federation.events.identifiers import Key
+from controller.telemetry.catalogue import GaugeValue
 from federation.sync.phases import Phase
 from souverix.formatting import enum_name
-from souverix.telemetry.port import Metric, Reading
+from souverix.telemetry.port import Reading
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 from souverix.v1.drift_pb2 import DriftState
-from souverix.v1.rollout_pb2 import RolloutState
+
+_log = logging.getLogger(__name__)
 
 #: Seconds between two measurements of the event loop's delay.
 LAG_STEP_S = 0.1
@@ -39,12 +35,7 @@ LAG_STEP_S = 0.1
 #: values.
 MAX_LOOK_S = 5.0
 
-_ENDED = (RolloutState.ROLLOUT_STATE_COMPLETED, RolloutState.ROLLOUT_STATE_ABORTED)
-
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-
-#: A metric, its value, and the values of its attributes in their order.
-Gauged = tuple[Metric, float, *tuple[str, ...]]
 
 
 class Gauges:
@@ -55,17 +46,13 @@ class Gauges:
         replica: Replica,
         links: Links,
         node_links: Sized,
-        certificates: Callable[[], Iterable[HeldCertificate]],
-        attention: AttentionQueue,
-        receivers: Callable[[], Iterable[tuple[str, float]]],
+        readers: Sequence[Callable[[], Iterable[GaugeValue]]],
     ) -> None:
-        """`receivers` returns for how long something has waited for each receiver outside the federation."""
-        self._attention = attention
-        self._receivers = receivers
+        """`readers` return the gauges of features."""
+        self._readers = readers
         self._replica = replica
         self._links = links
         self._node_links = node_links
-        self._certificates = certificates
         self._worst_lag_s = 0.0
         self._readings: dict[str, list[Reading]] = {}
         for metric in catalogue.METRICS:
@@ -87,16 +74,19 @@ class Gauges:
             self._worst_lag_s = max(self._worst_lag_s, now_s - due_s)
             if now_s >= look_at_s:
                 readings: defaultdict[str, list[Reading]] = defaultdict(list)
-                for metric, value, *attributes in self._look():
-                    readings[metric.name].append((value, *attributes))
+                try:
+                    for metric, value, *attributes in self._look():
+                        readings[metric.name].append((value, *attributes))
+                except Exception:  # noqa: BLE001 no gauge may end the replica
+                    _log.exception("failed to read gauges")
                 self._readings = readings
                 self._worst_lag_s = 0.0
                 look_at_s = now_s + look_s
 
-    def _look(self) -> Iterator[Gauged]:
+    def _look(self) -> Iterator[GaugeValue]:
         state = self._replica.state
         yield catalogue.LOG_COMMITS, state.next_offset
-        yield catalogue.LOG_AGE, self._replica.currency.age_s
+        yield catalogue.LOG_AGE, self._replica.freshness.age_s
         yield catalogue.STREAMS, len(state.streams)
         yield catalogue.NODE_LINKS, len(self._node_links)
         yield catalogue.CONFLICTS_OPEN, len(state.conflicts.open_keys)
@@ -104,13 +94,12 @@ class Gauges:
         yield catalogue.MEMORY, _resident_bytes()
         yield from self._look_at_journal()
         yield from self._look_at_storage()
-        yield from self._look_at_certificates()
         yield from self._look_at_peers()
-        yield from self._look_at_attention()
         yield from self._look_at_nodes()
-        yield from self._look_at_rollouts()
+        for read in self._readers:
+            yield from read()
 
-    def _look_at_journal(self) -> Iterator[Gauged]:
+    def _look_at_journal(self) -> Iterator[GaugeValue]:
         try:
             journal = self._replica.journal()
             waiting, token = journal.waiting, journal.fencing_token
@@ -120,13 +109,10 @@ class Gauges:
         yield catalogue.FENCING_TOKEN, token
         yield catalogue.MASTERSHIP, int(self._replica.is_master)
 
-    def _look_at_storage(self) -> Iterator[Gauged]:
+    def _look_at_storage(self) -> Iterator[GaugeValue]:
         with contextlib.suppress(OSError):
             disk = space_at(self._replica.config.controller.data_dir)
             yield catalogue.DISK_FREE, 0 if disk.refusal() else disk.free_bytes
-        backups = self._replica.backups
-        if backups is not None and backups.newest_s is not None:
-            yield catalogue.BACKUP_AGE, time.time() - backups.newest_s
         storage = self._replica.log_storage
         if storage is not None:
             free_bytes = storage.store.free_bytes
@@ -136,15 +122,7 @@ class Gauges:
             yield catalogue.LOG_ARCHIVE_SIZE, storage.archive_bytes
             yield catalogue.LOG_UNARCHIVED, max(0, unarchived)
 
-    def _look_at_certificates(self) -> Iterator[Gauged]:
-        first: dict[str, float] = {}
-        for each in self._certificates():
-            bearer = each.subject.partition("/")[0]
-            first[bearer] = min(first.get(bearer, math.inf), each.not_after.timestamp())
-        for bearer, end_s in first.items():
-            yield catalogue.CERTIFICATE_REMAINING, end_s - time.time(), bearer
-
-    def _look_at_peers(self) -> Iterator[Gauged]:
+    def _look_at_peers(self) -> Iterator[GaugeValue]:
         for peer in self._links.peers():
             yield catalogue.SYNC_SESSIONS, int(peer.phase is Phase.SYNCING), peer.controller
             if peer.debt is not None:
@@ -152,14 +130,7 @@ class Gauges:
                 for kind, count in peer.debt.by_kind.items():
                     yield catalogue.SYNC_BACKLOG, count, peer.controller, kind
 
-    def _look_at_attention(self) -> Iterator[Gauged]:
-        counts = Counter((each.kind, each.severity) for each in self._attention.items())
-        for (kind, severity), count in counts.items():
-            yield catalogue.ATTENTION_ITEMS, count, kind.word, severity.name.lower()
-        for receiver, waits_s in self._receivers():
-            yield catalogue.RECEIVER_DELAY, waits_s, receiver
-
-    def _look_at_nodes(self) -> Iterator[Gauged]:
+    def _look_at_nodes(self) -> Iterator[GaugeValue]:
         """Reads the totals that follow the log. The cost depends on the number of domains, not of nodes."""
         columns = self._replica.nodes.columns
         for domain in self._replica.state.authority.records:
@@ -172,20 +143,6 @@ class Gauges:
                 for number, count in enumerate(sums.by("drift_state")):
                     drift = enum_name(DriftState.DESCRIPTOR, number) or "unspecified"
                     yield catalogue.NODE_DRIFT, count, domain, drift.lower()
-
-    def _look_at_rollouts(self) -> Iterator[Gauged]:
-        """Reads the rollouts that the domains of this controller declare."""
-        state, me = self._replica.state, self._replica.config.controller.id
-        for domain in state.authority.records:
-            is_own = state.authority.is_decided_by(me, domain)
-            for subject in state.subjects_of(domain, "rollouts") if is_own else ():
-                run = body_of(state, Key(domain, subject, "rollout_run"))
-                if run is None or run.state in _ENDED or not exists(state, domain, subject):
-                    continue
-                name = f"{domain}/{subject.partition('/')[2]}"
-                for field in NODE_STATES:
-                    count = sum(getattr(wave, field) for wave in run.waves)
-                    yield catalogue.ROLLOUT_NODES, count, name, field
 
 
 def _resident_bytes() -> int:

@@ -1,1 +1,34 @@
-"""Nodes: reads, writes, counts, history and explanations of their twins."""
+"""Reads, writes and watches nodes."""
+
+from __future__ import annotations
+
+from controller.features.nodes.batches import NodeBatches
+from controller.features.nodes.counts import NodeCounting
+from controller.features.nodes.explanations import NodeExplanations
+from controller.features.nodes.history import NodeHistory
+from controller.features.nodes.lifecycle import NodeLifecycle
+from controller.features.nodes.reads import NodeReads
+from controller.features.nodes.reconnects import Reconnects
+from controller.features.nodes.writes import NodeWrites
+from controller.features.nodes.writes_after_moves import WritesAfterMoves
+from controller.rpc.blobs import BlobDownloads
+from controller.rpc.host import Host
+from souverix.v1 import node_pb2
+
+
+def install(host: Host) -> None:
+    """Serves nodes, and carries late writes over to the domain that a node has moved to."""
+    replica = host.replica
+    host.serve(
+        node_pb2,
+        NodeReads(replica),
+        NodeCounting(replica),
+        NodeWrites(replica),
+        NodeBatches(replica),
+        NodeLifecycle(replica),
+        NodeHistory(replica),
+        NodeExplanations(replica),
+        BlobDownloads(replica, host.blobs),
+        Reconnects(replica, host.node_links.link_manager),
+    )
+    host.run_on_master(WritesAfterMoves(replica))

@@ -24,7 +24,7 @@ from controller.features.nodes.writes import NodeWrite, creation_of, update_of
 from controller.fleet.facts import Facts
 from controller.fleet.twin.node import node_etag
 from controller.replica.node_rules import Permissions
-from controller.replica.patient_commits import submissions
+from controller.replica.retrying_commits import submissions
 from controller.replica.writes import (
     WriteContext,
     check_repeat,

@@ -53,7 +53,7 @@ class NodeHistory(Part):
                     "aspects",
                     f"names {aspect[:80]!r}; the aspects of a node are {', '.join(LISTED_ASPECTS)}",
                 )
-        reader, sees = PastReader(self._replica), self._replica.gate.sees(caller)
+        reader, sees = PastReader(self._replica), self._replica.authorizer.sees(caller)
         starts = (
             _read_places(page.after, subject)
             if page.after

@@ -77,7 +77,7 @@ class NodeLifecycle(Part):
         if request.override_attestation or transition is Transition.REPLACE_HARDWARE:
             part = "override_attestation" if request.override_attestation else "REPLACE_HARDWARE"
             action = f"{method_of(request)} with {part}"
-            self._replica.gate.require(Role.DOMAIN_ADMIN, action, caller, change.domain)
+            self._replica.authorizer.require(Role.DOMAIN_ADMIN, action, caller, change.domain)
         return await write_node(self._replica, change, caller)
 
     async def reset_agent_key(

@@ -76,7 +76,7 @@ class NodeReads(Part):
             facts = await facts_at(self._replica, [subject], time_ms)
             freshness = freshness_at(self._replica, facts, time_ms)
             if (then := home_of(facts, subject)) is not None:
-                self._replica.gate.check_domain(method_of(request), caller, then.domain)
+                self._replica.authorizer.check_domain(method_of(request), caller, then.domain)
         with_drift = _wants_drift(request.read_mask)
         node = whole_node(facts, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
@@ -122,7 +122,7 @@ class NodeReads(Part):
             reply = reply_of(step, node_pb2.WatchNodesResponse)
             if reply.deleted:
                 shown.pop(step.item, None)
-                view.explain_removal(reply, replica.gate.sees(caller))
+                view.explain_removal(reply, replica.authorizer.sees(caller))
             elif request.read_mask.paths and not reply.bookmark:
                 keep_masked(request.read_mask, reply.changed)
                 # Leave out changes that the mask hides.

@@ -1,1 +1,51 @@
-"""Other controllers: their keys, their links, and bundles for those without a link."""
+"""This controller's place in the federation: bootstrap, sync sessions, bundles and signing keys."""
+
+from __future__ import annotations
+
+from controller.features.peers.api import ControllerService
+from controller.features.peers.bootstrap import Bootstrap
+from controller.features.peers.bundles import BundleMethods
+from controller.features.peers.key_rotation import KeyRotation
+from controller.features.peers.peer_links import PeerLinkRecorder
+from controller.features.peers.reconciler import FederationReconciler
+from controller.features.peers.signing_keys import SigningKeyService
+from controller.features.peers.unapplied_batches import UnappliedBatchMethods
+from controller.pki.credentials import load_bundle_key
+from controller.replica.recovery import Recovery
+from controller.rpc.host import Host
+from controller.sync.dialer import Dialer
+from controller.sync.service import SyncService
+from souverix.internal.v1 import sync_pb2_grpc
+from souverix.v1 import controller_pb2, signing_key_pb2
+
+
+def install(host: Host) -> None:
+    """Syncs with the parent and the children. Raises `ConfigError` if the bundle key cannot be used."""
+    replica, links = host.replica, host.links
+    host.run_on_master(Bootstrap(replica))
+    _install_sync(host)
+    host.run_on_master(KeyRotation(replica), needs_signing_key=False)
+    host.run_on_master(FederationReconciler(replica, links.latest_clock_ms))
+    host.run_on_master(PeerLinkRecorder(replica, links))
+    directory = host.config.controller.data_dir / "bundles"
+    key = load_bundle_key(host.config.trust.bundle_key)
+    bundles = BundleMethods(replica, links, host.blobs, host.payloads, directory, key)
+    controllers = ControllerService(
+        replica, links, bundles.ledger, host.payloads, lambda: len(host.node_links.links)
+    )
+    host.serve(controller_pb2, controllers, bundles, UnappliedBatchMethods(replica))
+    host.serve(signing_key_pb2, SigningKeyService(replica))
+
+
+def _install_sync(host: Host) -> None:
+    replica, links = host.replica, host.links
+    if host.config.parent is not None:
+        host.run_on_master(Dialer(replica, links, host.config.parent), needs_signing_key=False)
+    sync = SyncService(replica, links)
+    host.listeners.add_streams(sync_pb2_grpc.add_SyncServiceServicer_to_server, sync)
+    host.run_on_master(sync, needs_signing_key=False)
+    host.on_stop(sync.stop)
+    host.run_on_master(links.budgets)
+    replica.steady_clock.follow_parent(
+        links.parent_clock_ms, Recovery(links.parent_has_given_back).is_known
+    )

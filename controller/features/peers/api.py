@@ -72,7 +72,7 @@ class ControllerService(Part):
     ) -> controller_pb2.GetStatusResponse:
         """Returns the status of this controller. Values that the log cannot provide now are left out."""
         replica, config = self._replica, self._replica.config
-        sees = replica.gate.sees(caller)
+        sees = replica.authorizer.sees(caller)
         status = controller_pb2.GetStatusResponse(
             controller=config.controller.id,
             replica=config.controller.replica,

@@ -32,7 +32,20 @@ from souverix.v1 import audit_pb2, authority_pb2, domain_pb2
 _log = logging.getLogger(__name__)
 
 
-async def bootstrap(replica: Replica, journal: Journal, authorities: TrustAnchors) -> None:
+class Bootstrap:
+    """The first writes of each mastership of one replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+
+    async def run(self, journal: Journal) -> None:
+        """Writes what is missing, then follows the files of the trust anchors. Raises `ConfigError`."""
+        authorities = TrustAnchors(self._replica)
+        await _write_missing(self._replica, journal, authorities)
+        await authorities.run(journal)
+
+
+async def _write_missing(replica: Replica, journal: Journal, authorities: TrustAnchors) -> None:
     """Writes the genesis, the children's domains and the authorities if they are missing. Raises `ConfigError`."""
     config = replica.config
     principal = f"controller:{config.controller.id}"

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from controller.auth.caller import Caller
 from controller.errors.exceptions import DataKept, JournalError, ServiceError
 from controller.eventlog.errors import LogError
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
@@ -68,14 +68,14 @@ class BundleMethods(Part):
         self,
         replica: Replica,
         links: Links,
-        values: ValueStore,
+        blobs: BlobStore,
         payloads: Payloads,
         directory: Path,
         private: X25519PrivateKey | None,
     ) -> None:
         super().__init__(replica)
         self._links = links
-        self._values = values
+        self._blobs = blobs
         self._payloads = payloads
         self._directory = directory
         self._private = private
@@ -94,7 +94,7 @@ class BundleMethods(Part):
         async with _alone(self._exporting, "export"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             await asyncio.to_thread(_check_room, self._directory, order.payloads.size_bytes)
-            replica, stores = self._replica, (self._values, self._payloads)
+            replica, stores = self._replica, (self._blobs, self._payloads)
             export = exporting(replica, *stores, replica.signer, order, self._directory)
             async with export as exporter:
 
@@ -174,7 +174,7 @@ class BundleMethods(Part):
                 await asyncio.to_thread(file.flush)
                 importer = Importer(
                     self._replica,
-                    self._values,
+                    self._blobs,
                     self._payloads,
                     self.ledger,
                     self._private,
@@ -253,7 +253,7 @@ class BundleMethods(Part):
             )
         if request.for_auditors or peer.is_parent:
             return await choose(self._payloads, (), request.payloads, request.without_payloads)
-        rights = PayloadRights(self._replica, self._values.owners.uploaded)
+        rights = PayloadRights(self._replica, self._blobs.owners.uploaded)
         readers = set(self._state.authority.subtree_of(peer.domain))
         desired = await needed_in(self._replica, peer.domain)
         needed = (

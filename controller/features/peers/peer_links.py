@@ -12,8 +12,8 @@ from controller.fleet.facts import body_of, timestamp
 from controller.fleet.twin.hops import Hop, link_key
 from controller.replica.children import refused_children
 from controller.replica.journal import Journal
-from controller.replica.patient_commits import commit
 from controller.replica.replica import Replica
+from controller.replica.retrying_commits import commit
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.links import Links
 from federation.writes.proposal import Proposal

@@ -180,7 +180,7 @@ class SigningKeyService(Part):
         check_text(request.reason, "reason")
         state, controller = self._state, request.controller
         served = state.authority.domain_served_by(controller) or state.keys.domain_of(controller)
-        self._replica.gate.check_domain(method_of(request), caller, served or NOT_KNOWN)
+        self._replica.authorizer.check_domain(method_of(request), caller, served or NOT_KNOWN)
         return domain_below(state, root_of(state, self._own_domain), controller)
 
     async def _positions(

@@ -59,7 +59,7 @@ class UnappliedBatchMethods(Part):
         if not request.reason:
             raise InvalidField("reason", "is required: it is what the audit log will say")
         domain = _domain_in(request.name)
-        self._replica.gate.check_domain(method_of(request), caller, domain)
+        self._replica.authorizer.check_domain(method_of(request), caller, domain)
 
         def decide(draft: WriteContext) -> None:
             batch = _named(self._state, request.name)

@@ -1,1 +1,20 @@
-"""Rollouts: staged changes of many nodes."""
+"""Rollouts: changes that reach nodes wave by wave."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from controller.features.rollouts.api import RolloutMethods
+from controller.features.rollouts.gauges import rollout_gauges
+from controller.features.rollouts.reconciler import RolloutReconciler
+from controller.features.rollouts.reports import RolloutReports
+from controller.rpc.host import Host
+from souverix.v1 import rollout_pb2
+
+
+def install(host: Host) -> None:
+    """Serves rollouts, and drives them."""
+    replica = host.replica
+    host.serve(rollout_pb2, RolloutMethods(replica), RolloutReports(replica))
+    host.run_on_master(RolloutReconciler(replica))
+    host.add_gauges(partial(rollout_gauges, replica.state))

@@ -10,16 +10,17 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from controller.features.commands.targets import may_be_updated
 from controller.features.rollouts.run import Own
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import LEFT_AS_IT_IS
 from controller.fleet.rollout.attempts import HELD, IN_PROGRESS, MAY_FAIL, UNAVAILABLE, State
 from controller.fleet.rollout.orders import target_of
-from controller.fleet.twin.change_rules import Level, allowed_span, check_levels, least_battery_pct
+from controller.fleet.twin.change_rules import Level, check_levels
 from controller.readmodel.filter import Filter, all_of, compile_filter
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import node_pb2, rollout_pb2
+from souverix.v1 import rollout_pb2
 
 #: The field of `RolloutWaveCounts` for each state of an attempt.
 _COUNTED_AS: Final[Mapping[int, str]] = {
@@ -217,27 +218,6 @@ class RolloutNodes:
         else:
             able &= may_be_updated(at, rows, above)
         return able
-
-
-def may_be_updated(
-    at: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
-) -> npt.NDArray[np.bool_]:
-    """Tells for each node whether its constraints, and its domains, allow that an update begins now."""
-    codes, which = np.unique(at.column("constraints", rows), return_inverse=True)
-    left_s, least_pct = np.zeros(len(codes)), np.zeros(len(codes))
-    needs_live = np.zeros(len(codes), np.bool_)
-    for number, code in enumerate(codes.tolist()):
-        own = at.columns.values["constraints"].values[code]
-        levels = [*above, Level("", node_pb2.Constraints.FromString(own))]
-        span = allowed_span(levels, at.now_ms)
-        if span is not None and span.begin_ms <= at.now_ms:
-            left_s[number] = (span.end_ms - at.now_ms) / 1000
-        least_pct[number] = least_battery_pct(levels)
-        needs_live[number] = any(level.constraints.requires_online for level in levels)
-    allowed: npt.NDArray[np.bool_] = at.column("usual_update_s", rows) <= left_s[which]
-    allowed &= at.column("battery_pct", rows) >= least_pct[which]
-    allowed &= (at.column("mode", rows) == Mode.LIVE) | ~needs_live[which]
-    return allowed
 
 
 def check_filters(spec: rollout_pb2.RolloutSpec) -> None:

@@ -54,7 +54,7 @@ class RolloutReports(Part):
         # The plan is for the time after the approval.
         revision = facts_pb2.RolloutRevision(
             is_approved=True,
-            override_domain=self._replica.gate.topmost(OVERRIDING_ROLE, caller, owner),
+            override_domain=self._replica.authorizer.topmost(OVERRIDING_ROLE, caller, owner),
         )
         now = facts_pb2.RolloutOrder(target_time=timestamp(freshness.now_ms), revision=revision)
         planned = Declaration(owner, subject, spec, now)

@@ -30,7 +30,7 @@ from controller.fleet.supply.content_rights import digests_in
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
-from controller.replica.blobs import MAX_CHUNK_BYTES, StoreFull, ValueStore
+from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore, StoreFull
 from controller.replica.owners import Owners
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
@@ -125,7 +125,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         trust_domain = domain = artifact.domain
         if request.for_domain:
             trust_domain = check_id(request.for_domain, "for_domain")
-            if self._replica.gate.sees(caller)(trust_domain):
+            if self._replica.authorizer.sees(caller)(trust_domain):
                 check_domain(state, trust_domain)
             if not state.authority.is_within(trust_domain, domain):
                 raise InvalidWrite(
@@ -147,7 +147,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         """
         own = self._own_domain
         is_below = domain != own and self._state.authority.is_within(domain, own)
-        has_it = self._replica.gate.allows(Role.OPERATOR, caller, own)
+        has_it = self._replica.authorizer.allows(Role.OPERATOR, caller, own)
         if is_below and has_it and not request.validate_only:
             await give(self._owners, domain, digests)
 
@@ -181,9 +181,9 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
 class SbomUploads(Part):
     """Receives uploads of SBOMs and stores the documents."""
 
-    def __init__(self, replica: Replica, values: ValueStore) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore) -> None:
         super().__init__(replica)
-        self._values = values
+        self._blobs = blobs
         self._in_progress = 0
 
     async def upload_sbom(
@@ -231,7 +231,7 @@ class SbomUploads(Part):
                 f"the SBOM is refused: {error}", field="data", document_reason=error.reason
             ) from error
         reference = await self._keep(content)
-        await give(self._values.owners.uploaded, owner, [reference.digest])
+        await give(self._blobs.owners.uploaded, owner, [reference.digest])
         return artifact_pb2.UploadSbomResponse(
             sbom=reference,
             spec_version=sbom.spec_version,
@@ -249,7 +249,7 @@ class SbomUploads(Part):
         is_needed = record is not None and (
             me in (record.master_of_record, delivering_controller(table, domain))
         )
-        gate = self._replica.gate
+        gate = self._replica.authorizer
         if not (is_needed and gate.allows(Role.OPERATOR, caller, domain)):
             action = (
                 "storing an SBOM here, and not at the master-of-record of the artifact's domain,"
@@ -270,7 +270,7 @@ class SbomUploads(Part):
             if len(pieces) > 1:
                 reference.chunks.add(digest=digest, size_bytes=len(piece))
             try:
-                await self._values.put(digest, piece)
+                await self._blobs.put(digest, piece)
             except StoreFull as error:
                 raise ServiceError(
                     grpc.StatusCode.RESOURCE_EXHAUSTED, "VALUES_FULL", str(error)

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 
 from controller.fleet.facts import body_of, exists
 from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
-from controller.replica.blobs import ValueStore, chunks_in
+from controller.replica.blobs import BlobStore, chunks_in
 from controller.replica.owners import Owned, is_adopted, set_adopted
 from controller.replica.replica import Replica
 from federation.events.identifiers import Key
@@ -28,12 +28,12 @@ NODES_A_SLICE = 500
 class ContentOwners:
     """The owners at one replica. Questions about them wait until `start` has returned."""
 
-    def __init__(self, replica: Replica, values: ValueStore, payloads: PayloadStore) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore, payloads: PayloadStore) -> None:
         self._replica = replica
         self._state = replica.state
-        self._values = values
+        self._blobs = blobs
         self._payloads = payloads
-        self._owners = values.owners
+        self._owners = blobs.owners
         self._owners.complete.clear()
         self._listening = contextlib.ExitStack()
 
@@ -42,7 +42,7 @@ class ContentOwners:
         self._listening.enter_context(self._replica.changes.listen(self._take_note))
         try:
             for directory, adopt in (
-                (self._values.directory, self._adopt_blobs),
+                (self._blobs.directory, self._adopt_blobs),
                 (self._payloads.directory, self._adopt_payloads),
             ):
                 if not await asyncio.to_thread(is_adopted, directory):
@@ -80,7 +80,7 @@ class ContentOwners:
 
     async def _adopt_blobs(self) -> None:
         """Gives stored blobs to the domains whose artifacts and nodes name them now."""
-        chunks = frozenset(await asyncio.to_thread(self._values.digests))
+        chunks = frozenset(await asyncio.to_thread(self._blobs.digests))
         await self._owners.uploaded.add(
             Owned(domain, spec.sbom.digest)
             for domain, spec in self._artifacts()

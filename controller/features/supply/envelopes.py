@@ -22,7 +22,6 @@ from typing import Any, Final, NamedTuple
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
 from controller.features.supply.documents import BadDocument, read_json
@@ -239,13 +238,6 @@ _OURS: Final = {
 
 #: Most levels in one summary.
 MAX_LEVELS: Final = 64
-
-
-class SummaryKey(NamedTuple):
-    """The public key of a controller."""
-
-    controller: str
-    key: Ed25519PublicKey
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ from controller.features.supply.sbom_lineage import Lineage
 from controller.features.supply.sbom_store import Document, SbomStore
 from controller.fleet.facts import domains_of, home_of
 from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
-from controller.replica.blobs import ValueStore, ValueStoreError
+from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
@@ -68,11 +68,11 @@ _Claim = tuple[str, Reference]
 class LiveSboms:
     """The SBOM index of one replica. `run` must be running, and `lineage.run` while the replica is master."""
 
-    def __init__(self, replica: Replica, values: ValueStore, path: Path) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore, path: Path) -> None:
         self.nodes = NodeDocuments(replica.nodes.columns)
         self.lineage = Lineage(replica, self._look_at_all)
         self._replica = replica
-        self._values = values
+        self._blobs = blobs
         self._path = path
         self._opened: SbomStore | None = None
         self._opening = threading.Lock()
@@ -168,7 +168,7 @@ class LiveSboms:
 
     async def _indexed(self, owned: Owned) -> Document | None:
         """Returns a document of the index, or None if it is not there, or the domain has not sent it."""
-        if owned not in self._known and not await self._values.owners.reported.unproven([owned]):
+        if owned not in self._known and not await self._blobs.owners.reported.unproven([owned]):
             found = await asyncio.to_thread(self.store.known, {owned.digest})
             if owned.digest in found:
                 self._remember(owned, found[owned.digest])
@@ -203,10 +203,10 @@ class LiveSboms:
         """Returns a document's bytes, or None while the domain lacks chunks. Returns b"" if they cannot be read."""
         domain, reference = claim
         try:
-            if await self._values.lacking(Owned(domain, chunk) for chunk in reference.chunks):
+            if await self._blobs.lacking(Owned(domain, chunk) for chunk in reference.chunks):
                 return None
-            return await self._values.whole(reference.chunks, MAX_SBOM_BYTES)
-        except (ValueStoreError, OSError):
+            return await self._blobs.whole(reference.chunks, MAX_SBOM_BYTES)
+        except (BlobStoreError, OSError):
             return b""
 
     def _refuse(self, claim: _Claim) -> None:
@@ -218,7 +218,7 @@ class LiveSboms:
 
     async def _index(self, lot: dict[_Claim, Sbom | str]) -> None:
         proven = {claim: Owned(claim[0], claim[1].digest) for claim in lot}
-        await self._values.owners.reported.add(proven.values())
+        await self._blobs.owners.reported.add(proven.values())
         documents = [(proven[claim].digest, found) for claim, found in lot.items()]
         added = await asyncio.to_thread(self.store.add, documents)
         for claim, owned in proven.items():

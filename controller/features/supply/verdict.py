@@ -20,7 +20,6 @@ from controller.features.supply.documents import BadDocument, read_json
 from controller.features.supply.envelopes import (
     SUMMARY_TYPE,
     Statement,
-    SummaryKey,
     read_envelope,
     read_statement,
     read_summary,
@@ -32,6 +31,7 @@ from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbo
 from controller.features.supply.sbom import MAX_VALUES as MAX_SBOM_VALUES
 from controller.fleet.supply.certificates import BadChain, PublicKey, verify_chain
 from controller.fleet.supply.trust import Signer, Trust
+from controller.fleet.supply.verification import SummaryKey, Verification
 from souverix.formatting import enum_name
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2
@@ -48,18 +48,6 @@ CONTRADICTIONS: Final = frozenset(
 _SIGNATURE: Final = artifact_pb2.REQUIREMENT_SIGNATURE
 _PROVENANCE: Final = artifact_pb2.REQUIREMENT_PROVENANCE
 _SBOM: Final = artifact_pb2.REQUIREMENT_SBOM
-
-
-@dataclass(frozen=True, slots=True)
-class Verification:
-    """The result, and what it is based on."""
-
-    state: int
-    findings: tuple[artifact_pb2.Finding, ...]
-    fulfilled: frozenset[int]
-    slsa_build_level: int
-    #: When the first piece of the accepted evidence expires. None: never.
-    expire_ms: int | None
 
 
 @dataclass(slots=True)

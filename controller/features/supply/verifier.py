@@ -28,7 +28,7 @@ from controller.fleet.supply.admission_policy import (
 )
 from controller.fleet.supply.content_rights import may_have
 from controller.fleet.supply.trust import trust_of
-from controller.replica.blobs import ValueStore, ValueStoreError, chunks_in
+from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -44,9 +44,9 @@ LONGEST_WAIT_S = 30.0
 class ArtifactVerifier(Reconciler[tuple[str, str]]):
     """The artifact verifier of one replica. A key is the domain and the subject of an artifact."""
 
-    def __init__(self, replica: Replica, values: ValueStore) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore) -> None:
         super().__init__(replica)
-        self._values = values
+        self._blobs = blobs
 
     def begin(self) -> None:
         """Adds all artifacts."""
@@ -122,11 +122,11 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         """Returns the SBOM that an artifact names, or None if it is not stored here for the artifact's domain."""
         table, own = self.state.authority, self.replica.config.controller.domain
         if not table.is_within(own, domain):
-            owners = await self._values.owners.uploaded.of(reference.digest)
+            owners = await self._blobs.owners.uploaded.of(reference.digest)
             if not may_have(self.state, own, table.subtree_of(domain), reference.digest, owners):
                 return None
-        with contextlib.suppress(ValueStoreError):
-            return await self._values.whole(chunks_in(reference), MAX_SBOM_BYTES)
+        with contextlib.suppress(BlobStoreError):
+            return await self._blobs.whole(chunks_in(reference), MAX_SBOM_BYTES)
         return None
 
 

@@ -262,17 +262,17 @@ def check_backlog(signal: BacklogSignal, limits: Limits) -> Condition:
     )
 
 
-def check_revoked_caller(knock: RevokedCaller, domain: str) -> Condition:
+def check_revoked_caller(revoked_caller: RevokedCaller, domain: str) -> Condition:
     """Returns the condition for a caller that uses a revoked certificate at a controller of `domain`."""
-    kind, _, name = knock.principal.partition(":")
+    kind, _, name = revoked_caller.principal.partition(":")
     return Condition(
         Kind.REVOKED_CALLER,
         domain,
         f"{kind}s/{name}",
         Severity.HIGH,
-        knock.first_ms,
-        f"{knock.principal} goes on calling: {knock.message}",
-        f"souverixctl certificate revocations --domain {knock.domain}",
+        revoked_caller.first_ms,
+        f"{revoked_caller.principal} goes on calling: {revoked_caller.message}",
+        f"souverixctl certificate revocations --domain {revoked_caller.domain}",
         nodes=int(kind == "node"),
     )
 

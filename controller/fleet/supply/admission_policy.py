@@ -13,10 +13,9 @@ from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from controller.features.supply.envelopes import SummaryKey
-from controller.features.supply.verdict import Verification
 from controller.fleet.facts import Facts, body_of, exists, state_of, timestamp
 from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.fleet.supply.verification import SummaryKey, Verification
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.state import State
@@ -57,7 +56,11 @@ def is_stale(
 
 
 def verdict_of(
-    found: Verification, spec: artifact_pb2.ArtifactSpec, digest: str, verifier: str, now_ms: int
+    found: Verification,
+    spec: artifact_pb2.ArtifactSpec,
+    digest: str,
+    verifier: str,
+    now_ms: int,
 ) -> artifact_pb2.ArtifactVerdict:
     """Returns the unsigned verdict of a controller. `digest` is the trust digest that it rests on."""
     verdict = artifact_pb2.ArtifactVerdict(

@@ -22,12 +22,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, Measured
 from controller.fleet.facts import Facts, timestamp
-from controller.fleet.twin.hops import (
-    Hop,
-    hops_between,
-    is_kept_open,
-    recorded_down_since_ms,
-)
+from controller.fleet.twin.hops import Hop, hops_between, is_kept_open, recorded_down_since_ms
 from federation.state.data_policy import BLOBS, OBSERVATIONS, keeper_of
 from federation.state.state import State
 from souverix.v1 import data_policy_pb2
@@ -66,8 +61,9 @@ ON_ITS_WAY_S = 2.0
 class Freshness:
     """Computes how fresh the data of domains is, for one answer. `now_ms` is milliseconds since the epoch.
 
-    `sight` is the replica's live view at that time, or None if it has none. `past` holds the facts of a past time, for
-    an answer about that time. What this replica saw of its own links is then not known, so only recorded links count.
+    `live_view` is the replica's live view at that time, or None if it has none. `past` holds the facts of a past time,
+    for an answer about that time. What this replica saw of its own links is then not known, so only recorded links
+    count.
 
     `log_age_ms` is the time since this replica last knew that it had the complete log. `is_old` tells that this is too
     long ago. In that case the present state of no domain is known.
@@ -78,7 +74,7 @@ class Freshness:
         state: State,
         own_domain: str,
         now_ms: int,
-        sight: LiveView | None = None,
+        live_view: LiveView | None = None,
         *,
         past: Facts | None = None,
         log_age_ms: int = 0,
@@ -88,7 +84,7 @@ class Freshness:
         self._is_old = is_old
         #: The time up to which this replica knows the log, in milliseconds since the epoch.
         self.known_ms = now_ms - log_age_ms
-        self._sight = sight
+        self._live_view = live_view
         self._unknown: dict[str, int | None] = {}
         self._state = state
         self.own_domain = own_domain
@@ -162,18 +158,18 @@ class Freshness:
         if self.unreachable_since_ms(domain) is not None:
             return False
         # A link that breaks is recorded, so that without a record it was up.
-        is_seen = self._sight is not None or self._past is not None
+        is_seen = self._live_view is not None or self._past is not None
         return True if is_seen and self._way_to(domain) else None
 
     def measured(self, node: str) -> Measured | None:
         """Returns the measurements of a node's link to this replica, or None if it has no link here."""
-        if self._sight is None:
+        if self._live_view is None:
             return None
-        return self._sight.table.measured(node, self._sight.now_s)
+        return self._live_view.table.measured(node, self._live_view.now_s)
 
     def wall_ms(self, monotonic_s: float) -> int:
         """Converts a monotonic time in seconds to milliseconds since the epoch."""
-        now_s = self._sight.now_s if self._sight is not None else monotonic_s
+        now_s = self._live_view.now_s if self._live_view is not None else monotonic_s
         return self.now_ms - max(0, int((now_s - monotonic_s) * 1000))
 
     def link_down_since_ms(self, hop: Hop, rest: Sequence[Hop] = ()) -> int | None:
@@ -186,12 +182,12 @@ class Freshness:
         if self._past is not None:
             return recorded_down_since_ms(self._past, hop)
         report_delay_s = self._report_delay_s(len(rest))
-        if self._sight is not None and hop.near == self._state.controller:
-            since_s = self._sight.reach.in_sync_since_s(hop.far)
-            if since_s is not None and self._sight.now_s - since_s >= report_delay_s:
+        if self._live_view is not None and hop.near == self._state.controller:
+            since_s = self._live_view.reach.in_sync_since_s(hop.far)
+            if since_s is not None and self._live_view.now_s - since_s >= report_delay_s:
                 return None
             heard_ms = self._last_heard().get((hop, *rest)[-1].far, 0)
-            return max(heard_ms, self._known_until_ms(self._sight, hop.far, report_delay_s))
+            return max(heard_ms, self._known_until_ms(self._live_view, hop.far, report_delay_s))
         up_before_ms = self.now_ms - int(report_delay_s * 1000)
         return recorded_down_since_ms(self._state, hop, up_before_ms)
 
@@ -208,16 +204,16 @@ class Freshness:
         ]
         return min(found, default=None)
 
-    def _known_until_ms(self, sight: LiveView, controller: str, report_delay_s: float) -> int:
+    def _known_until_ms(self, live_view: LiveView, controller: str, report_delay_s: float) -> int:
         """Returns until when the next hop to a controller had delivered everything (ms since the epoch); 0: never."""
-        known_s = sight.reach.known_until_s(controller, report_delay_s)
+        known_s = live_view.reach.known_until_s(controller, report_delay_s)
         return min(self.wall_ms(known_s), self.known_ms) if known_s is not None else 0
 
     def _report_delay_s(self, beyond: int) -> float:
         """Returns how long it takes to learn that the link at position `beyond` behind another is down."""
-        if self._sight is None:
+        if self._live_view is None:
             return beyond * (AUTONOMOUS_AFTER_S + ON_ITS_WAY_S)
-        return beyond * (self._sight.table.default.autonomous_after_s + ON_ITS_WAY_S)
+        return beyond * (self._live_view.table.default.autonomous_after_s + ON_ITS_WAY_S)
 
     def _way_to(self, domain: str) -> list[Hop]:
         """Returns the hops to a domain's controller; only the first if the tree in between is not known."""
@@ -240,10 +236,10 @@ class Freshness:
         if self._past is not None:
             return min(heard_ms, self.now_ms)
         way = self._way_to(domain)
-        if self._sight is None or not way:
+        if self._live_view is None or not way:
             return heard_ms
         report_delay_s = self._report_delay_s(len(way) - 1)
-        return max(heard_ms, self._known_until_ms(self._sight, way[0].far, report_delay_s))
+        return max(heard_ms, self._known_until_ms(self._live_view, way[0].far, report_delay_s))
 
     def _elsewhere(self, domains: Sequence[str]) -> list[str]:
         """Returns the domains that another controller serves. Often there are none; this is checked first."""

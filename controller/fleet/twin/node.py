@@ -56,6 +56,9 @@ LEAST_VERIFIED_SCORE = 0.5
 #: Score if there is no valid evidence for or against the node.
 UNDECIDED_SCORE = 0.25
 
+#: How long dropped reports need attention, so that somebody sees them the next day. Then the counts begin again.
+DROPS_MATTER_S = 86_400.0
+
 
 def fill_attestation(node: node_pb2.Node, winners: Mapping[str, Write], now_ms: int) -> None:
     """Fills `trust.runtime_attestation` and `trust.trust_score`. Both stay empty for a node that was never attested."""

@@ -25,10 +25,10 @@ from controller.nodelink.report_events import (
 )
 from controller.nodelink.reports import ProtocolBroken, chunks_of
 from controller.nodelink.staging import Staging, Violation, evidence_of
-from controller.replica.blobs import ValueStoreError
+from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
-from controller.replica.patient_commits import commit, room_for_reports
+from controller.replica.retrying_commits import commit, room_for_reports
 from federation.errors import InvalidWrite
 from federation.events.identifiers import Key
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
@@ -112,7 +112,7 @@ class Deposits:
         key = pinned_key(facts, home.domain, deposit.node)
         if not key:
             raise _NotTaken(f"no key of {deposit.node} is pinned")
-        if self._link_manager.bearers is not None and not is_vouched(
+        if self._link_manager.authenticator is not None and not is_vouched(
             facts, self._link_manager.replica.revocations, home.domain, deposit.node
         ):
             raise _NotTaken(
@@ -134,7 +134,7 @@ class Deposits:
             for raw in staging.reports[highest + 1 - staging.first :]:
                 report = nodelink_pb2.Report.FromString(raw)
                 named = (Owned(home.domain, digest) for digest in chunks_of(report.inventory))
-                if await self._link_manager.values.lacking(named):
+                if await self._link_manager.blobs.lacking(named):
                     ack.problem = (
                         f"report {report.sequence} names blobs that only the node can bring"
                     )
@@ -156,7 +156,7 @@ class Deposits:
                         f"{staging.node} sends too many or invalid reports; the rest must wait"
                     )
                     return
-        except (NodeMoved, InvalidWrite, ValueStoreError, OSError) as error:
+        except (NodeMoved, InvalidWrite, BlobStoreError, OSError) as error:
             ack.problem = str(error)
 
 

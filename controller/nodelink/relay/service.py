@@ -49,7 +49,7 @@ BUSY_RETRY_S = 5.0
 
 
 class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
-    """Serves relays. Registers `duty` with the replica."""
+    """Serves relays. Streams exist only while `run` runs."""
 
     def __init__(self, link_manager: LinkManager) -> None:
         self._link_manager = link_manager
@@ -58,9 +58,8 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         self._heartbeat_s = replica.config.agents.heartbeat_interval_s
         #: The streams of the connected relays, by the relay's id.
         self.streams: dict[str, RelayStream] = {}
-        replica.add_duty(self.duty)
 
-    async def duty(self, journal: Journal) -> None:
+    async def run(self, journal: Journal) -> None:
         """Ends the streams of relays that are silent for too long. Ends all streams when the mastership ends."""
         try:
             while True:

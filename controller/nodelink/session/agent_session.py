@@ -24,12 +24,7 @@ from controller.nodelink.agent_keys import (
     is_vouched,
     pinned_key,
 )
-from controller.nodelink.handshake import (
-    ConnectionRejected,
-    check_hello,
-    next_frame,
-    waiting,
-)
+from controller.nodelink.handshake import ConnectionRejected, check_hello, next_frame, waiting
 from controller.nodelink.incidents import is_held
 from controller.nodelink.link import NOT_MASTER_MESSAGE, End, Link, Newcomer, goodbye
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
@@ -40,8 +35,8 @@ from controller.nodelink.session.reconnect import Reconnect
 from controller.nodelink.session.sealing import Sealer
 from controller.nodelink.session.signed_frames import SignedFrames
 from controller.nodelink.session_states import Session, SessionState, Step
-from controller.replica.blobs import ValueStoreError
-from controller.replica.patient_commits import commit
+from controller.replica.blobs import BlobStoreError
+from controller.replica.retrying_commits import commit
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.identity import Kind
@@ -136,8 +131,8 @@ class AgentSession:
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
         frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
         frame.fence.CopyFrom(self._link_manager.fence(home.epoch))
-        if self._link_manager.bearers is not None and hello.exchange_key:
-            self._sealer = Sealer(self._link_manager.bearers.held.current, hello, frame)
+        if self._link_manager.authenticator is not None and hello.exchange_key:
+            self._sealer = Sealer(self._link_manager.authenticator.held.current, hello, frame)
             frame = self._sealer.challenge
         self._session.move(Step.PLACE_FREE)
         return frame
@@ -174,10 +169,10 @@ class AgentSession:
         # The certificate by which the agent proved its identity is recorded if it is a new one.
         if (
             vouched is not None
-            and link_manager.bearers is not None
+            and link_manager.authenticator is not None
             and not is_recorded(facts, home.domain, hello.node, vouched)
         ):
-            chain = link_manager.bearers.chain_of(vouched)
+            chain = link_manager.authenticator.chain_of(vouched)
             await commit(
                 journal, lambda p: draft_trust_chain(p, home.domain, hello.node, vouched, chain)
             )
@@ -259,7 +254,7 @@ class AgentSession:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
-        except (ProtocolBroken, InvalidWrite, ValueStoreError) as error:
+        except (ProtocolBroken, InvalidWrite, BlobStoreError) as error:
             link.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, "protocol_broken", str(error))
         except NodeMoved as error:
             link.end(nodelink_pb2.LINK_END_MOVED, "moved", str(error))

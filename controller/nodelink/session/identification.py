@@ -11,11 +11,8 @@ import time
 from typing import NoReturn
 
 from controller.auth.active_calls import ClientRefused
-from controller.auth.client_identity import (
-    CertificateAuthentication,
-    ClientIdentity,
-    current_client,
-)
+from controller.auth.client_identity import CertificateAuthentication, current_client
+from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import Home, home_of
 from controller.nodelink.agent_keys import pinned_key
@@ -84,7 +81,7 @@ class Identification:
         if home is None:
             self.is_known = False
             return link_manager.enrollment.check(self.journal, hello, now_s)
-        if link_manager.bearers is None:
+        if link_manager.authenticator is None:
             # With TLS, the pinned key is checked later, once the key's certificate is known: a changed key with a valid
             # certificate can mean that the certificate was stolen.
             await self._check_pinned(home, None)
@@ -112,13 +109,13 @@ class Identification:
         if not self._link_manager.verifier.verify(hello.public_key, message, proof.signature):
             evidence = f"the proof is not signed with key {key_id}"
             await self._refuse(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
-        if self._link_manager.bearers is not None:
-            await self._check_voucher(self._link_manager.bearers, home, nonce, proof.voucher)
+        if self._link_manager.authenticator is not None:
+            await self._check_voucher(self._link_manager.authenticator, home, nonce, proof.voucher)
         self._pay(home)
 
     async def _check_voucher(
         self,
-        bearers: CertificateAuthentication,
+        authenticator: CertificateAuthentication,
         home: Home,
         nonce: bytes,
         voucher: nodelink_pb2.KeyBinding,
@@ -130,7 +127,7 @@ class Identification:
         )
         message = voucher_message(*fields, hello.public_key, nonce)
         try:
-            vouched = check_voucher(bearers, voucher, message)
+            vouched = check_voucher(authenticator, voucher, message)
         except KeyBindingRefused as refusal:
             kind = reconnect_pb2.INCIDENT_KIND_VOUCHER_REFUSED
             await self._refuse(home, kind, refusal.evidence, key_id, reason=refusal.reason)
@@ -215,7 +212,7 @@ class Identification:
         if freshness_of(link_manager.replica).reachable(home.domain) is not True:
             return
         facts, run = link_manager.replica.state, self.hello.run
-        if not link_manager.elsewhere.is_at_two_places(facts, home.domain, node, run, now_s):
+        if not link_manager.duplicate_agents.is_at_two_places(facts, home.domain, node, run, now_s):
             return
         there = delivering_controller(link_manager.replica.state.authority, home.domain)
         incident = reconnect_pb2.ReturnIncident(
@@ -297,7 +294,7 @@ class KeyBindingRefused(Exception):
 
 
 def check_voucher(
-    bearers: CertificateAuthentication, voucher: nodelink_pb2.KeyBinding, message: bytes
+    authenticator: CertificateAuthentication, voucher: nodelink_pb2.KeyBinding, message: bytes
 ) -> ClientIdentity:
     """Returns the owner of the certificate that is bound to the agent's key. It must have signed `message`.
 
@@ -313,7 +310,7 @@ def check_voucher(
         )
     try:
         certificate = parse_der(voucher.certificate)
-        bearer = bearers.of_certificate(to_pem([certificate]))
+        bearer = authenticator.of_certificate(to_pem([certificate]))
     except CertificateRefused as error:
         raise KeyBindingRefused(error.reason.value, str(error)) from error
     except ClientRefused as error:

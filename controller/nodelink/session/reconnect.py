@@ -48,7 +48,7 @@ class Reconnect:
         self.intake = ReportIntake(
             link,
             highest,
-            link_manager.values,
+            link_manager.blobs,
             link_manager.budgets,
             self._durable,
             lambda: link_manager.replica.log_storage,
@@ -106,14 +106,14 @@ class Reconnect:
     def lost(self) -> None:
         """Keeps the staged reports for the node's next link. May be called more than once."""
         if self._staging is not None:
-            self._link_manager.parked.park(self._staging, time.monotonic())
+            self._link_manager.suspended_replays.park(self._staging, time.monotonic())
             self._staging = None
         self._link_manager.replays.move(self._replay, SessionState.ENDED, time.monotonic())
 
     async def _take_turn(self) -> None:
         link, link_manager = self.link, self._link_manager
         self._heard_s = time.monotonic()
-        staging = link_manager.parked.resume(
+        staging = link_manager.suspended_replays.resume(
             link.node, link.source, self.intake.highest + 1, self._heard_s
         )
         self._staging = staging

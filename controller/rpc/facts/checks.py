@@ -9,12 +9,12 @@ from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.auth.scope import root_of
 from controller.errors.exceptions import AccessDenied
-from controller.features.graph.vertices import DOMAINS, NODES, ends_of
 from controller.fleet.attestation.record import verified_ms
 from controller.fleet.facts import Facts, body_of, home_of, state_of
 from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, legal_from, stage_of
 from controller.fleet.twin.domain import check_domain, is_known, nodes_in
 from controller.fleet.twin.effective import versions_in
+from controller.fleet.vertices import DOMAINS, NODES, ends_of
 from controller.replica.node_rules import POLICIES, VERSIONS, check_autonomy, required_node
 from controller.rpc.facts.change import FactChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState

@@ -168,7 +168,7 @@ class RuleCheck:
     def __init__(
         self, replica: Replica, caller: Caller, request: Message, proposal: Proposal
     ) -> None:
-        self._authorizer = replica.gate
+        self._authorizer = replica.authorizer
         self._nodes = replica.nodes
         self._caller = caller
         self._request = request

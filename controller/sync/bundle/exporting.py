@@ -13,7 +13,7 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from controller.replica.blobs import ValueStore, ValueStoreError
+from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
@@ -59,7 +59,7 @@ class Exporter:
     def __init__(
         self,
         replica: Replica,
-        values: ValueStore,
+        blobs: BlobStore,
         payloads: Payloads,
         signer: Signer,
         order: ExportOrder,
@@ -67,7 +67,7 @@ class Exporter:
     ) -> None:
         self.payload_bytes = 0
         self._replica = replica
-        self._values = values
+        self._blobs = blobs
         self._payloads = payloads
         self._order = order
         self._directory = directory
@@ -146,8 +146,8 @@ class Exporter:
                     continue
                 self._listed_blobs.add(owned)
                 try:
-                    data = await self._values.get_owned(owned)
-                except (ValueStoreError, OSError):
+                    data = await self._blobs.get_owned(owned)
+                except (BlobStoreError, OSError):
                     continue
                 chunk = sync_pb2.Chunk(**owned._asdict(), data=data)
                 await asyncio.to_thread(self._writer.put_value, chunk)
@@ -156,7 +156,7 @@ class Exporter:
 @asynccontextmanager
 async def exporting(
     replica: Replica,
-    values: ValueStore,
+    blobs: BlobStore,
     payloads: Payloads,
     signer: Signer,
     order: ExportOrder,
@@ -166,7 +166,7 @@ async def exporting(
     await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
     own = Path(await asyncio.to_thread(tempfile.mkdtemp, prefix="export-", dir=directory))
     try:
-        yield Exporter(replica, values, payloads, signer, order, own)
+        yield Exporter(replica, blobs, payloads, signer, order, own)
     finally:
         await asyncio.to_thread(shutil.rmtree, own, ignore_errors=True)
 

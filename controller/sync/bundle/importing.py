@@ -20,7 +20,7 @@ import grpc
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from controller.errors.exceptions import ServiceError
-from controller.replica.blobs import ValueStore, ValueStoreError
+from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.journal import Committed
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
@@ -115,7 +115,7 @@ class Importer:
     def __init__(
         self,
         replica: Replica,
-        values: ValueStore,
+        blobs: BlobStore,
         payloads: Payloads,
         ledger: Ledger,
         private: X25519PrivateKey | None,
@@ -126,7 +126,7 @@ class Importer:
         self.total = 0
         self.imported: controller_pb2.ImportResult | None = None
         self._replica = replica
-        self._values = values
+        self._blobs = blobs
         self._payloads = payloads
         self._ledger = ledger
         self._private = private
@@ -155,7 +155,7 @@ class Importer:
                 return result
             if peer.is_parent:
                 owners = (Owned(each.domain, each.digest) for each in manifest.payload_owners)
-                await self._values.owners.uploaded.add(owners)
+                await self._blobs.owners.uploaded.add(owners)
             if result.outcome == controller_pb2.IMPORT_OUTCOME_GOOD:
                 self.phase, self.done = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
@@ -377,8 +377,8 @@ class Importer:
             if not scope.may_hold(domain):
                 continue
             try:
-                await self._values.put(chunk.digest, chunk.data, domain)
-            except ValueStoreError as error:
+                await self._blobs.put(chunk.digest, chunk.data, domain)
+            except BlobStoreError as error:
                 raise ServiceError(
                     grpc.StatusCode.FAILED_PRECONDITION,
                     "BUNDLE_VALUE_REFUSED",

@@ -54,7 +54,7 @@ class OwnStreams:
                     forgotten = max(forgotten, stream.origin.incarnation)
         if forgotten:
             try:
-                await self._replica.forgot(forgotten, self._peer)
+                await self._replica.handle_log_rollback(forgotten, self._peer)
             except JournalClosed:
                 _refuse("Its exporter holds more of what this controller wrote than the log does")
 

@@ -17,7 +17,7 @@ import grpc.aio
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.node.clock import Clock, first_set
-from souverix.node.errors import NotAuthentic, NumberingBegunAnew, ReplayRefused, StateUnavailable
+from souverix.node.errors import NotAuthentic, ReplayRefused, SequenceReset, StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.link import CLOSING_TIMEOUT_S, Dial, Effect, Link, Send, SendGoodbye
 from souverix.node.link.link_states import LinkState, Trigger
@@ -234,7 +234,7 @@ class Connection:
                 self.apply(effect)
         except StateUnavailable as error:
             self._leave(Trigger.OWN_FAILURE, str(error))
-        except (NumberingBegunAnew, ReplayRefused) as error:
+        except (SequenceReset, ReplayRefused) as error:
             self._leave(Trigger.PROTOCOL_BROKEN, str(error))
 
     def _leave(self, trigger: Trigger, detail: str) -> None:

@@ -150,8 +150,10 @@ class LiveController:
         services.add(rollout_pb2.DESCRIPTOR, *rollouts, to=[])
         for file in (conflict_pb2, signing_key_pb2):
             services.add(file.DESCRIPTOR, *self.federation.parts, to=[])
-        self.calls = LocalCalls(RefusalAudit(self.replica), self.replica.gate, services)
-        self.replica.add_duty(FederationReconciler(self.replica, lambda: self.wires.latest_ms).run)
+        self.calls = LocalCalls(RefusalAudit(self.replica), self.replica.authorizer, services)
+        self.replica.run_on_master(
+            FederationReconciler(self.replica, lambda: self.wires.latest_ms).run
+        )
         life = asyncio.create_task(self.replica.run())
 
         async def end() -> None:

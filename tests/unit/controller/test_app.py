@@ -26,7 +26,7 @@ from controller.features.supply.sbom_index import LiveSboms
 from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
-from controller.replica.patient_commits import Duty
+from controller.replica.retrying_commits import MasterTask
 from souverix.trust.passing_conditions import may_pass
 from souverix.v1 import node_pb2
 from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
@@ -62,12 +62,12 @@ def edit(federation: LocalFederation, old: str, new: str) -> None:
     path.write_text(text.replace(old, new))
 
 
-async def live(federation: LocalFederation, *duties: Duty) -> None:
+async def live(federation: LocalFederation, *duties: MasterTask) -> None:
     """Lives as the process does, until something ends it."""
     async with asyncio.timeout(DEADLINE_S):
         async with running(load_config(federation.config_path("global"))) as replica:
             for duty in duties:
-                replica.add_duty(duty)
+                replica.run_on_master(duty)
             await asyncio.Event().wait()
 
 
@@ -278,7 +278,7 @@ async def test_duties_end_although_a_slow_stop_is_cancelled_again(
 
     with patch.object(Journal, "close", close_slowly):
         async with running(load_config(laid_out.config_path("global"))) as replica:
-            replica.add_duty(duty)
+            replica.run_on_master(duty)
             await until(lambda: duties, "the duty")
     assert duties[0] not in asyncio.all_tasks()
 

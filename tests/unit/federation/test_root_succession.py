@@ -17,7 +17,7 @@ from federation.rules.root_succession import (
     MAX_SUCCESSIONS,
     ROOT_UNKNOWN,
     Difference,
-    Objection,
+    RejectionReason,
     RootChain,
     RootChainRefused,
     check_chain,
@@ -66,7 +66,7 @@ def changed(
     return copy
 
 
-def refusal(chain: Sequence[signing_key_pb2.RootSuccession]) -> Objection:
+def refusal(chain: Sequence[signing_key_pb2.RootSuccession]) -> RejectionReason:
     with pytest.raises(RootChainRefused) as refused:
         check_chain(VERIFIER, chain)
     return refused.value.objection
@@ -85,10 +85,10 @@ def test_a_chain_of_roots_that_signed_one_after_the_other_is_good() -> None:
 def test_each_root_must_have_signed_itself_under_the_tag_of_its_part() -> None:
     [good] = chain_of(R0, R1)
     thief = Ed25519Signer.generate()
-    assert refusal([changed(good, endorsement=b"")]) is Objection.SIGNATURE_INVALID
-    assert refusal([changed(good, acceptance=b"")]) is Objection.SIGNATURE_INVALID
+    assert refusal([changed(good, endorsement=b"")]) is RejectionReason.SIGNATURE_INVALID
+    assert refusal([changed(good, acceptance=b"")]) is RejectionReason.SIGNATURE_INVALID
     swapped = changed(good, endorsement=good.acceptance, acceptance=good.endorsement)
-    assert refusal([swapped]) is Objection.SIGNATURE_INVALID
+    assert refusal([swapped]) is RejectionReason.SIGNATURE_INVALID
     said = b"".join(
         (
             (1).to_bytes(4, "big"),
@@ -99,16 +99,21 @@ def test_each_root_must_have_signed_itself_under_the_tag_of_its_part() -> None:
     )
     check_chain(VERIFIER, [changed(good, endorsement=R0.sign(ENDORSEMENT_TAG + said))])
     of_the_other_part = changed(good, endorsement=R0.sign(ACCEPTANCE_TAG + said))
-    assert refusal([of_the_other_part]) is Objection.SIGNATURE_INVALID
+    assert refusal([of_the_other_part]) is RejectionReason.SIGNATURE_INVALID
     by_another = changed(good, endorsement=thief.sign(ENDORSEMENT_TAG + said))
-    assert refusal([by_another]) is Objection.SIGNATURE_INVALID
+    assert refusal([by_another]) is RejectionReason.SIGNATURE_INVALID
 
 
 def test_who_has_not_the_new_root_cannot_name_it() -> None:
     [good] = chain_of(R0, R1)
     [by_thief] = chain_of(R0, R2)
-    assert refusal([changed(by_thief, new_public_key=R1.public_key)]) is Objection.SIGNATURE_INVALID
-    assert refusal([changed(good, new_public_key=R2.public_key)]) is Objection.SIGNATURE_INVALID
+    assert (
+        refusal([changed(by_thief, new_public_key=R1.public_key)])
+        is RejectionReason.SIGNATURE_INVALID
+    )
+    assert (
+        refusal([changed(good, new_public_key=R2.public_key)]) is RejectionReason.SIGNATURE_INVALID
+    )
 
 
 def test_what_is_no_key_no_hash_or_no_number_is_malformed() -> None:
@@ -119,33 +124,33 @@ def test_what_is_no_key_no_hash_or_no_number_is_malformed() -> None:
         {"new_public_key": R1.public_key[:-1]},
         {"genesis_hash": NAMED + b"\0"},
     ):
-        assert refusal([changed(good, **fields)]) is Objection.MALFORMED
+        assert refusal([changed(good, **fields)]) is RejectionReason.MALFORMED
 
 
 def test_gaps_repeats_and_another_order_are_refused() -> None:
     one, two, three = chain_of(R0, R1, R2, R3)
-    assert refusal([two]) is Objection.OUT_OF_ORDER
-    assert refusal([one, three]) is Objection.OUT_OF_ORDER
-    assert refusal([one, one]) is Objection.OUT_OF_ORDER
-    assert refusal([one, two, one]) is Objection.OUT_OF_ORDER
+    assert refusal([two]) is RejectionReason.OUT_OF_ORDER
+    assert refusal([one, three]) is RejectionReason.OUT_OF_ORDER
+    assert refusal([one, one]) is RejectionReason.OUT_OF_ORDER
+    assert refusal([one, two, one]) is RejectionReason.OUT_OF_ORDER
 
 
 def test_a_second_successor_of_a_root_is_refused() -> None:
     one, two = chain_of(R0, R1, R2)
     rival = succeed([one, two], NAMED, R0, R3)
-    assert refusal([one, two, rival]) is Objection.FORKED
+    assert refusal([one, two, rival]) is RejectionReason.FORKED
 
 
 def test_a_root_does_not_return() -> None:
     there = chain_of(R0, R1)
-    assert refusal([*there, succeed(there, NAMED, R1, R0)]) is Objection.ROOT_RETURNS
-    assert refusal([succeed([], NAMED, R0, R0)]) is Objection.ROOT_RETURNS
+    assert refusal([*there, succeed(there, NAMED, R1, R0)]) is RejectionReason.ROOT_RETURNS
+    assert refusal([succeed([], NAMED, R0, R0)]) is RejectionReason.ROOT_RETURNS
 
 
 def test_all_successions_stand_for_one_genesis() -> None:
     there = chain_of(R0, R1)
     last = succeed(there, genesis_hash(OTHER_GENESIS), R1, R2)
-    assert refusal([*there, last]) is Objection.OTHER_GENESIS
+    assert refusal([*there, last]) is RejectionReason.OTHER_GENESIS
 
 
 def test_a_chain_has_a_longest_length() -> None:
@@ -157,9 +162,9 @@ def test_a_chain_has_a_longest_length() -> None:
         old = new
     check_chain(VERIFIER, chain)
     one_more = succeed(chain, NAMED, old, R1)
-    assert refusal([*chain, one_more]) is Objection.TOO_MANY
+    assert refusal([*chain, one_more]) is RejectionReason.TOO_MANY
     roots = RootChain(VERIFIER, R0.public_key, chain)
-    assert roots.objection(one_more) is Objection.TOO_MANY
+    assert roots.objection(one_more) is RejectionReason.TOO_MANY
 
 
 def test_no_change_of_any_bit_says_something_else() -> None:
@@ -208,7 +213,7 @@ def test_every_root_of_a_chain_stands_for_the_genesis_and_no_other() -> None:
 def test_a_chain_in_which_the_given_root_is_not_is_refused() -> None:
     with pytest.raises(RootChainRefused) as refused:
         RootChain(VERIFIER, R3.public_key, chain_of(R0, R1))
-    assert refused.value.objection is Objection.FOREIGN
+    assert refused.value.objection is RejectionReason.FOREIGN
 
 
 def test_a_genesis_of_the_same_words_counts_under_the_first_root_only() -> None:
@@ -224,14 +229,14 @@ def test_what_is_known_is_no_objection_and_a_fork_of_it_is() -> None:
     roots = RootChain(VERIFIER, R0.public_key)
     roots.adopt(GENESIS)
     one, two = chain_of(R0, R1, R2)
-    assert roots.objection(two) is Objection.OUT_OF_ORDER
+    assert roots.objection(two) is RejectionReason.OUT_OF_ORDER
     assert roots.take(one) is None
     assert roots.take(one) is None
     assert roots.successions == (one,)
     assert roots.current == R1.public_key
-    assert roots.take(succeed([], NAMED, R0, R3)) is Objection.FORKED
-    assert roots.take(succeed([one], NAMED, R0, R3)) is Objection.FORKED
-    assert roots.take(changed(one, acceptance=b"")) is Objection.SIGNATURE_INVALID
+    assert roots.take(succeed([], NAMED, R0, R3)) is RejectionReason.FORKED
+    assert roots.take(succeed([one], NAMED, R0, R3)) is RejectionReason.FORKED
+    assert roots.take(changed(one, acceptance=b"")) is RejectionReason.SIGNATURE_INVALID
     assert roots.take(two) is None
     assert roots.current == R2.public_key
 
@@ -240,9 +245,9 @@ def test_the_first_succession_follows_the_given_root_and_its_genesis() -> None:
     roots = RootChain(VERIFIER, R0.public_key)
     roots.adopt(GENESIS)
     [foreign] = chain_of(R1, R2)
-    assert roots.objection(foreign) is Objection.OUT_OF_ORDER
+    assert roots.objection(foreign) is RejectionReason.OUT_OF_ORDER
     [other] = chain_of(R0, R1, genesis=OTHER_GENESIS)
-    assert roots.objection(other) is Objection.OTHER_GENESIS
+    assert roots.objection(other) is RejectionReason.OTHER_GENESIS
 
 
 def test_how_anothers_chain_stands_to_this_one() -> None:
@@ -324,23 +329,25 @@ def test_the_roots_own_controller_goes_on_under_the_new_root() -> None:
     assert root.replayed().authority.path_of(ROOT) == (ROOT,)
 
 
-@pytest.mark.parametrize("wrong", sorted(set(Objection) - {Objection.FOREIGN}))
-def test_what_a_hostile_root_controller_states_is_held_without_effect(wrong: Objection) -> None:
+@pytest.mark.parametrize("wrong", sorted(set(RejectionReason) - {RejectionReason.FOREIGN}))
+def test_what_a_hostile_root_controller_states_is_held_without_effect(
+    wrong: RejectionReason,
+) -> None:
     root = root_controller()
     zone = controller_below(root, "zone-control", "zone")
     new, rival = Ed25519Signer.generate(), Ed25519Signer.generate()
     good = successor(root, root.root_signer, new)
     named = root.state.keys.roots.genesis_hash
     bad = {
-        Objection.MALFORMED: changed(good, genesis_hash=b""),
-        Objection.SIGNATURE_INVALID: changed(good, new_public_key=rival.public_key),
-        Objection.OUT_OF_ORDER: succeed([good], named, new, rival),
-        Objection.FORKED: succeed([], named, root.root_signer, rival),
-        Objection.ROOT_RETURNS: succeed([], named, root.root_signer, root.root_signer),
-        Objection.OTHER_GENESIS: succeed([], NAMED, root.root_signer, new),
-        Objection.TOO_MANY: changed(good, number=MAX_SUCCESSIONS + 1),
+        RejectionReason.MALFORMED: changed(good, genesis_hash=b""),
+        RejectionReason.SIGNATURE_INVALID: changed(good, new_public_key=rival.public_key),
+        RejectionReason.OUT_OF_ORDER: succeed([good], named, new, rival),
+        RejectionReason.FORKED: succeed([], named, root.root_signer, rival),
+        RejectionReason.ROOT_RETURNS: succeed([], named, root.root_signer, root.root_signer),
+        RejectionReason.OTHER_GENESIS: succeed([], NAMED, root.root_signer, new),
+        RejectionReason.TOO_MANY: changed(good, number=MAX_SUCCESSIONS + 1),
     }[wrong]
-    if wrong is Objection.FORKED:
+    if wrong is RejectionReason.FORKED:
         root.state_succession(good)
     root.state_succession(bad)
     zone.receive_from(root)
@@ -349,7 +356,7 @@ def test_what_a_hostile_root_controller_states_is_held_without_effect(wrong: Obj
     assert held.applied == held.received - 1
     assert zone.last_applied is not None
     assert (GLOBAL, wrong.value) in zone.last_applied.quarantined
-    expected = new if wrong is Objection.FORKED else root.root_signer
+    expected = new if wrong is RejectionReason.FORKED else root.root_signer
     for state in (zone.state, root.state):
         assert state.keys.roots.current == expected.public_key
 

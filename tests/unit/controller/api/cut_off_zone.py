@@ -77,5 +77,5 @@ async def cut_off_zone(
         ):
             key = Key(domain, f"bindings/{role.label}", "role_binding")
             await zone.declare(key, binding(role, *(each.principal for each in members)))
-        top.replica.gate.enforced = here.replica.gate.enforced = True
+        top.replica.authorizer.enforced = here.replica.authorizer.enforced = True
         yield zone

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import shutil
@@ -11,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from controller.config.sections import AccessSection
-from controller.scheduling.tasks import end
 from federation.events.identifiers import Key
 from souverix.v1 import access_pb2, domain_pb2, node_pb2, options_pb2
 from tests.unit.controller.sync.tree import Place, Tree, tree_in
@@ -70,9 +68,4 @@ async def neighbours(directory: Path) -> AsyncIterator[Place]:
         await bind_alice(top)
         await create_node(top, OURS, "own")
         await create_node(top, THEIRS, "foreign")
-        following = (top.application.attention.run(), top.application.sboms.run())
-        tasks = [asyncio.create_task(each) for each in following]
-        try:
-            yield top
-        finally:
-            await end(*tasks)
+        yield top

@@ -26,6 +26,7 @@ from controller.config.sections import (
 )
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.features.access.api import AccessChecks, RoleBindingMethods
+from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.features.access.revocation_api import RevocationService
 from controller.features.attention.api import AttentionService
 from controller.features.attention.feed import AttentionFeed
@@ -39,7 +40,14 @@ from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder
 from controller.features.graph.api import GraphService
 from controller.features.lifecycle.maintenance import MaintenanceExpiry
-from controller.features.nodes.api import node_service
+from controller.features.nodes.batches import NodeBatches
+from controller.features.nodes.counts import NodeCounting
+from controller.features.nodes.explanations import NodeExplanations
+from controller.features.nodes.history import NodeHistory
+from controller.features.nodes.lifecycle import NodeLifecycle
+from controller.features.nodes.reads import NodeReads
+from controller.features.nodes.reconnects import Reconnects
+from controller.features.nodes.writes import NodeWrites
 from controller.features.nodes.writes_after_moves import WritesAfterMoves
 from controller.features.policies.api import PolicyMethods
 from controller.features.rollouts.api import RolloutMethods
@@ -49,12 +57,16 @@ from controller.features.supply.artifacts import ArtifactMethods, SbomUploads, S
 from controller.features.supply.payloads import PayloadMethods
 from controller.features.supply.sbom_index import LiveSboms
 from controller.features.supply.verifier import ArtifactVerifier
+from controller.fleet.revocation.entries import RevokedCallers
+from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.service import NodeLinkService
 from controller.pki.signing import Ed25519Signer
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from controller.rpc.blobs import BlobDownloads
 from controller.rpc.calls import CallInterceptor, RefusalAudit
+from controller.rpc.host import ConditionCheck
 from controller.rpc.services import Part, Services
 from controller.scheduling.tasks import end
 from controller.sync.links import PeerView
@@ -108,6 +120,24 @@ class ScriptedForwarder:
         return self.answer
 
 
+def node_service(replica: Replica, blobs: BlobStore, links: LinkManager) -> list[Part]:
+    """Returns the parts of NodeService."""
+    kinds = (
+        NodeReads,
+        NodeCounting,
+        NodeWrites,
+        NodeBatches,
+        NodeLifecycle,
+        NodeHistory,
+        NodeExplanations,
+    )
+    return [
+        *(kind(replica) for kind in kinds),
+        BlobDownloads(replica, blobs),
+        Reconnects(replica, links),
+    ]
+
+
 @dataclass
 class Served:
     """A running controller and stubs that call it."""
@@ -115,11 +145,12 @@ class Served:
     replica: Replica
     #: Calls all services.
     stub: Stub
-    values: ValueStore
+    blobs: BlobStore
     forwarder: ScriptedForwarder
     root_key: bytes
     #: Links to other controllers, as the attention queue sees them.
     peers: list[PeerView]
+    revoked_callers: RevokedCallers
 
 
 @contextlib.asynccontextmanager
@@ -141,33 +172,35 @@ async def served(
     forwarder = ScriptedForwarder()
     log = SqliteLog(directory / "log.sqlite", str(uuid.uuid4()))
     replica = Replica(config, log, signer, forwarder)
-    replica.add_duty(WritesAfterMoves(replica).run)
-    replica.add_duty(MaintenanceExpiry(replica).run)
+    replica.run_on_master(WritesAfterMoves(replica).run)
+    replica.run_on_master(MaintenanceExpiry(replica).run)
     peers: list[PeerView] = []
-    feed = AttentionFeed(replica, lambda: peers)
-    replica.add_duty(MarkEnding(replica, feed).run)
+    revoked = RevokedCallerMonitor(replica.steady_clock.now_ms, domain)
+    feed = AttentionFeed(replica, lambda: peers, [ConditionCheck(revoked.conditions, 0.1)])
+    replica.run_on_master(MarkEnding(replica, feed).run)
     lags = LagRecorder(replica, lambda: peers)
-    values = ValueStore(directory / "values")
-    verifier = ArtifactVerifier(replica, values)
-    sboms = LiveSboms(replica, values, directory / "sboms.sqlite")
-    replica.add_duty(sboms.lineage.run)
-    replica.add_duty(verifier.run)
+    blobs = BlobStore(directory / "values")
+    verifier = ArtifactVerifier(replica, blobs)
+    sboms = LiveSboms(replica, blobs, directory / "sboms.sqlite")
+    replica.run_on_master(sboms.lineage.run)
+    replica.run_on_master(verifier.run)
     master = asyncio.Event()
 
     async def tell(_: Journal) -> None:
         master.set()
         await asyncio.Event().wait()
 
-    replica.add_duty(tell)
+    replica.run_on_master(tell)
     lives = (replica.run(), feed.run(), sboms.run())
     tasks = [asyncio.create_task(life) for life in lives]
     server = grpc.aio.server(
-        interceptors=[CallInterceptor(RefusalAudit(replica), gate=replica.gate)]
+        interceptors=[CallInterceptor(RefusalAudit(replica), authorizer=replica.authorizer)]
     )
     services = Services()
-    nodes = NodeLinkService(replica, values, None)
+    nodes = NodeLinkService(replica, blobs, None)
+    replica.run_on_master(nodes.run)
     served: dict[ModuleType, list[Part]] = {
-        node_pb2: node_service(replica, values, nodes.link_manager),
+        node_pb2: node_service(replica, blobs, nodes.link_manager),
         domain_pb2: [
             DomainMethods(replica, lambda: peers, lags, NodeCountRecorder(replica)),
             DomainLags(replica, lags),
@@ -176,7 +209,7 @@ async def served(
             PayloadMethods(
                 replica,
                 Payloads(PayloadStore(directory / "payloads", 2**30), None),
-                PayloadRights(replica, values.owners.uploaded),
+                PayloadRights(replica, blobs.owners.uploaded),
             )
         ],
         command_pb2: [CommandService(replica)],
@@ -186,9 +219,9 @@ async def served(
         attention_pb2: [AttentionService(replica, feed)],
         artifact_pb2: [
             SupplyQueries(replica, sboms),
-            ArtifactMethods(replica, verifier, values.owners.uploaded),
+            ArtifactMethods(replica, verifier, blobs.owners.uploaded),
             SupplyPolicyMethods(replica),
-            SbomUploads(replica, values),
+            SbomUploads(replica, blobs),
         ],
         access_pb2: [RoleBindingMethods(replica), AccessChecks(replica)],
         attestation_pb2: [AttestationService(replica)],
@@ -206,10 +239,11 @@ async def served(
         yield Served(
             replica,
             Stub(channel),
-            values,
+            blobs,
             forwarder,
             root_key,
             peers,
+            revoked.callers,
         )
     finally:
         await channel.close()

@@ -42,7 +42,7 @@ DIGEST = sha256_digest(DOCUMENT)
 async def top(tmp_path: Path) -> AsyncIterator[Place]:
     """The foreign node has reported the document."""
     async with neighbours(tmp_path) as place:
-        await place.application.values.put(DIGEST, DOCUMENT, THEIRS)
+        await place.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
         await name_document(place, THEIRS, "foreign")
         yield place
 
@@ -90,7 +90,7 @@ async def test_an_inventory_that_names_a_foreign_blob_gives_no_right(top: Place)
     assert code is grpc.StatusCode.NOT_FOUND
     await exposure_once_read(top, OURS, "unknown_not_read")
 
-    await top.application.values.put(DIGEST, DOCUMENT, OURS)
+    await top.host.blobs.put(DIGEST, DOCUMENT, OURS)
     assert await download(top, ALICE) == DOCUMENT
     await exposure_once_read(top, OURS, "affected")
 
@@ -124,7 +124,7 @@ async def test_an_operator_stores_nothing_for_other_domains(top: Place, domain: 
     document = bom(4)
     code, _, _ = await refusal(upload(top, ALICE, domain, document))
     assert code is grpc.StatusCode.PERMISSION_DENIED
-    assert await top.application.values.missing([sha256_digest(document)])
+    assert await top.host.blobs.missing([sha256_digest(document)])
 
 
 async def test_an_operator_stores_nothing_above_the_controller_of_her_domain(
@@ -148,7 +148,7 @@ async def test_a_child_gets_only_the_chunks_of_domains_that_it_shares(tmp_path: 
         await top.start()
         known = top.replica.state.authority.records
         await until(lambda: OURS in known and THEIRS in known, "the domains")
-        await top.application.values.put(DIGEST, DOCUMENT, THEIRS)
+        await top.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
         for domain, gets in ((OURS, False), (THEIRS, True)):
             child = PlayedChild(top, f"{domain}-control", domain)
             await child.begin()
@@ -168,10 +168,10 @@ async def test_a_zone_that_names_a_foreign_chunk_owns_it_at_no_level(tmp_path: P
             stream = await observe(zone, f"{zone.domain}-1", DOCUMENT, stored=is_stored)
             await until(partial(acknowledged, region, stream), "the acknowledgement at the top")
         for place in (region, top):
-            values = place.application.values
-            assert await values.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
+            blobs = place.host.blobs
+            assert await blobs.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
             with pytest.raises(ChunkMissing):
-                await values.get_owned(Owned(OURS, DIGEST))
+                await blobs.get_owned(Owned(OURS, DIGEST))
 
 
 async def test_blobs_in_use_get_their_owners_once_after_an_upgrade(tmp_path: Path) -> None:
@@ -182,14 +182,14 @@ async def test_blobs_in_use_get_their_owners_once_after_an_upgrade(tmp_path: Pat
         await top.start()
         await until(lambda: len(top.replica.state.authority.records) == 3, "the domains")
         await create_node(top, THEIRS, "foreign")
-        await top.application.values.put(DIGEST, DOCUMENT, THEIRS)
+        await top.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
         await name_document(top, THEIRS, "foreign")
         await top.stop()
         forget_owners(top)
 
         await top.start()
-        assert await top.application.values.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
+        assert await top.host.blobs.get_owned(Owned(THEIRS, DIGEST)) == DOCUMENT
         await name_document(top, OURS, "own")
         await top.stop()
         await top.start()
-        assert await top.application.values.owners.reported.of(DIGEST) == {THEIRS}
+        assert await top.host.blobs.owners.reported.of(DIGEST) == {THEIRS}

@@ -14,7 +14,7 @@ import pytest
 
 from controller.config.sections import ChildSection
 from controller.features.peers.bundles import BundleMethods
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.rpc.calls import CallInterceptor, RefusalAudit
 from controller.rpc.services import Services
 from controller.sync.bundle.exporting import ExportOrder, exporting
@@ -78,11 +78,11 @@ async def written_for(root: LiveController, zone: LiveController) -> bytes:
             ]
         )
     child = ChildSection(zone.name, zone.domain, zone.signer.public_key.hex())
-    config, values = replace(root.config, children=(child,)), ValueStore(root.directory / "values")
+    config, blobs = replace(root.config, children=(child,)), BlobStore(root.directory / "values")
     peer = peer_of(config, root.state, zone.name)
     order = ExportOrder(peer, MADE_MS, MADE_MS + 1_000_000, None, None, {})
     payloads = payloads_of(root)
-    export = exporting(root.replica, values, payloads, root.signer, order, root.directory)
+    export = exporting(root.replica, blobs, payloads, root.signer, order, root.directory)
     async with export as exporter:
         [volume] = await exporter.run()
         return await asyncio.to_thread(volume.read_bytes)
@@ -91,8 +91,8 @@ async def written_for(root: LiveController, zone: LiveController) -> bytes:
 @contextlib.asynccontextmanager
 async def importing(zone: LiveController) -> AsyncIterator[Any]:
     """The zone's bundles on a real server."""
-    values, directory = ValueStore(zone.directory / "values"), zone.directory / "bundles"
-    service = BundleMethods(zone.replica, Links(), values, payloads_of(zone), directory, None)
+    blobs, directory = BlobStore(zone.directory / "values"), zone.directory / "bundles"
+    service = BundleMethods(zone.replica, Links(), blobs, payloads_of(zone), directory, None)
     server = grpc.aio.server(interceptors=[CallInterceptor(RefusalAudit(zone.replica))])
     Services().add(controller_pb2.DESCRIPTOR, service, *zone.federation.parts, to=[server])
     port = server.add_insecure_port("127.0.0.1:0")

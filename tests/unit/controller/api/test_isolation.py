@@ -15,6 +15,7 @@ from google.protobuf.json_format import ParseDict, ParseError
 
 from controller.auth.methods import METHODS
 from controller.auth.roles import Role
+from controller.features.attention.feed import AttentionFeed
 from controller.features.nodes.history import LISTED_ASPECTS
 from controller.fleet.facts import timestamp
 from controller.rpc.paging import encode_token, query_digest
@@ -63,7 +64,7 @@ async def set_health(top: Place, health: node_pb2.RuntimeHealth) -> None:
 async def foreign_item(top: Place) -> str:
     """Returns the name of an attention item of the foreign node."""
     await set_health(top, node_pb2.RUNTIME_HEALTH_FAILED)
-    queue = top.application.attention.queue
+    queue = top.host.get(AttentionFeed).queue
     item = await until(
         lambda: next((each for each in queue.items() if each.subject == "nodes/foreign"), None),
         "the item",

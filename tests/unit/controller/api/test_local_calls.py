@@ -29,7 +29,7 @@ async def root(tmp_path: Path) -> AsyncIterator[Served]:
 def calls(root: Served) -> LocalCalls:
     services = Services()
     services.add(policy_pb2.DESCRIPTOR, PolicyMethods(root.replica), to=[])
-    return LocalCalls(RefusalAudit(root.replica), root.replica.gate, services)
+    return LocalCalls(RefusalAudit(root.replica), root.replica.authorizer, services)
 
 
 def creation(policy: str) -> bytes:

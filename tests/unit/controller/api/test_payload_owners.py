@@ -54,8 +54,8 @@ async def declare(place: Place, caller: Any, domain: str) -> Any:
 
 async def gets(place: Place, domain: str, kind: str = "node") -> bool:
     """Tells whether a machine with a certificate of a domain gets the payload."""
-    application = place.application
-    methods = PayloadMethods(place.replica, application.payloads, application.payload_rights)
+    host = place.host
+    methods = PayloadMethods(place.replica, host.payloads, host.payload_rights)
     caller = Caller(f"{kind}:x", "", issued_by=domain)
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     try:

@@ -245,7 +245,7 @@ async def test_a_zone_that_is_cut_off_revokes_its_own_and_not_what_is_above(tmp_
 
 
 async def test_who_goes_on_calling_is_raised(controller: Served) -> None:
-    controller.replica.knocks.take("region-a", "controller:region-a-control", "it was revoked")
+    controller.revoked_callers.take("region-a", "controller:region-a-control", "it was revoked")
     kind = attention_pb2.ATTENTION_KIND_REVOKED_CALLER
     watch = controller.stub.WatchAttentionItems(
         attention_pb2.WatchAttentionItemsRequest(kinds=[kind]), **ADMIN

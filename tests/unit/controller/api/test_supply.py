@@ -12,12 +12,12 @@ from typing import Any
 import grpc
 import pytest
 from securesystemslib.signer._crypto_signer import CryptoSigner
-from tools.lab.waiting import DEADLINE_S
 
 from controller.features.supply import artifacts as supply_artifacts
 from controller.features.supply.envelopes import sign_summary
-from controller.features.supply.verdict import Verification, verify_artifact
+from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import effective_policy, trust_digest
+from controller.fleet.supply.verification import Verification
 from souverix.v1 import artifact_pb2, authority_pb2
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
 from tests.unit.controller.api.supplied import (
@@ -42,6 +42,7 @@ from tests.unit.controller.fleet.supply.signers import (
     spec,
     trusted,
 )
+from tools.lab.waiting import DEADLINE_S
 
 
 async def test_created_artifact_is_judged_and_its_verdict_is_a_fact(
@@ -207,7 +208,7 @@ async def test_bad_sbom_is_refused_and_not_kept(root: Served, data: bytes, reaso
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert info.metadata["document_reason"] == reason
     digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
-    assert await root.values.missing([digest]) == [digest]
+    assert await root.blobs.missing([digest]) == [digest]
 
 
 async def test_uploads_are_bounded(root: Served, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ async def report(
         digest = f"sha256:{hashlib.sha256(document).hexdigest()}"
         inventory.blobs.add(name="sbom", digest=digest, size_bytes=len(document))
         if held:
-            await root.values.put(digest, document, "global")
+            await root.blobs.put(digest, document, "global")
     if sequence == 1:
         request = node_pb2.CreateNodeRequest(
             domain="global", node_id=node, spec=node_pb2.NodeSpec()
@@ -122,7 +122,7 @@ async def test_wrong_chunks_of_a_digest_do_not_spoil_it_for_others(root: Served)
     digest = f"sha256:{hashlib.sha256(good).hexdigest()}"
     other = bom_of(bash="1")
     other_digest = f"sha256:{hashlib.sha256(other).hexdigest()}"
-    await root.values.put(other_digest, other, "global")
+    await root.blobs.put(other_digest, other, "global")
     await report(root, "liar", None)
     inventory = observation_pb2.Inventory()
     value = inventory.blobs.add(name="sbom", digest=digest, size_bytes=len(other))

@@ -35,7 +35,7 @@ class Federation:
         self.root.declare(OTHER, ROOT)
         self.root.declare(ZONE, REGION, zone)
         self.write(ZONE, "nodes/n1", "placement", facts_pb2.Placement(domain=ZONE, epoch=1))
-        self.gate = Authorizer(self.root.state, ROOT, ["user:configured"], enforced=True)
+        self.authorizer = Authorizer(self.root.state, ROOT, ["user:configured"], enforced=True)
 
     def write(self, domain: str, subject: str, aspect: str, body: Any) -> None:
         self.root.submit(lambda p: p.write(domain, subject, aspect, body, principal="user:test"))
@@ -47,7 +47,7 @@ class Federation:
         existence = facts_pb2.Existence(exists=exists, time=timestamp(1))
         self.write(domain, name, "existence", existence)
         self.write(domain, name, "role_binding", spec)
-        self.gate = Authorizer(self.root.state, ROOT, ["user:configured"], enforced=True)
+        self.authorizer = Authorizer(self.root.state, ROOT, ["user:configured"], enforced=True)
 
 
 @pytest.fixture
@@ -96,9 +96,9 @@ def fill(request: Any, rule: Rule, domain: str) -> None:
             pass
 
 
-def allowed(gate: Authorizer, method: str, request: Any, caller: Caller) -> bool:
+def allowed(authorizer: Authorizer, method: str, request: Any, caller: Caller) -> bool:
     try:
-        gate.admit(method, request, caller)
+        authorizer.admit(method, request, caller)
     except AccessDenied:
         return False
     return True
@@ -118,7 +118,7 @@ def test_every_role_at_every_method(federation: Federation, role: Role | None) -
         anywhere = role is Role.FLEET_ADMIN or rule.role is Role.ANYBODY
         within = rule.place is not Place.OWN or anywhere
 
-        got = allowed(federation.gate, method, request_of(method, ZONE), alice())
+        got = allowed(federation.authorizer, method, request_of(method, ZONE), alice())
 
         assert got == (enough and within), method
 
@@ -127,18 +127,20 @@ def test_a_role_elsewhere_gives_nothing_here(federation: Federation) -> None:
     federation.bind("user:alice", Role.DOMAIN_ADMIN, OTHER)
     for method, rule in METHODS.items():
         if rule.place in (Place.DOMAIN, Place.NAME):
-            assert not allowed(federation.gate, method, request_of(method, ZONE), alice()), method
+            assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice()), (
+                method
+            )
 
 
 def test_a_method_that_is_in_no_table_is_denied_to_all(federation: Federation) -> None:
     configured = Caller("user:configured", "test")
-    assert not allowed(federation.gate, "/souverix.new.v1.NewService/Do", None, configured)
+    assert not allowed(federation.authorizer, "/souverix.new.v1.NewService/Do", None, configured)
 
 
 def test_an_admin_of_the_configuration_may_do_everything(federation: Federation) -> None:
     configured = Caller("user:configured", "test")
     assert all(
-        allowed(federation.gate, method, request_of(method, ZONE), configured)
+        allowed(federation.authorizer, method, request_of(method, ZONE), configured)
         for method in FOR_USERS
     )
 
@@ -147,7 +149,7 @@ def test_a_denial_names_role_scope_and_next_step(federation: Federation) -> None
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.PolicyService/CreatePolicy"
     with pytest.raises(AccessDenied) as caught:
-        federation.gate.admit(method, request_of(method, ZONE), alice())
+        federation.authorizer.admit(method, request_of(method, ZONE), alice())
     assert caught.value.metadata == {
         "principal": "user:alice",
         "method": "souverix.v1.PolicyService/CreatePolicy",
@@ -161,7 +163,7 @@ def test_a_denial_names_role_scope_and_next_step(federation: Federation) -> None
 def test_a_deleted_binding_gives_nothing(federation: Federation) -> None:
     federation.bind("user:alice", Role.OPERATOR, REGION, exists=False)
     method = "/souverix.v1.NodeService/UpdateNode"
-    assert not allowed(federation.gate, method, request_of(method, ZONE), alice())
+    assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice())
 
 
 LIST = "/souverix.v1.PolicyService/ListPolicies"
@@ -171,7 +173,7 @@ def test_a_list_of_everything_is_narrowed_to_the_callers_part(federation: Federa
     federation.bind("user:alice", Role.VIEWER, REGION)
     request = request_of(LIST, "")
 
-    federation.gate.admit(LIST, request, alice())
+    federation.authorizer.admit(LIST, request, alice())
 
     assert (request.domain, request.include_subtree) == (REGION, True)
 
@@ -180,19 +182,19 @@ def test_who_sees_two_parts_must_name_one(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, ZONE)
     federation.bind("user:alice", Role.OPERATOR, OTHER)
     with pytest.raises(AccessDenied, match=r"a domain of: edge-a1, region-b$"):
-        federation.gate.admit(LIST, request_of(LIST, ""), alice())
+        federation.authorizer.admit(LIST, request_of(LIST, ""), alice())
 
 
 def test_a_list_without_subtrees_is_not_narrowed_but_refused(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.NodeService/ListReconnects"
     with pytest.raises(AccessDenied, match="ask for a domain of: region-a"):
-        federation.gate.admit(method, request_of(method, ""), alice())
+        federation.authorizer.admit(method, request_of(method, ""), alice())
 
 
 def test_who_sees_all_is_shown_all(federation: Federation) -> None:
     request = request_of(LIST, "")
-    federation.gate.admit(LIST, request, Caller("user:configured", "test"))
+    federation.authorizer.admit(LIST, request, Caller("user:configured", "test"))
     assert request.domain == ""
 
 
@@ -201,23 +203,25 @@ def test_a_certificate_bounds_what_bindings_give(federation: Federation) -> None
     method = "/souverix.v1.PolicyService/CreatePolicy"
     for domain, good in ((ZONE, True), (REGION, False), (OTHER, False), (ROOT, False)):
         request = request_of(method, domain)
-        assert allowed(federation.gate, method, request, alice(issued_by=ZONE)) == good
+        assert allowed(federation.authorizer, method, request, alice(issued_by=ZONE)) == good
 
 
 def test_an_authority_of_a_sibling_can_name_nobody_here(federation: Federation) -> None:
     federation.bind("user:alice", Role.DOMAIN_ADMIN, REGION)
     method = "/souverix.v1.PolicyService/CreatePolicy"
-    assert not allowed(federation.gate, method, request_of(method, ZONE), alice(issued_by=OTHER))
+    assert not allowed(
+        federation.authorizer, method, request_of(method, ZONE), alice(issued_by=OTHER)
+    )
 
 
 def test_a_forwarder_is_believed_within_its_subtree_only(federation: Federation) -> None:
     federation.bind("user:alice", Role.FLEET_ADMIN, ROOT)
     method = "/souverix.v1.PolicyService/CreatePolicy"
     by_zone = alice(issued_by=ROOT, via=("edge-a1-control",))
-    assert allowed(federation.gate, method, request_of(method, ZONE), by_zone)
-    assert not allowed(federation.gate, method, request_of(method, REGION), by_zone)
+    assert allowed(federation.authorizer, method, request_of(method, ZONE), by_zone)
+    assert not allowed(federation.authorizer, method, request_of(method, REGION), by_zone)
     by_nobody = alice(via=("stranger",))
-    assert not allowed(federation.gate, method, request_of(method, ZONE), by_nobody)
+    assert not allowed(federation.authorizer, method, request_of(method, ZONE), by_nobody)
 
 
 @pytest.mark.parametrize("kind", ["user", "controller", "node", "relay"])
@@ -225,27 +229,29 @@ def test_streams_of_machines_are_for_their_kind_of_certificate(
     federation: Federation, kind: str
 ) -> None:
     caller = Caller(f"{kind}:x", "test", None, (), ROOT)
-    admitted = {m for m in FOR_MACHINES if allowed(federation.gate, m, None, caller)}
+    admitted = {m for m in FOR_MACHINES if allowed(federation.authorizer, m, None, caller)}
     assert admitted == {method for method in FOR_MACHINES if kind in METHODS[method].machines}
 
 
 def test_a_write_is_held_to_the_domain_it_turned_out_to_be_of(federation: Federation) -> None:
     federation.bind("user:alice", Role.OPERATOR, REGION)
     method = "/souverix.v1.AttentionService/MarkAttentionItem"
-    federation.gate.check_domain(method, alice(), ZONE)
+    federation.authorizer.check_domain(method, alice(), ZONE)
     with pytest.raises(AccessDenied):
-        federation.gate.check_domain(method, alice(), OTHER)
+        federation.authorizer.check_domain(method, alice(), OTHER)
 
 
 def test_a_part_of_a_method_may_need_a_higher_role(federation: Federation) -> None:
     federation.bind("user:alice", Role.OPERATOR, REGION)
     action = "/souverix.v1.NodeService/TransitionNode with REPLACE_HARDWARE"
     with pytest.raises(AccessDenied, match="with REPLACE_HARDWARE needs the role domain-admin"):
-        federation.gate.require(Role.DOMAIN_ADMIN, action, alice(), ZONE)
+        federation.authorizer.require(Role.DOMAIN_ADMIN, action, alice(), ZONE)
     federation.bind("user:alice", Role.DOMAIN_ADMIN, REGION)
-    federation.gate.require(Role.DOMAIN_ADMIN, action, alice(), ZONE)
+    federation.authorizer.require(Role.DOMAIN_ADMIN, action, alice(), ZONE)
 
 
 def test_nothing_is_asked_where_roles_are_not_enforced(federation: Federation) -> None:
-    gate = Authorizer(federation.root.state, ROOT)
-    assert all(allowed(gate, method, request_of(method, ZONE), alice()) for method in FOR_USERS)
+    authorizer = Authorizer(federation.root.state, ROOT)
+    assert all(
+        allowed(authorizer, method, request_of(method, ZONE), alice()) for method in FOR_USERS
+    )

@@ -61,7 +61,9 @@ class Region:
         self.root = root_controller()
         self.controller = controller_below(self.root, "region-a-control", "region-a")
         self.held = ReloadedCredentials(tree.controller("region-a"))
-        self.bearers = CertificateAuthentication(self.held, self.controller.state, lambda: self.now)
+        self.authenticator = CertificateAuthentication(
+            self.held, self.controller.state, lambda: self.now
+        )
 
     def state_authority(
         self, domain: str, *certificates: Any, by: MemoryController | None = None
@@ -77,11 +79,11 @@ class Region:
             )
         )
         if writer.last_applied is not None:
-            self.bearers.note(writer.last_applied)
+            self.authenticator.note(writer.last_applied)
 
     def refusal(self, shown: Credentials | None) -> str:
         with pytest.raises(ClientRefused) as refused:
-            self.bearers.of_call(SecuredCall(shown))
+            self.authenticator.of_call(SecuredCall(shown))
         return refused.value.reason
 
 
@@ -103,7 +105,7 @@ def leaf(
 
 def test_members_of_the_own_domain_and_of_those_above_are_known(region: Region) -> None:
     for domain in ("region-a", "global"):
-        bearer = region.bearers.of_call(SecuredCall(leaf(region, domain)))
+        bearer = region.authenticator.of_call(SecuredCall(leaf(region, domain)))
         assert (bearer.identity.domain, bearer.identity.principal) == (domain, "user:alice")
 
 
@@ -123,7 +125,7 @@ def test_successors_of_the_own_authority_and_of_those_above_are_known_beside_the
             for authority in (old[domain], new[domain]):
                 shown = tree.leaf(domain, Kind.USER, "alice", authority=authority).read()
                 try:
-                    found.append(bool(region.bearers.of_call(SecuredCall(shown))))
+                    found.append(bool(region.authenticator.of_call(SecuredCall(shown))))
                 except ClientRefused as refusal:
                     found.append(refusal.reason != "CERTIFICATE_ISSUER_UNKNOWN")
         return found
@@ -133,7 +135,7 @@ def test_successors_of_the_own_authority_and_of_those_above_are_known_beside_the
             stated = [each[domain].certificate for each in authorities]
             region.state_authority(domain, *stated, by=region.root)
         region.controller.receive_from(region.root)
-        region.bearers.recheck()
+        region.authenticator.recheck()
 
     assert known() == [True, False, True, False]
     state(new, old)
@@ -146,7 +148,7 @@ def test_successors_of_the_own_authority_and_of_those_above_are_known_beside_the
         into=region.held.files.certificate.parent,
     )
     assert region.held.reload()
-    region.bearers.recheck()
+    region.authenticator.recheck()
     assert known() == [True, True, True, True]
     state(new)
     assert known() == [False, True, False, True]
@@ -158,7 +160,7 @@ def test_members_of_a_domain_below_are_known_once_its_authority_was_stated(regio
     assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
     controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", zone.certificate)
-    assert region.bearers.of_call(SecuredCall(node)).identity.name == "n1"
+    assert region.authenticator.of_call(SecuredCall(node)).identity.name == "n1"
     region.state_authority("edge-zone-a1")
     assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
 
@@ -178,7 +180,7 @@ def test_an_authority_that_names_another_domain_is_not_taken_for_its(region: Reg
 
 def test_times_are_those_of_the_clock_that_is_given(region: Region) -> None:
     shown = leaf(region, "region-a", life=timedelta(hours=1))
-    assert region.bearers.of_call(SecuredCall(shown))
+    assert region.authenticator.of_call(SecuredCall(shown))
     region.now += timedelta(hours=2)
     assert region.refusal(shown) == "CERTIFICATE_EXPIRED"
     region.now -= timedelta(days=30)
@@ -190,10 +192,10 @@ def test_no_certificate_is_refused(region: Region) -> None:
 
 
 async def test_a_call_that_goes_on_ends_with_its_certificate(region: Region) -> None:
-    bearer = region.bearers.of_call(SecuredCall(leaf(region, "region-a")))
+    bearer = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
     region.now = bearer.not_after - timedelta(seconds=0.05)
     with pytest.raises(ClientRefused) as refused:
-        async with region.bearers.standing(bearer):
+        async with region.authenticator.standing(bearer):
             await asyncio.Event().wait()
     assert refused.value.reason == "CERTIFICATE_EXPIRED"
 
@@ -201,35 +203,35 @@ async def test_a_call_that_goes_on_ends_with_its_certificate(region: Region) -> 
 async def test_a_call_that_goes_on_ends_when_its_authority_is_withdrawn(region: Region) -> None:
     controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
-    zone = region.bearers.of_call(SecuredCall(leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
-    own = region.bearers.of_call(SecuredCall(leaf(region, "region-a")))
+    zone = region.authenticator.of_call(SecuredCall(leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
+    own = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
     with pytest.raises(ClientRefused) as refused:  # noqa: PT012 what happens meanwhile ends it
-        async with region.bearers.standing(own), region.bearers.standing(zone):
+        async with region.authenticator.standing(own), region.authenticator.standing(zone):
             region.state_authority("edge-zone-a1")
             await asyncio.Event().wait()
     assert refused.value.reason == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
 async def test_a_call_that_goes_on_ends_when_a_further_check_refuses_it(region: Region) -> None:
-    bearer = region.bearers.of_call(SecuredCall(leaf(region, "region-a")))
+    bearer = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
     refused_names: set[str] = set()
 
     def check(found: Any) -> None:
         if found.identity.name in refused_names:
             raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "WITHDRAWN", "made up here")
 
-    region.bearers.checks.append(check)
+    region.authenticator.checks.append(check)
     with pytest.raises(ClientRefused, match="made up here"):  # noqa: PT012 as above
-        async with region.bearers.standing(bearer):
+        async with region.authenticator.standing(bearer):
             refused_names.add("alice")
-            region.bearers.recheck()
+            region.authenticator.recheck()
             await asyncio.Event().wait()
 
 
 async def test_another_timeout_within_a_call_stays_one(region: Region) -> None:
-    bearer = region.bearers.of_call(SecuredCall(leaf(region, "region-a")))
+    bearer = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
     with pytest.raises(TimeoutError):
-        async with region.bearers.standing(bearer), asyncio.timeout(0):
+        async with region.authenticator.standing(bearer), asyncio.timeout(0):
             await asyncio.Event().wait()
 
 
@@ -238,7 +240,7 @@ def test_the_caller_is_whom_the_certificate_names_and_metadata_counts_for_nothin
 ) -> None:
     call: Any = SecuredCall(leaf(region, "region-a"))
     assert is_secured(call)
-    with serving(region.bearers.of_call(call)):
+    with serving(region.authenticator.of_call(call)):
         caller = caller_of(call)
     assert (caller.principal, caller.issued_by) == ("user:alice", "region-a")
     assert current_client() is None
@@ -248,7 +250,7 @@ def test_the_caller_is_whom_the_certificate_names_and_metadata_counts_for_nothin
 def test_a_name_that_is_claimed_must_be_the_certificates(region: Region) -> None:
     check_client(Kind.RELAY, "r1", "region-a")
     shown = leaf(region, "region-a", Kind.RELAY, "r1")
-    with serving(region.bearers.of_call(SecuredCall(shown))):
+    with serving(region.authenticator.of_call(SecuredCall(shown))):
         check_client(Kind.RELAY, "r1", "region-a")
         for claim in (
             (Kind.RELAY, "r2", "region-a"),
@@ -265,17 +267,20 @@ def test_a_name_that_is_claimed_must_be_the_certificates(region: Region) -> None
 
 def refusal_of(region: Region, shown: Credentials, within: timedelta = timedelta(0)) -> str:
     with pytest.raises(ClientRefused) as refused:
-        region.bearers.of_presented(to_der(shown.leaf), within)
+        region.authenticator.of_presented(to_der(shown.leaf), within)
     return refused.value.reason
 
 
 def test_a_certificate_that_ended_counts_for_as_long_as_it_is_let(region: Region) -> None:
     node = leaf(region, "region-a", Kind.NODE, "n1", life=timedelta(hours=1))
-    assert region.bearers.of_presented(to_der(node.leaf)).identity.name == "n1"
+    assert region.authenticator.of_presented(to_der(node.leaf)).identity.name == "n1"
     region.now += timedelta(days=30)
     assert refusal_of(region, node) == "CERTIFICATE_EXPIRED"
     assert refusal_of(region, node, timedelta(days=29)) == "CERTIFICATE_EXPIRED"
-    assert region.bearers.of_presented(to_der(node.leaf), timedelta(days=31)).identity.name == "n1"
+    assert (
+        region.authenticator.of_presented(to_der(node.leaf), timedelta(days=31)).identity.name
+        == "n1"
+    )
 
 
 def test_a_certificate_made_by_a_clock_that_ran_ahead_counts_for_as_long_as_it_is_let(
@@ -285,7 +290,10 @@ def test_a_certificate_made_by_a_clock_that_ran_ahead_counts_for_as_long_as_it_i
     region.now -= timedelta(days=6)
     assert refusal_of(region, node) == "CERTIFICATE_NOT_YET_VALID"
     assert refusal_of(region, node, timedelta(days=5)) == "CERTIFICATE_NOT_YET_VALID"
-    assert region.bearers.of_presented(to_der(node.leaf), timedelta(days=7)).identity.name == "n1"
+    assert (
+        region.authenticator.of_presented(to_der(node.leaf), timedelta(days=7)).identity.name
+        == "n1"
+    )
 
 
 def test_one_that_ended_must_be_of_the_known_authority_all_the_same(region: Region) -> None:
@@ -303,5 +311,5 @@ def test_further_checks_are_made_of_what_is_sent(region: Region) -> None:
         raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "REVOKED", bearer.fingerprint)
 
     node = leaf(region, "region-a", Kind.NODE, "n1")
-    region.bearers.checks.append(refuse)
+    region.authenticator.checks.append(refuse)
     assert refusal_of(region, node) == "REVOKED"

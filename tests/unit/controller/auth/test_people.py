@@ -12,7 +12,8 @@ import jwt
 import pytest
 
 from controller.auth.active_calls import ClientRefused
-from controller.auth.client_identity import CertificateAuthentication, ClientIdentity
+from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.identities import ClientIdentity
 from controller.auth.people import PeopleAuthentication
 from souverix.trust.certificate_tokens import MAX_LIFE, sign_token
 from souverix.trust.certificates import to_der

@@ -12,7 +12,8 @@ import pytest
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.revocation_check import RevocationCheck
-from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations, RevokedCallers
+from controller.features.access.monitoring import RevokedCallerMonitor
+from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations
 from controller.fleet.revocation.targets import ASPECT, subject_of
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials
@@ -33,8 +34,10 @@ class Watched:
         self.zone = controller_below(self.region.controller, f"{ZONE}-control", ZONE)
         self.region.state_authority(ZONE, tree.authorities[ZONE].certificate)
         self.revocations = Revocations(self.region.controller.state, self.now_ms)
-        self.knocks = RevokedCallers(self.now_ms)
-        RevocationCheck(self.revocations, self.knocks).watch(self.region.bearers)
+        monitor = RevokedCallerMonitor(self.now_ms, "region-a")
+        self.revoked_callers = monitor.callers
+        self.region.authenticator.checks.append(RevocationCheck(self.revocations).check)
+        self.region.authenticator.on_refusal.append(monitor.record)
 
     def now_ms(self) -> int:
         return int(self.region.now.timestamp() * 1000)
@@ -62,10 +65,10 @@ class Watched:
         applied = self.region.controller.last_applied
         assert applied is not None
         self.revocations.note(applied)
-        self.region.bearers.note(applied)
+        self.region.authenticator.note(applied)
 
     def call(self, shown: Credentials) -> Any:
-        return self.region.bearers.of_call(SecuredCall(shown))
+        return self.region.authenticator.of_call(SecuredCall(shown))
 
     def node(self, name: str = "n1", at: datetime | None = None) -> Credentials:
         return leaf(self.region, ZONE, Kind.NODE, name, at=at)
@@ -137,13 +140,13 @@ def test_a_refusal_says_when_by_whom_and_why(watched: Watched) -> None:
 
 async def test_a_call_that_goes_on_ends_when_its_certificate_is_revoked(watched: Watched) -> None:
     mine, other = watched.call(watched.node()), watched.call(watched.node("n2"))
-    bearers = watched.region.bearers
+    authenticator = watched.region.authenticator
     with pytest.raises(ClientRefused) as refused:  # noqa: PT012 what happens meanwhile ends it
-        async with asyncio.timeout(60), bearers.standing(other), bearers.standing(mine):
+        async with asyncio.timeout(60), authenticator.standing(other), authenticator.standing(mine):
             watched.revoke(ZONE, fingerprint=mine.fingerprint)
             await asyncio.Event().wait()
     assert refused.value.reason == "CERTIFICATE_REVOKED"
-    assert not list(watched.knocks.recent()), "it was ended, and has not called again"
+    assert not list(watched.revoked_callers.recent()), "it was ended, and has not called again"
 
 
 def test_who_goes_on_calling_is_remembered_until_it_gives_up(watched: Watched) -> None:
@@ -153,28 +156,30 @@ def test_who_goes_on_calling_is_remembered_until_it_gives_up(watched: Watched) -
     for _ in range(2):
         watched.region.refusal(shown)
         watched.region.now += timedelta(seconds=30)
-    (knock,) = watched.knocks.recent()
-    assert (knock.domain, knock.principal) == (ZONE, "node:n1")
-    assert (knock.first_ms, knock.last_ms) == (
+    (revoked_caller,) = watched.revoked_callers.recent()
+    assert (revoked_caller.domain, revoked_caller.principal) == (ZONE, "node:n1")
+    assert (revoked_caller.first_ms, revoked_caller.last_ms) == (
         int(now.timestamp() * 1000),
         int((now + timedelta(seconds=30)).timestamp() * 1000),
     )
     watched.call(watched.node(at=watched.region.now))
-    assert list(watched.knocks.recent()) == [knock], "the thief may call beside the robbed"
+    assert list(watched.revoked_callers.recent()) == [revoked_caller], (
+        "the thief may call beside the robbed"
+    )
     watched.region.now += timedelta(milliseconds=SILENT_AFTER_MS + 1000)
-    assert not list(watched.knocks.recent())
+    assert not list(watched.revoked_callers.recent())
 
 
 def test_a_certificate_that_was_shown_to_another_is_judged_the_same(watched: Watched) -> None:
-    bearers, shown = watched.region.bearers, watched.node()
+    authenticator, shown = watched.region.authenticator, watched.node()
     pem = shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"
-    assert bearers.of_certificate(b"words before it\n" + pem).identity.name == "n1"
+    assert authenticator.of_certificate(b"words before it\n" + pem).identity.name == "n1"
     for refused in (b"", b"none", shown.chain_pem):
         with pytest.raises(ClientRefused):
-            bearers.of_certificate(refused)
+            authenticator.of_certificate(refused)
     watched.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
     with pytest.raises(ClientRefused) as found:
-        bearers.of_certificate(pem)
+        authenticator.of_certificate(pem)
     assert found.value.reason == "CERTIFICATE_REVOKED"
 
 

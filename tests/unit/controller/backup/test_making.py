@@ -20,7 +20,7 @@ from controller.eventlog.port import NONCE_BYTES, Log
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.pki.signing import Ed25519Signer
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.sync.links import Links
 from souverix.formats.backup.reader import BackupReader
@@ -46,7 +46,7 @@ async def sources(tmp_path: Path) -> AsyncIterator[BackupSources]:
     await append(log, b"one", b"two", b"three")
     replica = Replica(config, log, signer, Links())
     payloads = PayloadStore(tmp_path / "payloads", 1 << 20)
-    yield BackupSources(replica, ValueStore(tmp_path / "values"), payloads, None)
+    yield BackupSources(replica, BlobStore(tmp_path / "values"), payloads, None)
     await log.close()
 
 
@@ -83,7 +83,7 @@ async def test_what_is_damaged_on_disk_spoils_no_backup(
 ) -> None:
     good, bad = b"good", b"bad"
     for data in (good, bad):
-        await sources.values.put(sha256_digest(data), data)
+        await sources.blobs.put(sha256_digest(data), data)
         draft = sources.payloads.draft(sha256_digest(data))
         draft.append(data, len(data))
         sources.payloads.finish(draft, KEPT)

@@ -14,7 +14,7 @@ from controller.config.sections import BackupSection
 from controller.features.backup import schedule
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.features.backup.schedule import BackupSchedule
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.scheduling.tasks import end
 from souverix.payloads.files import PayloadStore
 from tests.unit.controller.replica.test_compaction import Compacting, master
@@ -55,20 +55,21 @@ async def attempt(
     """Runs a schedule that keeps one backup, until its first attempt has ended. Returns the problem, if any."""
     replica = at.replica
     replica.config = replace(replica.config, backup=BackupSection(str(directory), kept=1))
-    stores = ValueStore(directory.parent / "values"), PayloadStore(directory.parent / "payloads", 0)
+    stores = BlobStore(directory.parent / "values"), PayloadStore(directory.parent / "payloads", 0)
     new_backup = new_backup or (lambda: BackupMaker(BackupSources(replica, *stores, None)))
-    task = asyncio.create_task(BackupSchedule(replica, new_backup).run())
+    scheduled = BackupSchedule(replica, new_backup)
+    task = asyncio.create_task(scheduled.run())
 
     def has_ended() -> bool:
-        signal = replica.backups
+        signal = scheduled.status
         is_new = signal is not None and (signal.newest_s or 0) > 1e9
         return task.done() or is_new or (signal is not None and bool(signal.problem))
 
     await until(has_ended, "the end of an attempt")
     assert not task.done(), task.exception()
     await end(task)
-    assert replica.backups is not None
-    return replica.backups.problem
+    assert scheduled.status is not None
+    return scheduled.status.problem
 
 
 async def test_only_its_owner_can_read_a_backup(master: Compacting, directory: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 from controller.config.sections import LogSection
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.features.backup.restoring import check, restore
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.configured_log import open_log
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formats.backup.reader import BackupReader
@@ -36,7 +36,7 @@ async def test_old_events_may_be_removed_during_a_backup(
     tmp_path: Path,
 ) -> None:
     await archived(master, 150)
-    stores = ValueStore(tmp_path / "values"), PayloadStore(tmp_path / "payloads", 0)
+    stores = BlobStore(tmp_path / "values"), PayloadStore(tmp_path / "payloads", 0)
     backup = BackupMaker(BackupSources(master.replica, *stores, None))
     manifest = await backup.begin()
     pieces = backup.pieces()

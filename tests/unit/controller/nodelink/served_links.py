@@ -23,13 +23,14 @@ from controller.config.sections import (
     ControllerSection,
     TrustSection,
 )
+from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.features.attestation.api import AttestationService
 from controller.features.commands.api import CommandService
-from controller.features.nodes.api import node_service
+from controller.fleet.revocation.entries import RevokedCallers
 from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
 from controller.pki.signing import Ed25519Signer
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.rpc.calls import CallInterceptor, RefusalAudit
 from controller.rpc.services import Services
@@ -42,16 +43,10 @@ from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls, ListenerTls, open_channel
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind, dns_name_of
-from souverix.v1 import (
-    attestation_pb2,
-    authority_pb2,
-    command_pb2,
-    domain_pb2,
-    node_pb2,
-)
+from souverix.v1 import attestation_pb2, authority_pb2, command_pb2, domain_pb2, node_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT, genesis_of
-from tests.unit.controller.api.served import ScriptedForwarder
+from tests.unit.controller.api.served import ScriptedForwarder, node_service
 from tests.unit.controller.gated_log import LeasedLog
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
@@ -74,9 +69,10 @@ class Served:
     channel: grpc.aio.Channel
     port: int
     #: None without TLS.
-    bearers: CertificateAuthentication | None
+    authenticator: CertificateAuthentication | None
     certificates: CertificateTree | None
     forwarder: ScriptedForwarder
+    revoked_callers: RevokedCallers
     #: Channels of other users. They are closed at the end.
     opened: list[grpc.aio.Channel] = field(default_factory=list)
 
@@ -186,25 +182,29 @@ class Directory:
         log = LeasedLog(self.path / "log.sqlite", str(uuid.uuid4()))
         forwarder = ScriptedForwarder()
         replica = Replica(config, log, self.signer, forwarder)
-        values = ValueStore(self.path / "values")
-        held = bearers = None
+        blobs = BlobStore(self.path / "values")
+        held = authenticator = None
+        revoked = RevokedCallerMonitor(replica.steady_clock.now_ms, ROOT)
         if self.certificates is not None:
             held = ReloadedCredentials(self.certificates.controller(ROOT))
-            bearers = CertificateAuthentication(
+            authenticator = CertificateAuthentication(
                 held, replica.state, lambda: datetime.now(UTC) + self.later
             )
-            RevocationCheck(replica.revocations, replica.knocks).watch(bearers)
-        service = NodeLinkService(replica, values, bearers)
+            authenticator.checks.append(RevocationCheck(replica.revocations).check)
+            authenticator.on_refusal.append(revoked.record)
+        service = NodeLinkService(replica, blobs, authenticator)
         relays = RelayLinkService(service.link_manager)
+        replica.run_on_master(service.run)
+        replica.run_on_master(relays.run)
         server = grpc.aio.server(
-            interceptors=[CallInterceptor(RefusalAudit(replica), authenticator=bearers)]
+            interceptors=[CallInterceptor(RefusalAudit(replica), authenticator=authenticator)]
         )
         nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server(service, server)
         relay_pb2_grpc.add_RelayLinkServiceServicer_to_server(relays, server)
         services = Services()
         services.add(command_pb2.DESCRIPTOR, CommandService(replica), to=[server])
         services.add(
-            node_pb2.DESCRIPTOR, *node_service(replica, values, service.link_manager), to=[server]
+            node_pb2.DESCRIPTOR, *node_service(replica, blobs, service.link_manager), to=[server]
         )
         services.add(attestation_pb2.DESCRIPTOR, AttestationService(replica), to=[server])
         port = (
@@ -219,8 +219,8 @@ class Directory:
             operator = client_tls(self.certificates.leaf(ROOT, Kind.USER, "operator").read())
         channel = open_channel(f"127.0.0.1:{port}", (), operator)
         listening = contextlib.ExitStack()
-        if bearers is not None:
-            listening.enter_context(replica.changes.listen(bearers.note))
+        if authenticator is not None:
+            listening.enter_context(replica.changes.listen(authenticator.note))
         controller = Served(
             log,
             replica,
@@ -229,9 +229,10 @@ class Directory:
             Stub(channel),
             channel,
             port,
-            bearers,
+            authenticator,
             self.certificates,
             forwarder,
+            revoked.callers,
         )
         try:
             if wait:

@@ -235,7 +235,7 @@ async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_e
         await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(chunk), data=chunk))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat())
     await agent.hear("heartbeat_ack")
-    assert len(served.service.link_manager.values.digests()) == 1
+    assert len(served.service.link_manager.blobs.digests()) == 1
 
 
 async def test_handshakes_that_record_new_keys_are_limited(served: Served) -> None:

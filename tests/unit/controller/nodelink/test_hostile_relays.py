@@ -305,8 +305,8 @@ async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_master(
 async def test_seals_outlast_a_renewal_of_the_controllers_certificate_and_a_move(
     served: Served, tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
-    assert served.bearers is not None
-    held, linked, leaves = served.bearers.held, list[str](), list[bytes]()
+    assert served.authenticator is not None
+    held, linked, leaves = served.authenticator.held, list[str](), list[bytes]()
     carry = carrying(served, lambda request: [request])
 
     async def note(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:

@@ -217,8 +217,8 @@ async def test_an_inventory_waits_for_its_chunks_and_everything_behind_it_waits_
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[1]), data=CHUNKS[1]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 2
     assert version_of(served) == "2.0"
-    values = served.service.link_manager.values
-    assert await asyncio.gather(*(values.get(sha256_digest(c)) for c in CHUNKS)) == list(CHUNKS)
+    blobs = served.service.link_manager.blobs
+    assert await asyncio.gather(*(blobs.get(sha256_digest(c)) for c in CHUNKS)) == list(CHUNKS)
 
 
 async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(
@@ -228,7 +228,7 @@ async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(CHUNKS[0]))
     chunk = nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0])
-    with patch.object(served.service.link_manager.values, "put", side_effect=StoreFull("no room")):
+    with patch.object(served.service.link_manager.blobs, "put", side_effect=StoreFull("no room")):
         for _ in range(3):
             assert list((await agent.hear("want_values")).want_values.digests) == [chunk.digest]
             await agent.say(chunk=chunk)
@@ -239,18 +239,18 @@ async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(
 
 async def test_a_chunk_that_only_another_domain_has_sent_is_wanted(served: Served) -> None:
     digest = sha256_digest(CHUNKS[0])
-    await served.service.link_manager.values.put(digest, CHUNKS[0], "other")
+    await served.service.link_manager.blobs.put(digest, CHUNKS[0], "other")
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(CHUNKS[0]))
     assert list((await agent.hear()).want_values.digests) == [digest]
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=digest, data=CHUNKS[0]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
-    assert await served.service.link_manager.values.owners.reported.of(digest) == {"other", ROOT}
+    assert await served.service.link_manager.blobs.owners.reported.of(digest) == {"other", ROOT}
 
 
 async def test_chunks_that_are_here_are_not_wanted_again(served: Served) -> None:
     for chunk in CHUNKS:
-        await served.service.link_manager.values.put(sha256_digest(chunk), chunk, ROOT)
+        await served.service.link_manager.blobs.put(sha256_digest(chunk), chunk, ROOT)
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
     frame = await agent.hear()
@@ -272,7 +272,7 @@ async def test_a_chunk_nobody_asked_for_is_dropped(served: Served) -> None:
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(b"junk"), data=b"junk"))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await agent.hear("heartbeat_ack")
-    assert await served.service.link_manager.values.missing([sha256_digest(b"junk")]) == [
+    assert await served.service.link_manager.blobs.missing([sha256_digest(b"junk")]) == [
         sha256_digest(b"junk")
     ]
 

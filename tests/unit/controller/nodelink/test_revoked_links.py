@@ -87,8 +87,8 @@ async def test_a_revoked_nodes_stream_ends_and_a_new_certificate_lets_it_in(
     assert await other.hear("heartbeat_ack")
     again = guarded.agent("n1", old)
     assert (await ending(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED
-    (knock,) = guarded.served.replica.knocks.recent()
-    assert knock.principal == "node:n1"
+    (revoked_caller,) = guarded.served.revoked_callers.recent()
+    assert revoked_caller.principal == "node:n1"
     await until(lambda: ("node:n1", "CERTIFICATE_REVOKED") in guarded.audited())
     renewed = guarded.agent("n1", guarded.leaf("n1", at=datetime.now(UTC) + timedelta(seconds=2)))
     assert (await renewed.greet()).HasField("welcome")
@@ -112,7 +112,10 @@ async def test_a_node_behind_a_relay_is_held_to_its_own_certificate(guarded: Gua
     assert "was revoked" in again.goodbye.message
     assert "n2" in {link.node for link in guarded.served.service.links}
     await until(
-        lambda: [knock.principal for knock in guarded.served.replica.knocks.recent()] == ["node:n1"]
+        lambda: (
+            [revoked_caller.principal for revoked_caller in guarded.served.revoked_callers.recent()]
+            == ["node:n1"]
+        )
     )
 
 

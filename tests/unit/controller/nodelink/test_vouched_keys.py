@@ -369,15 +369,15 @@ async def test_a_node_behind_a_relay_is_left_when_its_certificate_ends_or_is_wit
     await relay.close(0)
 
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
-    assert served.bearers is not None
+    assert served.authenticator is not None
     withdrawn = fingerprint(short.leaf)
 
     def check(bearer: Any) -> None:
         if bearer.fingerprint == withdrawn:
             raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "WITHDRAWN", "it was withdrawn")
 
-    served.bearers.checks.append(check)
-    served.bearers.recheck()
+    served.authenticator.checks.append(check)
+    served.authenticator.recheck()
     assert (await relay.hear_node(0)).response.goodbye.reason == IDENTITY
     assert len(served.relays.streams) == 1
 

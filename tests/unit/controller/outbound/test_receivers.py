@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from controller.features.alerts import receivers
-from controller.features.alerts.receivers import keep_sending
+from controller.features.alerts.receivers import SupervisedExport
 from controller.scheduling.tasks import end
 
 
@@ -39,7 +39,7 @@ async def test_an_export_that_fails_is_counted_and_started_again(
     counted: list[tuple[float, str]] = []
     export, journal = Failing(), Any
     task = asyncio.create_task(
-        keep_sending(export, lambda value, *names: counted.append((value, *names)), journal)  # type: ignore[arg-type]
+        SupervisedExport(export, lambda value, *names: counted.append((value, *names))).run(journal)  # type: ignore[arg-type]
     )
     async with asyncio.timeout(30):
         await export.works.wait()

@@ -17,11 +17,13 @@ from controller.config.sections import (
     TlsSection,
     TrustSection,
 )
+from controller.features.access.monitoring import CertificateExpiry
 from controller.features.attention.feed import AttentionFeed
 from controller.fleet.attention.conditions import Kind
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.issuing import Issuer
 from controller.pki.own_renewal import OwnRenewal
+from controller.rpc.host import ConditionCheck
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind as Principal
@@ -41,12 +43,12 @@ def held_by(
         TrustSection(directory / "key.pem", "00" * 32),
         tls=TlsSection(str(directory)),
     )
-    bearers = CertificateAuthentication(ReloadedCredentials(files), root_controller().state)
+    authenticator = CertificateAuthentication(ReloadedCredentials(files), root_controller().state)
     renewal = None
     if renewed_in is not None:
-        issuer = Issuer(AuthoritySection(str(directory)), DOMAIN, bearers)
-        renewal = OwnRenewal(issuer, bearers.held, renewed_in)
-    return HeldCertificates(config, bearers, renewal), bearers
+        issuer = Issuer(AuthoritySection(str(directory)), DOMAIN, authenticator)
+        renewal = OwnRenewal(issuer, authenticator.held, renewed_in)
+    return HeldCertificates(config, authenticator, renewal), authenticator
 
 
 def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
@@ -61,14 +63,14 @@ def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
 async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_are_known(
     certificate_tree: CertificateTree,
 ) -> None:
-    held, bearers = held_by(certificate_tree.controller(DOMAIN))
+    held, authenticator = held_by(certificate_tree.controller(DOMAIN))
     older = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", life=timedelta(hours=2))
     newer = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", life=timedelta(hours=9))
     person = certificate_tree.leaf(DOMAIN, Principal.USER, "alice")
     async with contextlib.AsyncExitStack() as calls:
         for files in (newer, older, person):
-            bearer = bearers.of_certificate(to_pem([files.read().leaf]))
-            await calls.enter_async_context(bearers.standing(bearer))
+            bearer = authenticator.of_certificate(to_pem([files.read().leaf]))
+            await calls.enter_async_context(authenticator.standing(bearer))
         found = {each.subject: each for each in held.look()}
     assert set(found) == {
         f"controllers/{DOMAIN}-control", f"authorities/{DOMAIN}", "authorities/region-a", "authorities/global",
@@ -97,7 +99,8 @@ async def test_a_certificate_that_ends_is_an_item_of_attention(
     )
     held, _ = held_by(files)
     async with root_served(tmp_path / "root") as root:
-        feed = AttentionFeed(root.replica, list, held.look)
+        expiry = CertificateExpiry(held.look, root.replica.config.attention)
+        feed = AttentionFeed(root.replica, list, [ConditionCheck(expiry.conditions, 30.0)])
         task = asyncio.create_task(feed.run())
         try:
             async with asyncio.timeout(60):

@@ -47,8 +47,8 @@ class Region:
         self.root = root_controller()
         controller = controller_below(self.root, "region-a-control", REGION)
         self.state = controller.state
-        bearers = CertificateAuthentication(self.held, self.state, lambda: self.now)
-        self.issuer = Issuer(section, REGION, bearers, lambda: self.now)
+        authenticator = CertificateAuthentication(self.held, self.state, lambda: self.now)
+        self.issuer = Issuer(section, REGION, authenticator, lambda: self.now)
         self._controller = controller
 
     def state_authorities(self, *authorities: Authority) -> None:

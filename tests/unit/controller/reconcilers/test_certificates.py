@@ -42,12 +42,12 @@ async def followed(
 ) -> AsyncIterator[Followed]:
     monkeypatch.setattr(certificates, "LOOK_S", 0.01)
     held = ReloadedCredentials(certificate_tree.controller("global"))
-    bearers = CertificateAuthentication(held, root_controller().state)
+    authenticator = CertificateAuthentication(held, root_controller().state)
     server = grpc.aio.server()
     port = server.add_secure_port("127.0.0.1:0", ListenerTls(held).credentials())
     await server.start()
     address = f"127.0.0.1:{port}"
-    running = asyncio.create_task(CertificateReloader(bearers, Changes(), [address]).run())
+    running = asyncio.create_task(CertificateReloader(authenticator, Changes(), [address]).run())
     yield Followed(certificate_tree, held, address)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)

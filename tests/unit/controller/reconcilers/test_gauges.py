@@ -11,11 +11,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from controller.features.attention.queue import AttentionQueue
+from controller.features.access.monitoring import CertificateExpiry
+from controller.features.alerts.receivers import SupervisedExport
+from controller.features.attention.feed import AttentionFeed
 from controller.features.metrics.gauges import Gauges
+from controller.features.rollouts.gauges import rollout_gauges
 from controller.fleet.attention.conditions import Condition, Kind, Severity
 from controller.fleet.attention.controllers import HeldCertificate
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.sync.links import Links
 from controller.telemetry import catalogue
 from tests.unit.controller.api.served import Served, root_served
@@ -39,18 +42,19 @@ async def gauging(
     """Gauges a controller."""
     telemetry = root.replica.telemetry = RecordingTelemetry()
     links = Links()
-    links.attach(root.replica, ValueStore(directory / "values"), Mock())
-    attention = AttentionQueue(lambda _: [], group_above=20)
-    attention.put("disk", [DISK_FULL])
-    attention.refresh()
-    gauges = Gauges(
-        root.replica,
-        links,
-        ["n1", "n2"],
-        lambda: certificates,
-        attention,
-        lambda: [("webhook/oncall", 12.5)],
-    )
+    links.attach(root.replica, BlobStore(directory / "values"), Mock())
+    attention = AttentionFeed(root.replica, list)
+    attention.queue.put("disk", [DISK_FULL])
+    attention.queue.refresh()
+    webhook = Mock(waits_s=lambda: 12.5)
+    webhook.name = "webhook/oncall"
+    readers = [
+        attention.gauges,
+        CertificateExpiry(lambda: certificates, root.replica.config.attention).gauges,
+        SupervisedExport(webhook, Mock()).gauges,
+        lambda: rollout_gauges(root.replica.state),
+    ]
+    gauges = Gauges(root.replica, links, ["n1", "n2"], readers)
     looking = asyncio.create_task(gauges.run())
     yield telemetry
     looking.cancel()

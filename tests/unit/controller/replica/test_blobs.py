@@ -8,10 +8,10 @@ import pytest
 
 from controller.replica.blobs import (
     MAX_CHUNK_BYTES,
+    BlobStore,
     ChunkMissing,
     InvalidChunk,
     StoreFull,
-    ValueStore,
 )
 from souverix.trust.documents import sha256_digest
 
@@ -23,12 +23,12 @@ def files_in(directory: Path) -> list[Path]:
 
 
 async def test_what_was_put_is_got_also_by_the_next_process(tmp_path: Path) -> None:
-    await ValueStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
-    assert await ValueStore(tmp_path).get(sha256_digest(CHUNK)) == CHUNK
+    await BlobStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
+    assert await BlobStore(tmp_path).get(sha256_digest(CHUNK)) == CHUNK
 
 
 async def test_missing_names_each_absent_chunk_once_in_order(tmp_path: Path) -> None:
-    store = ValueStore(tmp_path)
+    store = BlobStore(tmp_path)
     await store.put(sha256_digest(CHUNK), CHUNK)
     first, second = sha256_digest(b"1"), sha256_digest(b"2")
     asked = [second, sha256_digest(CHUNK), first, second]
@@ -37,17 +37,17 @@ async def test_missing_names_each_absent_chunk_once_in_order(tmp_path: Path) -> 
 
 async def test_a_chunk_that_is_not_here_is_said_to_be_missing(tmp_path: Path) -> None:
     with pytest.raises(ChunkMissing, match="is not here"):
-        await ValueStore(tmp_path).get(sha256_digest(b"nobody sent this"))
+        await BlobStore(tmp_path).get(sha256_digest(b"nobody sent this"))
 
 
 async def test_a_text_that_is_no_digest_is_no_missing_chunk(tmp_path: Path) -> None:
-    assert await ValueStore(tmp_path).missing(["../secret", sha256_digest(b"1")]) == [
+    assert await BlobStore(tmp_path).missing(["../secret", sha256_digest(b"1")]) == [
         sha256_digest(b"1")
     ]
 
 
 async def test_a_damaged_chunk_is_not_passed_on_and_can_be_put_anew(tmp_path: Path) -> None:
-    store = ValueStore(tmp_path)
+    store = BlobStore(tmp_path)
     await store.put(sha256_digest(CHUNK), CHUNK)
     (file,) = files_in(tmp_path)
     file.write_bytes(CHUNK[:-1] + b"?")
@@ -60,7 +60,7 @@ async def test_a_damaged_chunk_is_not_passed_on_and_can_be_put_anew(tmp_path: Pa
 
 @pytest.mark.parametrize("digest", ["", "sha256:abc", "md5:" + "0" * 64, "sha256:../../etc/passwd"])
 async def test_what_is_no_digest_is_refused(tmp_path: Path, digest: str) -> None:
-    store = ValueStore(tmp_path)
+    store = BlobStore(tmp_path)
     with pytest.raises(InvalidChunk, match="is no digest"):
         await store.get(digest)
     with pytest.raises(InvalidChunk, match="is no digest"):
@@ -68,7 +68,7 @@ async def test_what_is_no_digest_is_refused(tmp_path: Path, digest: str) -> None
 
 
 async def test_bytes_under_a_wrong_name_are_refused_and_not_kept(tmp_path: Path) -> None:
-    store = ValueStore(tmp_path)
+    store = BlobStore(tmp_path)
     with pytest.raises(InvalidChunk, match="another digest"):
         await store.put(sha256_digest(b"other"), CHUNK)
     assert files_in(tmp_path) == []
@@ -77,11 +77,11 @@ async def test_bytes_under_a_wrong_name_are_refused_and_not_kept(tmp_path: Path)
 async def test_a_chunk_over_the_limit_is_refused(tmp_path: Path) -> None:
     data = bytes(MAX_CHUNK_BYTES + 1)
     with pytest.raises(InvalidChunk, match="at most"):
-        await ValueStore(tmp_path).put(sha256_digest(data), data)
+        await BlobStore(tmp_path).put(sha256_digest(data), data)
 
 
 async def test_a_full_store_refuses_new_chunks_and_keeps_the_old(tmp_path: Path) -> None:
-    store = ValueStore(tmp_path, max_bytes=len(CHUNK) + 1)
+    store = BlobStore(tmp_path, max_bytes=len(CHUNK) + 1)
     await store.put(sha256_digest(CHUNK), CHUNK)
     with pytest.raises(StoreFull):
         await store.put(sha256_digest(b"ab"), b"ab")
@@ -92,16 +92,16 @@ async def test_a_full_store_refuses_new_chunks_and_keeps_the_old(tmp_path: Path)
 async def test_a_disk_that_takes_no_more_is_told_with_the_next_step(tmp_path: Path) -> None:
     (tmp_path / sha256_digest(CHUNK).partition(":")[2][:2]).write_text("in the way")
     with pytest.raises(StoreFull, match="make room"):
-        await ValueStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
+        await BlobStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
 
 
 async def test_the_bound_counts_what_an_earlier_process_left(tmp_path: Path) -> None:
-    await ValueStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
+    await BlobStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
     with pytest.raises(StoreFull):
-        await ValueStore(tmp_path, max_bytes=len(CHUNK)).put(sha256_digest(b"ab"), b"ab")
+        await BlobStore(tmp_path, max_bytes=len(CHUNK)).put(sha256_digest(b"ab"), b"ab")
 
 
 async def test_no_partial_file_is_left(tmp_path: Path) -> None:
-    store = ValueStore(tmp_path)
+    store = BlobStore(tmp_path)
     await store.put(sha256_digest(CHUNK), CHUNK)
     assert [path.suffix for path in files_in(tmp_path)] == [""]

@@ -256,7 +256,7 @@ async def test_duty_runs_while_the_replica_is_master(make: Make) -> None:
             ended.append(journal)
 
     one = make("r1")
-    one.replica.add_duty(duty)
+    one.replica.run_on_master(duty)
     await one.master()
     await until(lambda: len(begun) == 1, "the duty")
     first = one.replica.journal()
@@ -272,9 +272,9 @@ def test_duty_is_registered_once(tmp_path: Path) -> None:
 
     async def register() -> None:
         replica = Running(tmp_path, "r1").replica
-        replica.add_duty(duty)
+        replica.run_on_master(duty)
         with pytest.raises(ValueError, match="registered already"):
-            replica.add_duty(duty)
+            replica.run_on_master(duty)
 
     asyncio.run(register())
 
@@ -284,7 +284,7 @@ async def test_fault_of_a_duty_ends_the_replica_and_frees_the_mastership(make: M
         raise ZeroDivisionError("a bug")
 
     one = make("r1")
-    one.replica.add_duty(duty)
+    one.replica.run_on_master(duty)
     with pytest.raises(ZeroDivisionError):
         await asyncio.wait_for(one.start(), DEADLINE_S)
     assert not one.replica.is_master
@@ -296,7 +296,7 @@ async def test_duty_that_ends_by_itself_is_a_fault(make: Make) -> None:
         return
 
     one = make("r1")
-    one.replica.add_duty(duty)
+    one.replica.run_on_master(duty)
     with pytest.raises(RuntimeError, match="ended by itself"):
         await asyncio.wait_for(one.start(), DEADLINE_S)
 
@@ -316,7 +316,7 @@ async def test_duty_that_fails_with_its_journal_does_not_end_the_replica(make: M
 
     one = make("r1")
     one.log.failures.append((OutcomeUnknown("no answer"), Stands.NOT_WRITTEN))
-    one.replica.add_duty(duty)
+    one.replica.run_on_master(duty)
     life = one.start()
     await until(lambda: len(runs) == 2, "the duty of the next mastership")
     assert not life.done()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.replica.blobs import ChunkMissing, ValueStore
+from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.owners import Owned
 from controller.sync import blobs
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -18,9 +18,9 @@ from tests.unit.controller.sync.tree import Place, Tree
 from tools.lab.waiting import until
 
 
-def store_of(place: Place) -> ValueStore:
+def store_of(place: Place) -> BlobStore:
     """The controller's store, as its process uses it."""
-    return ValueStore(place.config.controller.data_dir / "values")
+    return BlobStore(place.config.controller.data_dir / "values")
 
 
 def path_of(place: Place, digest: str) -> Path:
@@ -125,11 +125,11 @@ async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
     await tree.start()
     zone, region = tree["zone"], tree["region"]
     stream = StreamId("zone", Origin(zone.controller, zone.replica.incarnation), Lane.TELEMETRY)
-    digest, get, put = sha256_digest(b"just in time"), ValueStore.get_owned, ValueStore.put
+    digest, get, put = sha256_digest(b"just in time"), BlobStore.get_owned, BlobStore.put
     await put(store_of(zone), digest, b"just in time", "zone")
     looked = []
 
-    async def get_late(store: ValueStore, wanted: Owned) -> bytes:
+    async def get_late(store: BlobStore, wanted: Owned) -> bytes:
         try:
             return await get(store, wanted)
         except ChunkMissing:
@@ -137,12 +137,12 @@ async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
             await until(lambda: acknowledged(zone, stream) == 1, "the chunk at the region")
             raise
 
-    async def put_late(store: ValueStore, wanted: str, data: bytes, domain: str) -> None:
+    async def put_late(store: BlobStore, wanted: str, data: bytes, domain: str) -> None:
         await until(lambda: looked, "the question from above")
         await put(store, wanted, data, domain)
 
-    monkeypatch.setattr(ValueStore, "get_owned", get_late)
-    monkeypatch.setattr(ValueStore, "put", put_late)
+    monkeypatch.setattr(BlobStore, "get_owned", get_late)
+    monkeypatch.setattr(BlobStore, "put", put_late)
     await observe(zone, "n1", b"just in time", stored=False)
     await until(lambda: acknowledged(region, stream) == 1, "the top's acknowledgement")
     assert looked == [digest]

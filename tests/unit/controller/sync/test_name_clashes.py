@@ -15,7 +15,7 @@ import pytest
 from controller.config.sections import ParentSection
 from controller.fleet.facts import exists
 from controller.fleet.twin.domain import nodes_in
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.sync.bundle.exporting import ExportOrder, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
@@ -141,12 +141,12 @@ async def carry(exporter: Place, importer: Place, directory: Path) -> int:
     replica, now_ms = exporter.replica, int(time.time() * 1000)
     peer = peer_of(replica.config, replica.state, importer.controller)
     order = ExportOrder(peer, now_ms, now_ms + 3_600_000, None, None, {})
-    values = ValueStore(directory / "values")
+    blobs = BlobStore(directory / "values")
     payloads = Payloads(PayloadStore(directory / "payloads", 2**30), None)
-    async with exporting(replica, values, payloads, exporter.signer, order, directory) as export:
+    async with exporting(replica, blobs, payloads, exporter.signer, order, directory) as export:
         [volume] = await export.run()
         ledger = Ledger(directory / importer.domain)
-        taking = Importer(importer.replica, values, payloads, ledger, None, now_ms)
+        taking = Importer(importer.replica, blobs, payloads, ledger, None, now_ms)
         return (await taking.run(volume, check_only=False)).outcome
 
 

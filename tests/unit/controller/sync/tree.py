@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from controller.app import Application
+from controller.app import assemble
 from controller.config.sections import (
     AutonomySection,
     ChildSection,
@@ -30,7 +30,7 @@ from controller.config.sections import (
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
 from controller.replica.replica import Replica
-from controller.scheduling.tasks import end
+from controller.rpc.host import Host
 from controller.sync.links import Links
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.v1 import policy_pb2
@@ -56,7 +56,7 @@ class Place:
     log: LeasedLog = field(init=False)
     replica: Replica = field(init=False)
     links: Links = field(init=False)
-    application: Application = field(init=False)
+    host: Host = field(init=False)
     stub: Stub = field(init=False)
     channel: grpc.aio.Channel = field(init=False)
     _stack: contextlib.AsyncExitStack = field(default_factory=contextlib.AsyncExitStack)
@@ -74,24 +74,18 @@ class Place:
         self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
         self.log = LeasedLog(self.config.controller.data_dir / "log.sqlite", uuid.uuid4().hex)
         self._stack.push_async_callback(self.log.close)
-        self.links = Links()
-        self.replica = Replica(self.config, self.log, self.signer, self.links)
-        application = self.application = Application(self.config, self.replica, self.links)
-        life = asyncio.create_task(self.replica.run())
-        serving, *work = map(asyncio.create_task, application.work())
-
-        async def stop() -> None:
-            await application.stop()
-            await end(serving, *work, life)
-
-        self._stack.push_async_callback(stop)
+        assembled = assemble(self.config, log=self.log, signer=self.signer)
+        self.host = host = await self._stack.enter_async_context(assembled)
+        self.replica, self.links = host.replica, host.links
+        host.start()
         self.channel = grpc.aio.insecure_channel(self.address)
         self._stack.push_async_callback(self.channel.close)
         self.stub = Stub(self.channel)
-        await until(lambda: life.done() or self.replica.is_master, f"mastership of {self.domain}")
-        await until(lambda: serving.done(), f"service of {self.domain}")
-        serving.result()
-        if not self.parent and not life.done():
+        await host.serving()
+        await until(
+            lambda: host.failure.done() or self.replica.is_master, f"mastership of {self.domain}"
+        )
+        if not self.parent and not host.failure.done():
             known = self.replica.state.authority.records
             await until(lambda: self.domain in known, f"the genesis of {self.domain}")
 

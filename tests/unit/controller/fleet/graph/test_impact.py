@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 
 from controller.features.graph.traversal import Affected, affected_by
-from controller.features.graph.vertices import Edge
+from controller.fleet.vertices import Edge
 from tests.unit.controller.fleet.graph.graphs import edge, inwards, outwards
 from tests.unit.controller.fleet.graph.test_traversal import EDGES
 

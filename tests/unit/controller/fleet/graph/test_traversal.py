@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.features.graph.traversal import around
-from controller.features.graph.vertices import Edge
+from controller.fleet.vertices import Edge
 from tests.unit.controller.fleet.graph.graphs import both_ways, edge, outwards
 
 VERTICES = "abcdefgh"

@@ -191,11 +191,11 @@ def test_what_names_nothing_is_refused() -> None:
 
 def test_callers_remembered_are_bounded_and_those_that_were_silent_longest_go() -> None:
     clock = Clock(1)
-    knocks = RevokedCallers(clock)
+    revoked_callers = RevokedCallers(clock)
     for number in range(MAX_CALLERS + 1):
-        knocks.take("region-a", f"node:n{number}", "revoked")
-    knocks.take("region-a", "node:n1", "revoked")
-    names = [knock.principal for knock in knocks.recent()]
+        revoked_callers.take("region-a", f"node:n{number}", "revoked")
+    revoked_callers.take("region-a", "node:n1", "revoked")
+    names = [revoked_caller.principal for revoked_caller in revoked_callers.recent()]
     assert len(names) == MAX_CALLERS
     assert "node:n0" not in names
     assert names[-1] == "node:n1"

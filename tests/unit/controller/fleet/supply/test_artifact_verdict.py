@@ -11,11 +11,12 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.features.supply.envelopes import SummaryKey, sign_summary
-from controller.features.supply.verdict import Verification, verify_artifact
+from controller.features.supply.envelopes import sign_summary
+from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import timestamp
 from controller.fleet.supply.certificates import chain_of
 from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
+from controller.fleet.supply.verification import SummaryKey, Verification
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import artifact_pb2, observation_pb2
 from tests.unit.controller.fleet.supply.signers import (

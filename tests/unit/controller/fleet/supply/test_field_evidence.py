@@ -14,8 +14,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from nacl import bindings as sodium
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
-from controller.features.supply.verdict import Verification, verify_artifact
+from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import LEAST_DEMAND, Trust, read_signer
+from controller.fleet.supply.verification import Verification
 from souverix.v1 import artifact_pb2, observation_pb2
 from tests.unit.controller.fleet.supply.signers import (
     DIGEST,

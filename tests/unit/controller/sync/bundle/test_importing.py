@@ -14,7 +14,7 @@ import pytest
 from controller.config.sections import ChildSection
 from controller.errors.exceptions import ServiceError
 from controller.pki.signing import Ed25519Signer
-from controller.replica.blobs import ValueStore
+from controller.replica.blobs import BlobStore
 from controller.sync.bundle.exporting import ExportOrder, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
@@ -68,9 +68,9 @@ class Gap:
         replica, now_ms = self.top.replica, int(time.time() * 1000) + ahead_ms
         peer = peer_of(replica.config, replica.state, ZONE_CONTROL)
         order = ExportOrder(peer, now_ms, now_ms + DAY_MS, None, None, {})
-        values = ValueStore(self.directory / "values")
+        blobs = BlobStore(self.directory / "values")
         payloads = payloads_in(self.directory / "payloads")
-        export = exporting(replica, values, payloads, self.top.signer, order, self.directory)
+        export = exporting(replica, blobs, payloads, self.top.signer, order, self.directory)
         async with export as exporter:
             [volume] = await exporter.run()
             data = await asyncio.to_thread(volume.read_bytes)
@@ -85,10 +85,10 @@ class Gap:
 
     async def imported(self, path: Path, *, check_only: bool = False) -> int:
         """What becomes of a bundle at the zone. Raises as `Importer.run`."""
-        ledger, values = Ledger(self.directory / "ledger"), ValueStore(self.directory / "in")
+        ledger, blobs = Ledger(self.directory / "ledger"), BlobStore(self.directory / "in")
         now_ms = int(time.time() * 1000)
         payloads = payloads_in(self.directory / "payloads-in")
-        importer = Importer(self.zone.replica, values, payloads, ledger, None, now_ms)
+        importer = Importer(self.zone.replica, blobs, payloads, ledger, None, now_ms)
         return (await importer.run(path, check_only=check_only)).outcome
 
     async def refused(self, chain: Chain | None = None) -> str:

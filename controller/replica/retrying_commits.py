@@ -28,7 +28,7 @@ from souverix.internal.v1 import event_pb2
 
 T = TypeVar("T")
 
-Duty = Callable[[Journal], Awaitable[None]]
+MasterTask = Callable[[Journal], Awaitable[None]]
 
 _log = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ async def room_for_reports(storage: Callable[[], LogStorage | None]) -> None:
         await asyncio.sleep(NO_ROOM_RETRY_S)
 
 
-async def kept_up(duty: Duty, journal: Journal) -> None:
+async def run_with_retries(duty: MasterTask, journal: Journal) -> None:
     """Runs a duty. If the log is unavailable, starts it again: it finds its remaining work in the log."""
     while True:
         try:

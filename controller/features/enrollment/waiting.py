@@ -1,0 +1,28 @@
+"""Counts the open join tokens and the machines that await approval."""
+
+from __future__ import annotations
+
+import contextlib
+
+from controller.fleet.enrollment.enrollments import Waiting
+from controller.replica.replica import Replica
+
+
+class WaitingCounter:
+    """The counts of one replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._waiting: Waiting | None = None
+        self._listening = contextlib.ExitStack()
+
+    def get(self) -> Waiting:
+        """Returns the counts: made on the first call, and kept up to date after that."""
+        if self._waiting is None:
+            self._waiting = Waiting(self._replica.state)
+            self._listening.enter_context(self._replica.changes.listen(self._waiting.note))
+        return self._waiting
+
+    async def stop(self) -> None:
+        """Stops following the log."""
+        self._listening.close()

@@ -1,0 +1,249 @@
+"""What a feature installs itself into: the components that features share, and the tasks of one replica.
+
+The host has what no controller can do without: the replica, authentication, the listeners, the streams of agents and
+relays, and the stores of content. Each package in `controller/features/` adds the rest in its `install(host)`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from pathlib import Path
+from types import ModuleType
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.oidc import OidcAuthentication
+from controller.auth.revocation_check import RevocationCheck
+from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.fleet.attention.conditions import Condition
+from controller.nodelink.relay.service import RelayLinkService
+from controller.nodelink.service import NodeLinkService
+from controller.pki.issuing import load_issuer
+from controller.replica.blobs import BlobStore
+from controller.replica.compaction import Compaction
+from controller.replica.journal import Journal
+from controller.replica.replica import Replica
+from controller.replica.retention import Retention
+from controller.rpc.calls import RefusalAudit
+from controller.rpc.listeners import Listeners
+from controller.rpc.services import LocalCalls, Part
+from controller.scheduling.tasks import end
+from controller.sync.links import Links
+from controller.sync.payload_rights import PayloadRights
+from controller.sync.payloads import PayloadsOfParent
+from controller.telemetry.catalogue import GaugeValue
+from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.limited_link import limited
+from souverix.payloads.transfers import Payloads
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+#: Default interval in seconds between two checks for attention conditions.
+CONDITION_INTERVAL_S = 2.0
+
+#: Installs a feature. Starts nothing. Raises `ConfigError` if the feature's settings cannot be used.
+Feature = Callable[["Host"], None]
+
+
+class RunsOnMaster(Protocol):
+    """A component that writes, such as a reconciler."""
+
+    async def run(self, journal: Journal, /) -> None:
+        """Runs until cancelled, which is when the mastership ends."""
+
+
+class RunsAlways(Protocol):
+    """A component that runs on master and standby."""
+
+    async def run(self) -> None:
+        """Runs until cancelled, which is when the replica stops."""
+
+
+class ConditionCheck(NamedTuple):
+    """A source of attention items that are not derived from the log."""
+
+    #: Returns the conditions that hold at a time in milliseconds since the epoch.
+    check: Callable[[int], Iterable[Condition]]
+    interval_s: float
+
+
+class Host:
+    """One replica and what is installed on it. Raises `ConfigError` if its settings cannot be used."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        links: Links,
+        oidc: OidcAuthentication | None,
+        config_file: Path | None,
+    ) -> None:
+        self.replica = replica
+        self.config = config = replica.config
+        #: None if the settings come from no file.
+        self.config_file = config_file
+        #: The sync sessions with other controllers.
+        self.links = links
+        #: Its result is the error that ended the replica.
+        self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+        #: See `add_conditions` and `add_gauges`.
+        self.condition_checks: list[ConditionCheck] = []
+        self.gauge_readers: list[Callable[[], Iterable[GaugeValue]]] = []
+        self._components: dict[type, Any] = {}
+        self._background: list[Callable[[], Coroutine[Any, Any, None]]] = []
+        self._before_serving: list[Callable[[], Awaitable[None]]] = []
+        self._on_serving: list[Callable[[], Awaitable[None]]] = []
+        self._on_stop: list[Callable[[], Awaitable[None]]] = []
+        self._replica_tasks: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
+        self._is_serving: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        #: None without TLS.
+        self.authenticator = authenticator = _authenticator_of(replica)
+        #: None without a certificate authority.
+        self.issuer = load_issuer(config, authenticator)
+        refusals = RefusalAudit(replica)
+        self.listeners = Listeners(replica, refusals, authenticator, oidc)
+        self.run_always(self.listeners)
+        if oidc is not None:
+            self.run_always(oidc)
+        #: Executes the writes that other controllers forward.
+        self.local_calls = LocalCalls(refusals, replica.authorizer, self.listeners.services)
+
+        self.blobs = BlobStore(config.blob_directory)
+        links.attach(replica, self.blobs, self.local_calls)
+        self.payloads, self.payload_rights = _payloads_of(replica, links, self.blobs)
+
+        self.node_links = NodeLinkService(replica, self.blobs, authenticator)
+        self.relay_links = RelayLinkService(self.node_links.link_manager)
+        self.listeners.add_streams(
+            nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server, self.node_links
+        )
+        self.listeners.add_streams(
+            relay_pb2_grpc.add_RelayLinkServiceServicer_to_server, self.relay_links
+        )
+        self.run_on_master(self.node_links)
+        self.run_on_master(self.relay_links)
+
+        if isinstance(replica.log, ArchivedLog):
+            self.run_always(Compaction(replica, replica.log, int(config.log.budget_mib * 1024**2)))
+            self.run_always(Retention(replica, replica.log, config.history))
+
+    # For features.
+
+    def serve(self, file: ModuleType, *parts: Part, machines_only: bool = False) -> None:
+        """Serves the service of a file of the contract. With `machines_only`, not at `listen.people_address`.
+
+        Raises `NotImplementedError` if no part handles one of its methods.
+        """
+        self.listeners.add(file.DESCRIPTOR, *parts, machines_only=machines_only)
+        self._components.update((type(part), part) for part in parts)
+
+    def run_on_master(self, component: RunsOnMaster, *, needs_signing_key: bool = True) -> None:
+        """Runs a component during each mastership (see `Replica.run_on_master`)."""
+        self.replica.run_on_master(component.run, needs_signing_key=needs_signing_key)
+        self._components[type(component)] = component
+
+    def run_always(self, component: RunsAlways) -> None:
+        """Runs a component from the start, which is before the log is replayed. If it fails, the replica ends."""
+        self._background.append(component.run)
+        self._components[type(component)] = component
+
+    def before_serving(self, prepare: Callable[[], Awaitable[None]]) -> None:
+        """Awaits `prepare` after the log is replayed, and before the ports open."""
+        self._before_serving.append(prepare)
+
+    def on_serving(self, start: Callable[[], Awaitable[None]]) -> None:
+        """Awaits `start` after the ports have opened, and before the replica reports that it is ready."""
+        self._on_serving.append(start)
+
+    def on_stop(self, stop: Callable[[], Awaitable[None]]) -> None:
+        """Awaits `stop` before the ports close. It must also work if nothing was started."""
+        self._on_stop.append(stop)
+
+    def add_conditions(
+        self, check: Callable[[int], Iterable[Condition]], interval_s: float = CONDITION_INTERVAL_S
+    ) -> None:
+        """Raises attention items for what `check` returns. It is called regularly, with milliseconds since the epoch."""
+        self.condition_checks.append(ConditionCheck(check, interval_s))
+
+    def add_gauges(self, read: Callable[[], Iterable[GaugeValue]]) -> None:
+        """Exports what `read` returns. It is called regularly on the event loop, if metrics are on."""
+        self.gauge_readers.append(read)
+
+    def get(self, kind: type[T]) -> T:
+        """Returns the component of a type that is served or run. Raises `LookupError` if none is installed yet."""
+        if kind not in self._components:
+            raise LookupError(f"no {kind.__name__} is installed; list its feature earlier")
+        component: T = self._components[kind]
+        return component
+
+    # For whoever assembled it.
+
+    def start(self) -> None:
+        """Starts the replica and the components. The ports open once the log is replayed."""
+        self._replica_tasks = [asyncio.create_task(self.replica.run())]
+        self._tasks = [asyncio.create_task(run()) for run in (self._open, *self._background)]
+        for task in (*self._replica_tasks, *self._tasks):
+            task.add_done_callback(self._record_failure)
+
+    async def serving(self) -> None:
+        """Waits until the ports are open. Raises the error that has ended the replica, if any."""
+        outcomes: list[asyncio.Future[Any]] = [self._is_serving, self.failure]
+        await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
+        if self.failure.done():
+            raise self.failure.result()
+
+    async def stop(self) -> None:
+        """Stops the components, then streams and calls, then the replica: calls in progress may still write."""
+        await end(*self._tasks)
+        for stop in self._on_stop:
+            await stop()
+        self.relay_links.stop()
+        self.node_links.stop()
+        await self.payloads.stop()
+        await self.payload_rights.stop()
+        await self.listeners.stop()
+        await end(*self._replica_tasks)
+
+    async def _open(self) -> None:
+        await self.listeners.report_alive()
+        await self.replica.replayed()  # Before that, answers would be incomplete.
+        for prepare in self._before_serving:
+            await prepare()
+        await self.listeners.open()
+        for start in self._on_serving:
+            await start()
+        await self.listeners.report_ready()
+        _log.info("serving", extra={"address": self.config.listen.address})
+        self._is_serving.set_result(None)
+
+    def _record_failure(self, task: asyncio.Task[None]) -> None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not self.failure.done():
+            self.failure.set_result(error)
+
+
+def _authenticator_of(replica: Replica) -> CertificateAuthentication | None:
+    if replica.credentials is None:
+        return None
+    authenticator = CertificateAuthentication(replica.credentials, replica.state)
+    authenticator.checks.append(RevocationCheck(replica.revocations).check)
+    return authenticator
+
+
+def _payloads_of(
+    replica: Replica, links: Links, blobs: BlobStore
+) -> tuple[Payloads, PayloadRights]:
+    config, data_dir = replica.config, replica.config.controller.data_dir
+    source, ask_parent = None, None
+    if config.parent is not None:
+        parent = PayloadsOfParent(replica, links, config.parent)
+        source = limited(parent.fetch, config.uplink, data_dir)
+        ask_parent = parent.owners
+    store = PayloadStore(data_dir / "payloads", int(config.payloads.max_gib * 1024**3))
+    return Payloads(store, source), PayloadRights(replica, blobs.owners.uploaded, ask_parent)

@@ -1,0 +1,116 @@
+"""The listeners of one replica: for machines, for people, for health checks and for channelz."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import grpc
+from google.protobuf.descriptor import FileDescriptor
+from grpc_channelz.v1 import channelz
+from grpc_health.v1 import health
+from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+
+from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.oidc import OidcAuthentication
+from controller.auth.people import PeopleAuthentication
+from controller.replica.replica import Replica
+from controller.rpc.calls import Authenticator, CallInterceptor, RefusalAudit
+from controller.rpc.current_reads import CurrentReads
+from controller.rpc.health import HealthStatus
+from controller.rpc.health_listener import HealthListener
+from controller.rpc.listening import STOP_GRACE_S, GenericRegistration, listen, new_server
+from controller.rpc.reflection import DescribedPool
+from controller.rpc.services import Part, Services
+from souverix.trust.channels import ListenerTls
+
+S = TypeVar("S")
+
+
+class Listeners:
+    """The gRPC servers of one replica. Add all services before `open`."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        refusals: RefusalAudit,
+        authenticator: CertificateAuthentication | None,
+        oidc: OidcAuthentication | None,
+    ) -> None:
+        self._addresses = replica.config.listen
+        self._credentials = replica.credentials
+        self.services = Services()
+        #: The port that `listen.address` is bound to; 0 before `open`.
+        self.port = 0
+        self._health = HealthStatus(replica.freshness)
+        self._probes = HealthListener(replica.freshness, self._addresses.health_address)
+        reads = CurrentReads(replica)
+
+        def server_for(callers: Authenticator | None) -> grpc.aio.Server:
+            return new_server(
+                CallInterceptor(
+                    refusals, replica.telemetry, callers, authorizer=replica.authorizer, reads=reads
+                )
+            )
+
+        self._main = server_for(authenticator)
+        self._people: grpc.aio.Server | None = None
+        if authenticator is not None and self._addresses.people_address:
+            domain = replica.config.controller.domain
+            self._people = server_for(PeopleAuthentication(authenticator, oidc, domain))
+        #: The servers that people call. Machines call only the main one.
+        self._servers = [each for each in (self._main, self._people) if each is not None]
+        self._admin: grpc.aio.Server | None = None
+        self._streams = GenericRegistration([self._main])
+
+    def add(self, file: FileDescriptor, *parts: Part, machines_only: bool) -> None:
+        """Adds the service of a file. Raises `NotImplementedError` if no part handles one of its methods."""
+        self.services.add(file, *parts, to=[self._main] if machines_only else self._servers)
+
+    def add_streams(self, add_to_server: Callable[[S, Any], None], servicer: S) -> None:
+        """Adds a service for the streams of machines, with the function that gRPC generates for it."""
+        add_to_server(servicer, self._streams)
+
+    async def run(self) -> None:
+        """Keeps the reported health up to date until cancelled."""
+        await asyncio.gather(self._health.run(), self._probes.status.run())
+
+    async def report_alive(self) -> None:
+        """Opens the port for health checks, which reports that the replica is not ready yet. Raises `OSError`."""
+        await self._probes.open()
+
+    async def open(self) -> None:
+        """Opens the other ports. Raises `OSError` if one cannot be bound."""
+        self._add_health_and_reflection()
+        at, credentials = self._addresses, self._credentials
+        tls = ListenerTls(credentials).credentials() if credentials else None
+        self.port = await listen(self._main, "listen.address", at.address, tls)
+        if self._people is not None and credentials is not None:
+            tls = ListenerTls(credentials, demand_certificates=False).credentials()
+            await listen(self._people, "listen.people_address", at.people_address, tls)
+        await self._health.begin()
+        if at.admin_address:
+            self._admin = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
+            channelz.add_channelz_servicer(self._admin)
+            await listen(self._admin, "listen.admin_address", at.admin_address)
+
+    async def report_ready(self) -> None:
+        """Reports at the port for health checks that the replica serves."""
+        await self._probes.status.begin()
+
+    async def stop(self) -> None:
+        """Closes all ports. Calls in progress get `STOP_GRACE_S` to finish."""
+        await asyncio.gather(*(server.stop(STOP_GRACE_S) for server in self._servers))
+        if self._admin is not None:
+            await self._admin.stop(STOP_GRACE_S)
+        await self._probes.stop()
+
+    def _add_health_and_reflection(self) -> None:
+        self._health.names += [*self.services.names, *self._streams.names]
+        servers: Any = GenericRegistration(self._servers)
+        self._health.add_to(servers)
+        names = [*self._health.names, health.SERVICE_NAME, reflection.SERVICE_NAME]
+        reflection_pb2_grpc.add_ServerReflectionServicer_to_server(  # type: ignore[no-untyped-call]
+            reflection.aio.ReflectionServicer(names, pool=DescribedPool()), servers
+        )

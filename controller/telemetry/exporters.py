@@ -1,0 +1,24 @@
+"""Starts the export of a replica's spans and metrics."""
+
+from __future__ import annotations
+
+from controller.config.sections import ConfigError, ControllerConfig
+from souverix.telemetry.port import Telemetry, TelemetryUnavailable
+from souverix.telemetry.started import start
+
+#: Service name in traces and metrics, unless another one is configured.
+SERVICE_NAME = "souverix-controller"
+
+
+def start_telemetry(config: ControllerConfig) -> Telemetry:
+    """Starts the configured exporters, if any. Raises `ConfigError` if one is unavailable."""
+    identity = config.controller
+    resource = {
+        "service.instance.id": f"{identity.id}/{identity.replica}",
+        "souverix.controller": identity.id,
+        "souverix.domain": identity.domain,
+    }
+    try:
+        return start(config.telemetry, SERVICE_NAME, resource)
+    except TelemetryUnavailable as error:
+        raise ConfigError(str(error)) from error
