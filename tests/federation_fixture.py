@@ -5,8 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, TypeVar
 
-from controller.fleet.facts import body_of
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import (
+    DOMAIN_SPEC,
+    GENESIS,
+    KEY_GRANT,
+    POLICY,
+    ROOT_SUCCESSION,
+    STREAM_SEALED,
+)
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId
@@ -135,8 +142,8 @@ class MemoryController:
 
     def set_strategy(self, domain: str, strategy: domain_pb2.ConflictStrategy) -> None:
         """Writes the conflict strategy of a domain. UNSPECIFIED is what a release without strategies wrote."""
-        key = Key(domain, f"domains/{domain}", "domain_spec")
-        spec = body_of(self.state, key) or domain_pb2.DomainSpec()
+        key = Key(domain, f"domains/{domain}", DOMAIN_SPEC)
+        spec = key.read(self.state) or domain_pb2.DomainSpec()
         spec.conflict_strategy = strategy
         self.submit(lambda p: p.write(*key, spec, principal="user:test"))
 
@@ -160,7 +167,7 @@ class MemoryController:
         if "request_id" in claims:
             claims.setdefault("request_digest", b"8 bytes.")
         spec = policy_pb2.PolicySpec(version=version)
-        return self.submit(lambda p: p.write(domain, subject, "policy", spec, **claims))
+        return self.submit(lambda p: p.write(domain, subject, POLICY, spec, **claims))
 
     def replayed(self) -> State:
         """Returns a new state, rebuilt from the bytes of the log, as after a restart."""
@@ -190,7 +197,7 @@ class MemoryController:
         """Writes successions of the root key, without checking them."""
         self.submit(
             lambda p: p.write(
-                domain, f"domains/{domain}", "root_succession", succession, principal="user:test"
+                domain, f"domains/{domain}", ROOT_SUCCESSION, succession, principal="user:test"
             )
         )
 
@@ -214,7 +221,7 @@ class MemoryController:
         sealed = seal_of(state, controller, domain, positions, "compromised")
         self.submit(
             lambda p: p.write(
-                domain, f"controllers/{controller}", "stream_sealed", sealed, principal="user:test"
+                domain, f"controllers/{controller}", STREAM_SEALED, sealed, principal="user:test"
             )
         )
         return sealed
@@ -225,7 +232,7 @@ class MemoryController:
         grant = new_key(self.state, controller, domain, public_key)
         self.submit(
             lambda p: p.write(
-                domain, f"controllers/{controller}", "key_grant", grant, principal="user:test"
+                domain, f"controllers/{controller}", KEY_GRANT, grant, principal="user:test"
             )
         )
 
@@ -272,7 +279,7 @@ def root_controller(name: str = "global-control") -> MemoryController:
     genesis = genesis_of(root.root_signer, name, root.signer)
     root.submit(
         lambda proposal: proposal.write(
-            ROOT, f"domains/{ROOT}", "genesis", genesis, principal=f"controller:{name}"
+            ROOT, f"domains/{ROOT}", GENESIS, genesis, principal=f"controller:{name}"
         )
     )
     return root

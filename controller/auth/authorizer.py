@@ -16,6 +16,7 @@ from controller.auth.roles import Role
 from controller.auth.scope import NOT_KNOWN, Place, domains_of, root_of, stated_domains
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import forwarded_from
+from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS
 from federation.state.state import Applied, State
 
 #: How many domains the message of a denial names.
@@ -23,7 +24,7 @@ DOMAINS_NAMED = 5
 
 
 #: Aspects whose facts decide who may do what, and where.
-GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, "authority", "genesis"})
+GRANTING_ASPECTS = frozenset({ROLE_BINDING.aspect, AUTHORITY, GENESIS})
 
 #: Longest domain id, in characters. A caller may send a longer text in its place; the message is cut to this.
 MAX_ID = 63
@@ -54,7 +55,7 @@ class Authorizer:
     def note(self, applied: Applied) -> None:
         """Drops the cached grants if a commit changed role bindings or the domain tree."""
         if applied.of(*GRANTING_ASPECTS) or any(
-            key.subject.startswith("bindings/") for key in applied.of("existence")
+            key.subject.startswith("bindings/") for key in applied.of(EXISTENCE)
         ):
             self._grants = None
             self.version += 1

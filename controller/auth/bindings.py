@@ -8,11 +8,12 @@ from typing import NamedTuple
 from controller.auth.roles import BINDABLE, Role
 from controller.fleet.facts import Facts, exists, state_of
 from controller.fleet.resource import ResourceKind
+from federation.events import aspects
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
 from souverix.v1 import access_pb2
 
-ROLE_BINDING = ResourceKind(access_pb2.RoleBinding, "bindings", "role_binding")
+ROLE_BINDING = ResourceKind(access_pb2.RoleBinding, "bindings", aspects.ROLE_BINDING)
 
 
 class Grant(NamedTuple):

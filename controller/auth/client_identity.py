@@ -23,8 +23,8 @@ from cryptography import x509
 
 from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.identities import ClientIdentity, Proof, TokenIdentity
-from controller.fleet.revocation.targets import ASPECT as REVOCATION
 from controller.fleet.revocation.targets import Issued
+from federation.events.aspects import CERTIFICATE_AUTHORITY, REVOCATION
 from federation.events.identifiers import Key
 from federation.state.state import Applied, State
 from souverix.trust.certificates import (
@@ -41,9 +41,6 @@ from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 from souverix.trust.lineage import lineage_of
-
-#: Aspect of the facts that name certificate authorities.
-ASPECT = "certificate_authority"
 
 #: Bound of the cache of checked certificates: more than the connections of any controller. The cache is cleared when it
 #: is full.
@@ -289,7 +286,7 @@ class CertificateAuthentication:
 
     def note(self, applied: Applied) -> None:
         """Checks active calls again after changes of authorities; after revocations, without their signatures."""
-        if applied.of(ASPECT):
+        if applied.of(CERTIFICATE_AUTHORITY):
             self.recheck()
         elif applied.of(REVOCATION):
             self._calls.recheck(self._check)
@@ -321,7 +318,7 @@ def serving(proof: Proof | None = None) -> Iterator[None]:
 
 def stated_authorities(state: State, domain: str) -> list[x509.Certificate]:
     """Returns the authorities of a domain, as declared above it. Leaves out certificates that name another domain."""
-    write = state.winner(Key(domain, f"domains/{domain}", ASPECT))
+    write = state.winner(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY))
     if write is None:
         return []
     found = []

@@ -14,6 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from federation.events.aspects import EXISTENCE
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key, as_key
@@ -116,7 +117,7 @@ def resource_name(domain: str, subject: str) -> str:
 
 def exists(facts: Facts, domain: str, subject: str) -> bool:
     """Tells whether the subject exists in the domain."""
-    winner = facts.winner(as_key((domain, subject, "existence")))
+    winner = facts.winner(as_key((domain, subject, EXISTENCE)))
     return winner is not None and _existence_in(winner.raw)
 
 

@@ -14,7 +14,6 @@ from google.protobuf.message import Message
 
 from controller.fleet.facts import (
     Facts,
-    body_of,
     conflicted,
     digest_of,
     effective_time,
@@ -24,7 +23,9 @@ from controller.fleet.facts import (
 )
 from controller.fleet.twin.domain import is_known
 from federation.errors import InvalidWrite, NotFound
-from federation.events.identifiers import Key, is_valid_id
+from federation.events import aspects
+from federation.events.aspects import EXISTENCE
+from federation.events.identifiers import Aspect, Key, is_valid_id
 from federation.state.state import State
 from souverix.v1 import policy_pb2
 
@@ -40,9 +41,9 @@ class ResourceKind(Generic[M]):
     #: The collection in its name, such as "policies".
     collection: str
     #: The aspect that holds its value: the `spec`, or a record with more fields of the resource.
-    aspect: str
+    aspect: Aspect
     #: An aspect that a controller adds, such as a verdict. Watches show its changes. The etag does not depend on it.
-    verdict_aspect: str = ""
+    verdict_aspect: Aspect | None = None
     #: False: the resource has no existence of its own, and is there once it was written.
     deletable: bool = True
 
@@ -70,9 +71,9 @@ class ResourceKind(Generic[M]):
         return InvalidWrite(f'name {name[:160]!r} is not of the form "{form}"', field="name")
 
     @property
-    def aspects(self) -> tuple[str, ...]:
+    def aspects(self) -> tuple[Aspect, ...]:
         """The aspects that clients write. The etag is computed from them."""
-        return ("existence", self.aspect) if self.deletable else (self.aspect,)
+        return (EXISTENCE, self.aspect) if self.deletable else (self.aspect,)
 
     def etag(self, facts: Facts, domain: str, subject: str) -> str:
         """Returns the etag. It changes with each write of the resource."""
@@ -80,8 +81,7 @@ class ResourceKind(Generic[M]):
 
     def keys(self, domain: str, subject: str) -> list[Key]:
         """Returns the keys that hold a resource."""
-        aspects = (*self.aspects, self.verdict_aspect)
-        return [Key(domain, subject, aspect) for aspect in aspects if aspect]
+        return [Key(domain, subject, each) for each in (*self.aspects, self.verdict_aspect) if each]
 
     def exists(self, facts: Facts, domain: str, subject: str) -> bool:
         """Tells whether a resource exists here."""
@@ -100,7 +100,7 @@ class ResourceKind(Generic[M]):
             "etag": digest_of(facts, held),
             "conflicted_aspects": conflicted(facts, held),
         }
-        existence = body_of(facts, Key(domain, subject, "existence")) if self.deletable else None
+        existence = EXISTENCE.read(facts, domain, subject) if self.deletable else None
         if existence is not None and existence.HasField("time"):
             found["create_time"] = existence.time
         key = Key(domain, subject, self.aspect)
@@ -141,7 +141,7 @@ class ResourceKind(Generic[M]):
         )
 
 
-POLICY = ResourceKind(policy_pb2.Policy, "policies", "policy")
+POLICY = ResourceKind(policy_pb2.Policy, "policies", aspects.POLICY)
 
 
 @dataclass(frozen=True)

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from federation.events.aspects import LOG_SET_BACK
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Identity, Key
 from federation.state.dropped_events import MAX_REMEMBERED
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
-
-ASPECT = "log_set_back"
 
 #: A record counts as a repeat if the previous one is at most this old.
 IN_A_ROW_MS = 3_600_000
@@ -33,7 +32,7 @@ _LAST_SECOND = 253_402_300_799
 
 def key_of(domain: str, controller: str) -> Key:
     """Returns the key of a controller's record."""
-    return Key(domain, f"controllers/{controller}", ASPECT)
+    return Key(domain, f"controllers/{controller}", LOG_SET_BACK)
 
 
 def is_unrecorded(state: State, identity: Identity) -> bool:

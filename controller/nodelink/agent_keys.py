@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from cryptography import x509
 
 from controller.auth.identities import ClientIdentity
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.replica.writes import write_audit
+from federation.events.aspects import AGENT_KEY, TRUST_CHAIN
 from federation.events.chain import key_id_of
-from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import NameInvalid
@@ -94,7 +94,7 @@ def draft_pin(
         pin.certificate_identity = str(vouched.identity)
         pin.certificate_renewed_from.extend(vouched.renewed_from)
         pin.certificate_line_time.seconds = vouched.began_s
-    proposal.write(domain, f"nodes/{node}", "agent_key", pin, principal=controller)
+    proposal.write(domain, f"nodes/{node}", AGENT_KEY, pin, principal=controller)
     write_audit(
         proposal,
         audit_pb2.AuditRecord(
@@ -110,7 +110,7 @@ def draft_pin(
 
 
 def _pinned(facts: Facts, domain: str, node: str) -> reconnect_pb2.AgentKey | None:
-    found: reconnect_pb2.AgentKey | None = body_of(facts, Key(domain, f"nodes/{node}", "agent_key"))
+    found: reconnect_pb2.AgentKey | None = AGENT_KEY.read(facts, domain, f"nodes/{node}")
     return found
 
 
@@ -137,11 +137,11 @@ def draft_trust_chain(
         rotated_from=before,
     )
     principal = f"controller:{proposal.identity.controller}"
-    proposal.write(domain, f"nodes/{node}", "trust_chain", chain, principal=principal)
+    proposal.write(domain, f"nodes/{node}", TRUST_CHAIN, chain, principal=principal)
 
 
 def _fingerprint(facts: Facts, domain: str, node: str) -> str:
-    chain = body_of(facts, Key(domain, f"nodes/{node}", "trust_chain"))
+    chain = TRUST_CHAIN.read(facts, domain, f"nodes/{node}")
     return chain.fingerprint if chain is not None else ""
 
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from controller.fleet.attestation.challenges import Challenge, Challenges
-from controller.fleet.attestation.policy import ASPECT, expected_in
+from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import Given, decide, open_demand_ms
 from controller.fleet.attestation.statement import (
     StatementRefused,
@@ -35,6 +35,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.deadline_queue import DeadlineQueue
+from federation.events.aspects import ATTESTATION_DEMAND, ATTESTATION_POLICY
 from federation.events.chain import Verifier
 from federation.state.applied import Applied
 from federation.writes.proposal import Proposal
@@ -148,11 +149,11 @@ class Attesting:
 
     def _note(self, applied: Applied) -> None:
         """Schedules challenges after a commit that changes what is expected of nodes, or demands a statement of one."""
-        for key in applied.of("attestation_demand"):
+        for key in applied.of(ATTESTATION_DEMAND):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None:
                 self.link_opened(link)
-        if applied.authority_changed or applied.of(ASPECT):
+        if applied.authority_changed or applied.of(ATTESTATION_POLICY):
             for link in self._links:
                 self.link_opened(link)
 

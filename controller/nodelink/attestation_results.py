@@ -16,11 +16,11 @@ from controller.fleet.attestation.record import (
 )
 from controller.fleet.attestation.statement import StatementRefused
 from controller.fleet.attestation.states import Integrity
-from controller.fleet.facts import body_of, timestamp
+from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.transitions import transit
 from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
-from federation.events.identifiers import Key
+from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import attestation_pb2, audit_pb2
 
@@ -91,17 +91,17 @@ def draft_decision(proposal: Proposal, given: Given, decision: Decision) -> None
         proposal.write(domain, subject, aspect, body, principal=principal)
 
     if decision.new_baseline is not None:
-        write("attestation_baseline", baseline_message(decision.new_baseline, proposal.wall_ms))
+        write(ATTESTATION_BASELINE, baseline_message(decision.new_baseline, proposal.wall_ms))
     entry = decision.attestation
     if entry is None:
         return
-    write("attestation", entry)
-    lifecycle = body_of(proposal, Key(domain, subject, "lifecycle"))
+    write(ATTESTATION, entry)
+    lifecycle = LIFECYCLE.read(proposal, domain, subject)
     asked = quarantine(
         entry, lifecycle, decision.expected, is_fresh=decision.is_fresh, principal=principal
     )
     if asked is not None:
-        write("lifecycle", transit(lifecycle, asked, proposal.wall_ms))
+        write(LIFECYCLE, transit(lifecycle, asked, proposal.wall_ms))
     state = state_in(entry)
     failed = state is Integrity.FAILED
     mended = entry.previous_state == int(Integrity.FAILED)

@@ -13,10 +13,11 @@ from dataclasses import dataclass
 from controller.fleet.facts import Facts, effective_ms
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, INVENTORY, LOCAL_EVENT
 from federation.events.identifiers import Key
 
 #: The aspects that reports write.
-REPORTED_ASPECTS = ("actual_state", "inventory", "local_event")
+REPORTED_ASPECTS = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
 
 #: Most credit for reports: the largest backlog of an agent, 4,096 reports of the largest size.
 MAX_REPORT_CREDIT_BYTES = 1024**3
@@ -101,10 +102,10 @@ class Budgets:
     def _recorded_ms(self, facts: Facts, domain: str, node: str, now_ms: int) -> float:
         """Returns until when a node's reports are paid. Without any, its credit begins with its creation."""
         times: list[int] = []
-        for aspect in (*REPORTED_ASPECTS, "existence"):
+        for aspect in (*REPORTED_ASPECTS, EXISTENCE):
             key = Key(domain, f"nodes/{node}", aspect)
             write = facts.winner(key)
-            if write is not None and (aspect != "existence" or not times):
+            if write is not None and (aspect != EXISTENCE or not times):
                 times.append(write.event().report_paid_until_ms or effective_ms(facts, key, write))
         return max((at for at in times if at <= self._latest_ms(now_ms)), default=now_ms)
 

@@ -41,7 +41,7 @@ from controller.fleet.command.messages import (
     subject_of_command,
 )
 from controller.fleet.command.targets import delivered_domains
-from controller.fleet.facts import body_of, timestamp
+from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.transitions import takes_command
 from controller.fleet.twin.change_rules import check_levels, freezes_above
 from controller.nodelink.incidents import is_isolated
@@ -58,6 +58,7 @@ from controller.replica.retrying_commits import (
 )
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
+from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
 from federation.events.clock import MAX_AHEAD_MS, wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -178,7 +179,7 @@ class Dispatcher:
             if domains != self._domains:
                 self._start_over = True
                 self._wake.set()
-        for key in applied.of("command", "command_cancel"):
+        for key in applied.of(COMMAND, COMMAND_CANCEL):
             if key.domain in self._domains:
                 self._news.append((key.domain, key.subject.partition("/")[2]))
                 self._wake.set()
@@ -223,7 +224,7 @@ class Dispatcher:
     # Facts.
 
     def _takes(self, domain: str, node: str, action: str) -> bool:
-        recorded = body_of(self._replica.state, Key(domain, f"nodes/{node}", "lifecycle"))
+        recorded = LIFECYCLE.read(self._replica.state, domain, f"nodes/{node}")
         return takes_command(recorded, action)
 
     def _may_change(self, command: CommandForNodes, node: str) -> bool:
@@ -246,7 +247,7 @@ class Dispatcher:
     def _seen(self, domain: str, command_id: str, journal: Journal) -> CommandSeen | None:
         state = self._replica.state
         subject = subject_of_command(command_id)
-        write = state.winner(Key(domain, subject, "command"))
+        write = state.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
         command = command_from_fact(domain, write.body(), wall_ms_of(write.stamp))
@@ -258,7 +259,7 @@ class Dispatcher:
                 by_incarnation = by.origin == journal.identity.origin
                 by_mastership = by_incarnation and delivery.fencing_token == journal.fencing_token
                 recorded[node] = Recorded(delivery, by_mastership, by_incarnation)
-        cancel = state.winner(Key(domain, subject, "command_cancel"))
+        cancel = state.winner(Key(domain, subject, COMMAND_CANCEL))
         return CommandSeen(command, recorded, cancel is not None)
 
     def _recorded(self, target: Target) -> tuple[Delivery, Write] | None:
@@ -344,7 +345,7 @@ def _command_frame(effect: SendCommand) -> nodelink_pb2.CommandFrame:
 def _commands_of(state: State, domains: frozenset[str]) -> Iterator[tuple[Key, Write]]:
     for domain in domains:
         for subject in list(state.subjects_of(domain, "commands")):
-            key = Key(domain, subject, "command")
+            key = Key(domain, subject, COMMAND)
             write = state.winner(key)
             if write is not None:
                 yield key, write

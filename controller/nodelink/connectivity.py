@@ -16,7 +16,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.fleet.command.targets import delivered_domains
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.connectivity.table import Change, Gone
-from controller.fleet.facts import body_of, exists, home_of, timestamp
+from controller.fleet.facts import exists, home_of, timestamp
 from controller.fleet.twin.node_flags import HAS_LINK, may_be
 from controller.nodelink.connectivity_history import Transition, TransitionQueue
 from controller.nodelink.link import Link
@@ -26,6 +26,7 @@ from controller.replica.replica import Replica
 from controller.replica.retrying_commits import MAX_SUBMISSION_FACTS, commit
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
+from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.state.scan import Scan
@@ -139,9 +140,7 @@ class ConnectivityRecorder:
 
     def _new_path(self, link: Link, now_s: float) -> Change | None:
         """Returns a change if only the relay or the agent's run differs from the record, otherwise None."""
-        recorded = body_of(
-            self._replica.state, Key(link.domain, f"nodes/{link.node}", "link_state")
-        )
+        recorded = LINK_STATE.read(self._replica.state, link.domain, f"nodes/{link.node}")
         measured = self._table.measured(link.node, now_s)
         path = _relay_of(link)
         if recorded is None or measured is None:
@@ -183,14 +182,14 @@ class ConnectivityRecorder:
                 for subject in some:
                     known = subject.partition("/")[2] in self._table
                     if not known and may_be(state, domain, subject, HAS_LINK):
-                        recorded = body_of(scan, Key(domain, subject, "link_state"))
+                        recorded = LINK_STATE.read(scan, domain, subject)
                         self._take_in(subject, domain, recorded, patience_s)
                 await asyncio.sleep(0)
 
     def _look_up(self, node: str, domain: str, patience_s: float) -> None:
         """Loads the recorded mode of one node into the table."""
         subject = f"nodes/{node}"
-        recorded = body_of(self._replica.state, Key(domain, subject, "link_state"))
+        recorded = LINK_STATE.read(self._replica.state, domain, subject)
         self._take_in(subject, domain, recorded, patience_s)
 
     def _take_in(
@@ -231,8 +230,8 @@ class ConnectivityRecorder:
             ):
                 self._table.forget(change.node)
                 continue
-            key = Key(home.domain, subject, "link_state")
-            recorded = body_of(proposal, key) or connectivity_pb2.LinkState()
+            key = Key(home.domain, subject, LINK_STATE)
+            recorded = key.read(proposal) or connectivity_pb2.LinkState()
             before = (recorded.relay, recorded.run)
             link = self._links.get(change.node)
             relay, run = (_relay_of(link), link.run) if link is not None else before

@@ -20,6 +20,23 @@ from controller.replica.recovery import LOOK_S
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ADMISSION,
+    ARTIFACT,
+    ARTIFACT_VERDICT,
+    AUTHORITY,
+    DESIRED_STATE,
+    DOMAIN_SPEC,
+    EXISTENCE,
+    LIFECYCLE,
+    NODE_SPEC,
+    POLICY,
+    ROLLOUT,
+    ROLLOUT_ATTEMPT,
+    ROLLOUT_ORDER,
+    SUPPLY_POLICY,
+)
 from federation.state.applied import Applied
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
@@ -28,13 +45,13 @@ from souverix.v1 import command_pb2
 MAX_WAIT_S = 600.0
 
 #: Aspects of a node that affect what it is sent.
-_OF_NODES = ("desired_state", "node_spec", "lifecycle", "rollout_attempt")
+_OF_NODES = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, ROLLOUT_ATTEMPT)
 
 #: Aspects that affect the nodes of a domain and of all domains below it. A corrected timestamp (admission) can make
 #: another policy win.
 _OF_DOMAINS = (
-    "policy", "domain_spec", "supply_policy", "artifact", "artifact_verdict", "admission",
-    "authority", "rollout", "rollout_order",
+    POLICY, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION,
+    AUTHORITY, ROLLOUT, ROLLOUT_ORDER,
 )  # fmt: skip
 
 #: Resources that have an effect until they are deleted.
@@ -92,12 +109,12 @@ class DriftCorrector:
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:
                 self._nodes.add(node)
-        for key in applied.of("actual_state"):
+        for key in applied.of(ACTUAL_STATE):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None and link.awaits_component:
                 self._nodes.add(link.node)
         changed = {key.domain for key in applied.of(*_OF_DOMAINS)}
-        changed |= {k.domain for k in applied.of("existence") if k.subject.startswith(_DELETABLE)}
+        changed |= {k.domain for k in applied.of(EXISTENCE) if k.subject.startswith(_DELETABLE)}
         if changed:
             self._desired = DesiredStates(self._replica.state)
             self._changed |= changed

@@ -11,6 +11,7 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from controller.fleet.facts import Facts
+from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2
 
@@ -45,7 +46,7 @@ class DuplicateAgents:
 
         That controller must be reachable. Otherwise, the known state of its link may be old.
         """
-        write = facts.winner(Key(domain, f"nodes/{node}", "link_state"))
+        write = facts.winner(Key(domain, f"nodes/{node}", LINK_STATE))
         if write is None or not _has_another(write.body(), run):
             self._seen.pop(node, None)
             return False

@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any
 
-from controller.fleet.facts import Facts, body_of, exists, timestamp
+from controller.fleet.facts import Facts, exists, timestamp
 from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
+from federation.events.aspects import LIFECYCLE, RETURN_INCIDENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.formatting import enum_name
@@ -110,8 +111,8 @@ def _remember(table: OrderedDict[Any, Any], key: object, value: object) -> None:
 
 def standing_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.ReturnIncident | None:
     """Returns the last incident of a node, or None if there is none or it is resolved."""
-    incident: reconnect_pb2.ReturnIncident | None = body_of(
-        facts, Key(domain, f"nodes/{node}", "return_incident")
+    incident: reconnect_pb2.ReturnIncident | None = RETURN_INCIDENT.read(
+        facts, domain, f"nodes/{node}"
     )
     return None if incident is None or incident.HasField("resolve_time") else incident
 
@@ -126,7 +127,7 @@ def is_held(facts: Facts, domain: str, node: str) -> bool:
 
 def is_isolated(facts: Facts, domain: str, node: str) -> bool:
     """Returns whether a node is isolated, for any reason."""
-    return stage_of(body_of(facts, Key(domain, f"nodes/{node}", "lifecycle"))) in ISOLATED
+    return stage_of(LIFECYCLE.read(facts, domain, f"nodes/{node}")) in ISOLATED
 
 
 def draft_resolution(
@@ -148,7 +149,7 @@ def draft_resolution(
     proposal.write(
         domain,
         f"nodes/{node}",
-        "return_incident",
+        RETURN_INCIDENT,
         resolved,
         principal=principal or f"controller:{proposal.identity.controller}",
         request_id=request_id,
@@ -169,7 +170,7 @@ def _draft(
         proposal.write(
             domain,
             subject,
-            "return_incident",
+            RETURN_INCIDENT,
             incident,
             principal=f"controller:{controller}",
             unconfirmed=record is None or record.master_of_record != controller,
@@ -216,8 +217,8 @@ def _draft_refusal(
     proposal: Proposal, domain: str, node: str, incident: reconnect_pb2.ReturnIncident
 ) -> None:
     _draft(proposal, domain, node, incident)
-    key = Key(domain, f"nodes/{node}", "lifecycle")
-    recorded = body_of(proposal, key)
+    key = Key(domain, f"nodes/{node}", LIFECYCLE)
+    recorded = key.read(proposal)
     if (stage_of(recorded), Transition.QUARANTINE) not in TRANSITIONS:
         return
     principal = f"controller:{proposal.identity.controller}"

@@ -13,9 +13,10 @@ from controller.fleet.attestation.baseline import FILES, Update, with_planned
 from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import baseline_of
 from controller.fleet.command.desired_state import DesiredStates
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, timestamp
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
+from federation.events.aspects import ATTESTATION_BASELINE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import attestation_pb2, command_pb2
@@ -50,7 +51,7 @@ async def note_updates(
                 update.send_time.CopyFrom(timestamp(proposal.wall_ms))
             baseline = _planned(proposal, domain, node, planned)
             if baseline is not None:
-                key = Key(domain, f"nodes/{node}", "attestation_baseline")
+                key = Key(domain, f"nodes/{node}", ATTESTATION_BASELINE)
                 proposal.write(*key, baseline, principal=principal)
 
     if updates:
@@ -67,7 +68,7 @@ def _planned(
     if after is before:
         return None
     message = attestation_pb2.AttestationBaseline()
-    held = body_of(facts, Key(domain, subject, "attestation_baseline"))
+    held = ATTESTATION_BASELINE.read(facts, domain, subject)
     if held is not None:
         message.CopyFrom(held)
     del message.updates[:]

@@ -10,10 +10,11 @@ import math
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, body_of, home_of, set_time
+from controller.fleet.facts import Facts, home_of, set_time
 from controller.fleet.twin.node import DROPS_MATTER_S
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, Budgets
 from controller.replica.retrying_commits import MAX_SUBMISSION_BYTES
+from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, LOCAL_EVENT
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.writes.proposal import Proposal
@@ -52,13 +53,13 @@ def checked(report: nodelink_pb2.Report) -> CheckedReport:
     """Checks the content of a report that has a body, and removes its invalid values."""
     aspect = str(report.WhichOneof("body"))
     is_repaired = remove_invalid(getattr(report, aspect))
-    is_invalid = aspect == "local_event" and not _is_within_limits(report.local_event)
+    is_invalid = aspect == LOCAL_EVENT and not _is_within_limits(report.local_event)
     return CheckedReport(report, report.ByteSize(), aspect, is_repaired, is_invalid)
 
 
 def newest_values(reports: Iterable[CheckedReport]) -> set[int]:
     """Returns the numbers of the last state and the last inventory among reports."""
-    last = {each.aspect: each.report.sequence for each in reports if each.aspect != "local_event"}
+    last = {each.aspect: each.report.sequence for each in reports if each.aspect != LOCAL_EVENT}
     return set(last.values())
 
 
@@ -89,7 +90,7 @@ def draft_reports(
         raise NodeMoved(f"{node} left domain {domain}")
     highest = highest_report(proposal, *reporter)
     account = budgets.for_reports(proposal, domain, node, now_ms)
-    counts = _Counts(proposal, Key(domain, subject, "dropped_reports"))
+    counts = _Counts(proposal, Key(domain, subject, DROPPED_REPORTS))
     drafted, written_bytes = Drafted(len(reports)), 0
     for at, each in enumerate(reports):
         number = each.report.sequence
@@ -110,7 +111,7 @@ def draft_reports(
             continue
         written_bytes += each.size_bytes
         account.charge(each.size_bytes + REPORT_COST_BYTES)
-        if each.aspect == "actual_state":
+        if each.aspect == ACTUAL_STATE:
             set_time(each.report.actual_state.runtime.last_heartbeat_time, now_ms)
         body, paid_ms = getattr(each.report, each.aspect), math.ceil(account.paid_until_ms)
         mark = (source, number, max(1, paid_ms))
@@ -126,7 +127,7 @@ def highest_report(facts: Facts, domain: str, node: str, source: str) -> int:
     values.
     """
     highest = 0
-    for aspect in (*REPORTED_ASPECTS, "dropped_reports"):
+    for aspect in (*REPORTED_ASPECTS, DROPPED_REPORTS):
         for write in facts.siblings(Key(domain, f"nodes/{node}", aspect)):
             event = write.event()
             if event.report_source == source:
@@ -139,7 +140,7 @@ class _Counts:
 
     def __init__(self, proposal: Proposal, key: Key) -> None:
         self._proposal, self._key = proposal, key
-        self._counts = body_of(proposal, key) or observation_pb2.DroppedReports()
+        self._counts = key.read(proposal) or observation_pb2.DroppedReports()
         self._age_s = abs(proposal.wall_ms - self._counts.last_time.ToMilliseconds()) / 1000
         #: Number of the last report that was counted in this proposal. 0: none.
         self._last = 0

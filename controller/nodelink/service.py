@@ -19,6 +19,7 @@ from controller.nodelink.session_states import SessionState, Step
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT
 from federation.state.state import Applied
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 
@@ -113,11 +114,11 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     delivering_controller(table, link.domain) != self.link_manager.controller
                 ),
             )
-        for key in applied.of("placement", "existence", "lifecycle"):
+        for key in applied.of(PLACEMENT, EXISTENCE, LIFECYCLE):
             link = self.links.get(key.subject.removeprefix("nodes/"))
             if link is None or not key.subject.startswith("nodes/"):
                 continue
-            if key.aspect == "lifecycle":
+            if key.aspect == LIFECYCLE:
                 self._note_lifecycle(link)
                 continue
             home = home_of(self._replica.state, key.subject)

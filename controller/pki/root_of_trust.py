@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from controller.config.sections import ConfigError, ControllerConfig, TrustSection
+from federation.events.aspects import GENESIS, ROOT_SUCCESSION
 from federation.events.identifiers import Key
 from federation.rules.root_succession import ROOT_UNKNOWN, roots_of
 from federation.state.state import State
@@ -41,7 +42,7 @@ def check_roots(state: State, config: ControllerConfig) -> None:
     own = config.controller.domain
     path = state.authority.path_of(own)
     if path is None:
-        if state.siblings(Key(own, f"domains/{own}", "genesis")) or is_genesis_waiting(state):
+        if state.siblings(Key(own, f"domains/{own}", GENESIS)) or is_genesis_waiting(state):
             raise ConfigError(
                 f"trust.root_public_key did not sign the genesis in this controller's log: {_ADVICE}"
             )
@@ -61,4 +62,4 @@ def is_genesis_waiting(state: State) -> bool:
 
 def succession_key(root_domain: str) -> Key:
     """Returns the key of the fact that holds the newest root succession."""
-    return Key(root_domain, f"domains/{root_domain}", "root_succession")
+    return Key(root_domain, f"domains/{root_domain}", ROOT_SUCCESSION)

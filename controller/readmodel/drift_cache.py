@@ -20,6 +20,7 @@ from controller.fleet.twin.drift_waivers import (
     VERSION_FIELD,
 )
 from controller.fleet.twin.effective import policies_of
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DRIFT_WAIVER
 from federation.state.state import State
 from souverix.v1 import artifact_pb2
 
@@ -85,9 +86,9 @@ def inputs_of(bodies: dict[str, Any]) -> bytes:
     """Returns the digest of the node's facts that its drift is computed from. Tags are not included, because only those
     that policies name have an effect.
     """
-    if bodies.get("drift_waiver") is not None:
+    if bodies.get(DRIFT_WAIVER) is not None:
         return ALONE
-    desired, actual = bodies.get("desired_state"), bodies.get("actual_state")
+    desired, actual = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
     parts = [b"\0" if desired is None else desired.SerializeToString(deterministic=True)]
     if actual is not None:
         reported = (

@@ -32,6 +32,7 @@ from controller.readmodel.drift_cache import Alike, Basis
 from controller.readmodel.node_summary import FORM, Summariser, pack, unpack
 from controller.readmodel.store.connections import StoreDamaged
 from controller.scheduling.time_slices import TimeSlices
+from federation.events.aspects import ADMISSION, AUTHORITY, EXISTENCE, SUPPLY_POLICY
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied, State
@@ -418,13 +419,13 @@ class LiveColumns:
             if subject.startswith("policies/"):
                 self._summariser.domain_inputs.forget()
                 self._dirty_domains.setdefault(key[0], COMPARE)
-            elif key[2] in ("admission", "authority", "supply_policy"):
+            elif key[2] in (ADMISSION, AUTHORITY, SUPPLY_POLICY):
                 self._summariser.domain_inputs.forget()
                 self._dirty_domains[key[0]] = READ
             elif subject.startswith("artifacts/"):
                 if self._gates_closed():
                     self._dirty_domains[key[0]] = READ
-            elif key[2] == "existence":
+            elif key[2] == EXISTENCE:
                 self._forget_tree()
         if dirty or self._dirty_domains:
             self._wake.set()

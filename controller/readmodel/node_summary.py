@@ -38,6 +38,18 @@ from controller.readmodel.drift_cache import (
     comparison_of,
     inputs_of,
 )
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ATTESTATION,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    DROPPED_REPORTS,
+    EXISTENCE,
+    LIFECYCLE,
+    LINK_STATE,
+    NODE_SPEC,
+    RETURN_INCIDENT,
+)
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.state import State
@@ -151,7 +163,7 @@ def summarise(
         unconfirmed=any_unconfirmed(facts, domain, winners),
         conflicted=at.home.disputed or bool(conflicted(facts, held)),
         valid_until_ms=valid_until_ms,
-        main_component=main_component(bodies.get("node_spec"), bodies.get("actual_state")),
+        main_component=main_component(bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)),
         **fields,
         **compared._asdict(),
     )
@@ -174,7 +186,7 @@ class Summariser:
         def compare(bodies: dict[str, Any]) -> tuple[Comparison, int]:
             nonlocal inputs
             inputs = ALONE if domain_inputs.is_gated else inputs_of(bodies)
-            spec = bodies.get("node_spec")
+            spec = bodies.get(NODE_SPEC)
             alike = self.domain_inputs.alike(
                 domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()
             )
@@ -194,14 +206,14 @@ class Summariser:
 
 
 _READ_ASPECTS = frozenset({
-    "existence", "node_spec", "desired_state", "actual_state", "lifecycle", "link_state",
-    "drift_waiver", "return_incident", "attestation", "dropped_reports",
+    EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE, LINK_STATE,
+    DRIFT_WAIVER, RETURN_INCIDENT, ATTESTATION, DROPPED_REPORTS,
 })  # fmt: skip
 
 
 def _declared(bodies: dict[str, Any]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    spec, desired = bodies.get("node_spec"), bodies.get("desired_state")
+    spec, desired = bodies.get(NODE_SPEC), bodies.get(DESIRED_STATE)
     if spec is not None:
         fields.update(
             kind=spec.kind,
@@ -220,8 +232,8 @@ def _declared(bodies: dict[str, Any]) -> dict[str, Any]:
 
 def _reported(bodies: dict[str, Any]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    actual, lifecycle = bodies.get("actual_state"), bodies.get("lifecycle")
-    link, attested = bodies.get("link_state"), bodies.get("attestation")
+    actual, lifecycle = bodies.get(ACTUAL_STATE), bodies.get(LIFECYCLE)
+    link, attested = bodies.get(LINK_STATE), bodies.get(ATTESTATION)
     if actual is not None:
         release = (actual.reported_version, actual.config_hash, actual.policy_version)
         fields.update(release=release, health=actual.runtime.health)
@@ -235,10 +247,10 @@ def _reported(bodies: dict[str, Any]) -> dict[str, Any]:
         fields.update(phase=lifecycle.phase, lifecycle_state=lifecycle.state)
     if link is not None:
         fields.update(mode=link.mode)
-    incident = bodies.get("return_incident")
+    incident = bodies.get(RETURN_INCIDENT)
     if incident is not None:
         fields.update(incident=not incident.HasField("resolve_time"))
-    if "dropped_reports" in bodies:
+    if DROPPED_REPORTS in bodies:
         fields.update(incident=True)
     if attested is not None:
         fields.update(integrity=int(state_in(attested)))
@@ -251,18 +263,18 @@ def _times(
     facts: Facts, domain: str, subject: str, winners: dict[str, Write], bodies: dict[str, Any]
 ) -> dict[str, int]:
     times: dict[str, int] = {}
-    link, existence = bodies.get("link_state"), bodies.get("existence")
-    report = winners.get("actual_state")
+    link, existence = bodies.get(LINK_STATE), bodies.get(EXISTENCE)
+    report = winners.get(ACTUAL_STATE)
     if report is not None:
-        report_ms = effective_ms(facts, Key(domain, subject, "actual_state"), report)
+        report_ms = effective_ms(facts, Key(domain, subject, ACTUAL_STATE), report)
         times["unchanged_until_ms"] = unchanged_until_ms(link, report_ms)
-        made_ms = optional_ms(bodies["actual_state"], "report_time")
+        made_ms = optional_ms(bodies[ACTUAL_STATE], "report_time")
         times["clock_ahead_s"] = _seconds_ahead(made_ms, report_ms) if made_ms is not None else 0
     if link is not None:
         since_ms = optional_ms(link, "since")
         if since_ms is None:
-            key = Key(domain, subject, "link_state")
-            since_ms = effective_ms(facts, key, winners["link_state"])
+            key = Key(domain, subject, LINK_STATE)
+            since_ms = effective_ms(facts, key, winners[LINK_STATE])
         times["mode_since_ms"] = since_ms
     if existence is not None and existence.HasField("time"):
         times["create_ms"] = existence.time.ToMilliseconds()

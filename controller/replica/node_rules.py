@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.auth.caller import Caller
-from controller.fleet.facts import Facts, body_of, forwarded_from, home_of, timestamp
+from controller.fleet.facts import Facts, forwarded_from, home_of, timestamp
 from controller.fleet.twin.field_masks import apply_update_mask, changes_field
 from controller.fleet.twin.fields import check_size
 from controller.fleet.twin.freshness import Freshness
@@ -25,6 +25,7 @@ from federation.errors import (
     NotFound,
     WrongState,
 )
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, LIFECYCLE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
 from federation.rules.authority import Permission
 from federation.state.state import State
@@ -66,7 +67,7 @@ def required_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
         where = "is not known here"
         if home is not None:
             metadata["domain"] = home.domain
-            existence = facts.winner(Key(home.domain, subject, "existence"))
+            existence = facts.winner(Key(home.domain, subject, EXISTENCE))
             is_deleted = existence is not None and not existence.body().exists
             where = (
                 "is deleted"
@@ -144,13 +145,13 @@ def declare_desired(
     draft: WriteContext, domain: str, subject: str, change: node_pb2.DesiredState, mask: FieldMask
 ) -> None:
     """Drafts a change of a node's desired state. Raises `InvalidWrite`."""
-    held = body_of(draft.proposal, Key(domain, subject, "desired_state")) or node_pb2.DesiredState()
+    held = DESIRED_STATE.read(draft.proposal, domain, subject) or node_pb2.DesiredState()
     desired = apply_update_mask(mask, held, change)
     # The hash always belongs to its configuration, whatever the mask says.
     hashed = change if changes_field(mask, change, "configuration") else held
     desired.config_hash = hashed.config_hash
     check_size(desired, "desired_state")
-    draft.write(domain, subject, "desired_state", desired)
+    draft.write(domain, subject, DESIRED_STATE, desired)
 
 
 def draft_node(
@@ -167,26 +168,26 @@ def draft_node(
     proposal = draft.proposal
     if (
         subject in proposal.state.domains_of_subject
-        or proposal.winner(Key(domain, subject, "existence")) is not None
+        or proposal.winner(Key(domain, subject, EXISTENCE)) is not None
     ):
         raise AlreadyExists(
             f"{subject} is taken, or was once; ids are never used again", subject=subject
         )
     now = timestamp(proposal.wall_ms)
-    draft.write(domain, subject, "existence", facts_pb2.Existence(exists=True, time=now))
+    draft.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
     draft.write(
         domain,
         subject,
-        "placement",
+        PLACEMENT,
         facts_pb2.Placement(domain=domain, epoch=FIRST_EPOCH, time=now),
     )
-    draft.write(domain, subject, "node_spec", spec)
+    draft.write(domain, subject, NODE_SPEC, spec)
     if desired is not None:
-        draft.write(domain, subject, "desired_state", desired)
+        draft.write(domain, subject, DESIRED_STATE, desired)
     draft.write(
         domain,
         subject,
-        "lifecycle",
+        LIFECYCLE,
         lifecycle_pb2.LifecycleState(
             phase=lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING,
             last_transition_time=now,

@@ -17,15 +17,20 @@ from pathlib import Path
 
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import SEGMENT_BYTES, Segment, shortened_segment
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.storage.retention import Superseded, shorten
-from souverix.internal.v1 import event_pb2
+from souverix.internal.v1 import aspect_pb2, event_pb2
 
 #: Priority of the process: it gets the time that nobody else needs.
 NICENESS = 19
 
 #: What nodes report again and again. It is kept for a shorter time than other facts about them.
-REPORTED_ASPECTS = frozenset({"actual_state", "inventory", "node_sbom", "dropped_reports"})
+REPORTED_ASPECTS = frozenset(
+    aspect
+    for aspect in ASPECTS.values()
+    if aspect.options.retention == aspect_pb2.RETENTION_REPORTS
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +78,7 @@ def carry_out(job: Job) -> int:
 
     def is_old(stream: StreamId, event: event_pb2.Event, aspect: str, time_ms: int) -> bool:
         cutoff = job.cutoffs[stream.domain]
-        is_report = stream.lane is Lane.TELEMETRY or aspect in REPORTED_ASPECTS
+        is_report = aspect in REPORTED_ASPECTS
         return time_ms < (cutoff.reports_ms if is_report else cutoff.state_ms)
 
     superseded = Superseded(streams.__contains__, is_old)

@@ -27,6 +27,7 @@ from federation.errors import (
     OutOfReach,
     RequestIdReused,
 )
+from federation.events.aspects import AUDIT
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId
 from federation.rules.authority import Permission, Placement, WriteDecision
@@ -424,6 +425,6 @@ def write_audit(proposal: Proposal, record: audit_pb2.AuditRecord, *, domain: st
     within = proposal.state.authority.is_within(domain, identity.domain)
     target = domain if within else identity.domain
     proposal.write(
-        target, f"audit/{identity.controller}", "audit", record, principal=record.principal
+        target, f"audit/{identity.controller}", AUDIT, record, principal=record.principal
     )
-    return own_stream(target, identity.origin, "audit")
+    return own_stream(target, identity.origin, AUDIT)

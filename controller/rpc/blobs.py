@@ -14,6 +14,7 @@ from controller.replica.replica import Replica
 from controller.rpc.kept_data import check_reader
 from controller.rpc.services import Part
 from federation.errors import InvalidField, NotFound
+from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from federation.state.data_policy import BLOBS, keeper_of
 from federation.state.scan import Scan
@@ -111,7 +112,7 @@ def _references_to(
     for domain, subject in state.subjects_everywhere("nodes"):
         if domain in found or not sees(domain) or not may_be(state, domain, subject, NAMES_VALUES):
             continue
-        for write in scan.siblings(Key(domain, subject, "inventory")):
+        for write in scan.siblings(Key(domain, subject, INVENTORY)):
             # The digest appears literally in the event, so only events that contain it need decoding.
             if wanted in write.raw:
                 found.update((domain, each) for each in write.body().blobs if each.digest == digest)

@@ -20,7 +20,6 @@ from controller.fleet.resource import POLICY
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.hops import PEER_LINK
 from controller.fleet.twin.node import NODE_ASPECTS, find_node
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.lineage import Place, joined, places_of, seen_by
@@ -29,6 +28,7 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
+from federation.events.aspects import AUTHORITY, PEER_LINK
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, StreamId
 from federation.events.merge import Siblings, concurrent_writes, winner_of
@@ -370,7 +370,7 @@ async def _authority_at(
     table = AuthorityTable()
     for domain in domains:
         present = state.authority.records.get(domain)
-        key = Key(domain, f"domains/{domain}", "authority")
+        key = Key(domain, f"domains/{domain}", AUTHORITY)
         held = await _siblings_at(reader, key, time_ms)
         if held:
             table.put(winner_of(key, held, state.rank).body())

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
 from controller.auth.methods import response_to
-from controller.fleet.facts import Facts, body_of, exists, timestamp
+from controller.fleet.facts import Facts, exists, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.field_masks import (
@@ -32,6 +32,7 @@ from controller.rpc.services import Handler, Part
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
 from federation.errors import AlreadyExists, InvalidField
+from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from souverix.internal.v1 import facts_pb2
@@ -98,7 +99,7 @@ class ResourceMethods(Part, Generic[M]):
                 name = self.kind.name(domain, subject)
                 raise AlreadyExists(f"{name} exists; change it, or choose another id", subject=name)
             now = timestamp(draft.proposal.wall_ms)
-            draft.write(domain, subject, "existence", facts_pb2.Existence(exists=True, time=now))
+            draft.write(domain, subject, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
             draft.write(domain, subject, self.kind.aspect, request.spec)
 
         return await self.write(request, caller, domain, subject, decide)
@@ -126,7 +127,7 @@ class ResourceMethods(Part, Generic[M]):
             self._present(draft.proposal, domain, subject, request.etag)
             now = timestamp(draft.proposal.wall_ms)
             gone = facts_pb2.Existence(exists=False, reason=reason, time=now)
-            draft.write(domain, subject, "existence", gone)
+            draft.write(domain, subject, EXISTENCE, gone)
 
         return await self.write(request, caller, domain, subject, decide)
 
@@ -216,7 +217,7 @@ class ResourceMethods(Part, Generic[M]):
         if not self.kind.exists(facts, domain, subject):
             raise self.kind.missing(domain, subject)
         check_etag(etag, self.kind.etag(facts, domain, subject), self.kind.name(domain, subject))
-        held = body_of(facts, Key(domain, subject, self.kind.aspect))
+        held = self.kind.aspect.read(facts, domain, subject)
         return self.kind.message().spec if held is None else held
 
     def _field_of(self, message: Message) -> str:

@@ -30,6 +30,7 @@ from controller.replica.replica import Replica
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms
 from federation.errors import InvalidWrite
+from federation.events.aspects import INVENTORY
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.data_policy import BLOBS, keeper_of
@@ -142,7 +143,7 @@ class Blobs:
                 for subject in subjects[at : at + NODES_COMPARED_AT_ONCE]:
                     if not may_be(state, domain, subject, NAMES_VALUES):
                         continue
-                    for write in scan.siblings(Key(domain, subject, "inventory")):
+                    for write in scan.siblings(Key(domain, subject, INVENTORY)):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)
                         named[stream, write.sequence] = _chunks_of(domain, write.body())
                 missing = await self._blobs.lacking(c for each in named.values() for c in each)

@@ -25,6 +25,7 @@ from controller.scheduling.tasks import end
 from controller.sync.comparing import StreamComparison
 from controller.telemetry.sessions import SessionTrace
 from federation.errors import InvalidWrite, PeerError
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.state.state import Applied
@@ -378,7 +379,7 @@ class SessionDriver:
 
     def _on_applied(self, applied: Applied) -> None:
         # The description of a domain can keep its observations, or no longer.
-        if applied.authority_changed or applied.of("domain_spec"):
+        if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._tree_changed = True
         self._schedule_wake()
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from controller.fleet.command.delivery import TERMINAL, Target
 from controller.fleet.command.messages import subject_of_command
+from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.identifiers import Key
 from federation.state.state import Applied, State
 from souverix.agent.v1 import nodelink_pb2
@@ -36,13 +37,13 @@ class CommandTraces:
 
     def note(self, applied: Applied) -> None:
         """Records the outcomes, found in a commit, of commands that this controller issued."""
-        for key in applied.of("delivery"):
+        for key in applied.of(DELIVERY):
             self._note_delivery(key)
 
     def _note_delivery(self, key: Key) -> None:
         _, command_id, node = key.subject.split("/", 2)
         written = self._state.winner(key)
-        fact = self._state.winner(Key(key.domain, subject_of_command(command_id), "command"))
+        fact = self._state.winner(Key(key.domain, subject_of_command(command_id), COMMAND))
         if written is None or fact is None:
             return
         state, command = written.body().state, fact.body()

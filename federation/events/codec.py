@@ -10,13 +10,15 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Any, Final, NamedTuple
 
+from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
+from federation.events.aspects import DECLARED
 from federation.events.causality import EMPTY, Context
-from federation.events.identifiers import LANES, Dot, Lane, Origin, StreamId, as_dot
+from federation.events.identifiers import LANES, Aspect, Dot, Lane, Origin, StreamId, as_dot
 from federation.events.invalid_values import remove_invalid
-from souverix.internal.v1 import event_pb2
+from souverix.internal.v1 import aspect_pb2, event_pb2
 from souverix.v1 import stream_pb2
 
 Term = tuple[int, ...]
@@ -28,88 +30,36 @@ STREAMS_KEPT: Final = 16_384
 VALID_EVENTS_KEPT: Final = 65_536
 
 
-class AspectRule(NamedTuple):
-    """The properties of one aspect."""
-
-    lane: Lane
-    #: True if concurrent values are a conflict for operators. False if one writer owns the key, or if a later value
-    #: replaces all earlier ones.
-    contested: bool
-    #: The kind under which the replication lag counts it: message, config, policy or version.
-    backlog_kind: str
+def _unknown(name: str, lane: stream_pb2.Lane, retention: aspect_pb2.Retention) -> Aspect:
+    options = aspect_pb2.AspectOptions(
+        lane=lane,
+        backlog=aspect_pb2.BACKLOG_KIND_MESSAGE,
+        merge=aspect_pb2.MERGE_SILENTLY,
+        owner=aspect_pb2.OWNER_DOMAIN,
+        retention=retention,
+    )
+    return Aspect(name, Empty, options)
 
 
 #: Aspects of events whose bodies only later releases know, by lane. They are merged, stored and passed on like others,
 #: so that nothing is lost, but have no effect. The audit lane has none: its events are not merged.
 UNKNOWN_ASPECTS: Final = {
-    Lane.CONTROL: "unknown_control",
-    Lane.STATE: "unknown_state",
-    Lane.TELEMETRY: "unknown_telemetry",
+    aspect.lane: aspect
+    for aspect in (
+        _unknown("unknown_control", stream_pb2.LANE_CONTROL, aspect_pb2.RETENTION_UNSPECIFIED),
+        _unknown("unknown_state", stream_pb2.LANE_STATE, aspect_pb2.RETENTION_STATE),
+        _unknown("unknown_telemetry", stream_pb2.LANE_TELEMETRY, aspect_pb2.RETENTION_REPORTS),
+    )
 }
 
-#: Every body of `Event`, by field name, and `UNKNOWN_ASPECTS`. Each aspect belongs to one lane.
-ASPECTS: Final[dict[str, AspectRule]] = {
-    "genesis": AspectRule(Lane.CONTROL, False, "policy"),
-    "authority": AspectRule(Lane.CONTROL, True, "policy"),
-    "authority_release": AspectRule(Lane.CONTROL, False, "policy"),
-    "key_grant": AspectRule(Lane.CONTROL, False, "policy"),
-    "key_succession": AspectRule(Lane.CONTROL, False, "policy"),
-    "stream_sealed": AspectRule(Lane.CONTROL, False, "policy"),
-    "run_decision": AspectRule(Lane.CONTROL, False, "policy"),
-    "root_succession": AspectRule(Lane.CONTROL, False, "policy"),
-    "certificate_authority": AspectRule(Lane.CONTROL, False, "policy"),
-    "admission": AspectRule(Lane.CONTROL, False, "message"),
-    "domain_spec": AspectRule(Lane.CONTROL, True, "config"),
-    "placement": AspectRule(Lane.CONTROL, True, "config"),
-    "existence": AspectRule(Lane.CONTROL, True, "config"),
-    "name_clash": AspectRule(Lane.CONTROL, False, "message"),
-    "policy": AspectRule(Lane.CONTROL, True, "policy"),
-    "command": AspectRule(Lane.CONTROL, False, "message"),
-    "command_cancel": AspectRule(Lane.CONTROL, False, "message"),
-    "delivery": AspectRule(Lane.CONTROL, False, "message"),
-    "node_spec": AspectRule(Lane.STATE, True, "config"),
-    "desired_state": AspectRule(Lane.STATE, True, "version"),
-    "actual_state": AspectRule(Lane.STATE, False, "message"),
-    "link_state": AspectRule(Lane.STATE, False, "message"),
-    "lifecycle": AspectRule(Lane.STATE, True, "config"),
-    "conflict": AspectRule(Lane.STATE, False, "message"),
-    "drift_waiver": AspectRule(Lane.STATE, True, "config"),
-    "agent_key": AspectRule(Lane.STATE, False, "config"),
-    "return_incident": AspectRule(Lane.STATE, False, "message"),
-    "dropped_reports": AspectRule(Lane.STATE, False, "message"),
-    "trust_chain": AspectRule(Lane.STATE, False, "message"),
-    "attention_mark": AspectRule(Lane.STATE, False, "message"),
-    "relationship": AspectRule(Lane.STATE, True, "config"),
-    "peer_link": AspectRule(Lane.STATE, False, "message"),
-    "log_set_back": AspectRule(Lane.STATE, False, "message"),
-    "dropped_events": AspectRule(Lane.STATE, False, "message"),
-    "controller_outage": AspectRule(Lane.STATE, False, "message"),
-    "confirmation": AspectRule(Lane.STATE, False, "message"),
-    "inventory": AspectRule(Lane.TELEMETRY, False, "message"),
-    "local_event": AspectRule(Lane.TELEMETRY, False, "message"),
-    "audit": AspectRule(Lane.AUDIT, False, "message"),
-    "artifact": AspectRule(Lane.STATE, True, "version"),
-    "artifact_verdict": AspectRule(Lane.STATE, False, "message"),
-    "role_binding": AspectRule(Lane.CONTROL, True, "policy"),
-    "join_token": AspectRule(Lane.CONTROL, False, "policy"),
-    "enrollment": AspectRule(Lane.CONTROL, False, "message"),
-    "revocation": AspectRule(Lane.CONTROL, False, "policy"),
-    "node_sbom": AspectRule(Lane.STATE, False, "message"),
-    "supply_policy": AspectRule(Lane.CONTROL, True, "policy"),
-    "attestation_policy": AspectRule(Lane.CONTROL, True, "policy"),
-    "attestation": AspectRule(Lane.STATE, False, "message"),
-    "attestation_baseline": AspectRule(Lane.STATE, True, "config"),
-    "attestation_demand": AspectRule(Lane.STATE, False, "message"),
-    "rollout": AspectRule(Lane.CONTROL, True, "version"),
-    "rollout_order": AspectRule(Lane.CONTROL, True, "policy"),
-    "rollout_run": AspectRule(Lane.CONTROL, False, "message"),
-    "rollout_attempt": AspectRule(Lane.CONTROL, False, "message"),
-    **{name: AspectRule(lane, False, "message") for lane, name in UNKNOWN_ASPECTS.items()},
+#: All aspects by name, in the order of event.proto, and then `UNKNOWN_ASPECTS`.
+ASPECTS: Final[dict[str, Aspect]] = {
+    str(aspect): aspect for aspect in (*DECLARED, *UNKNOWN_ASPECTS.values())
 }
 
-#: Aspects whose conflicts follow the domain's conflict strategy. Authority records rank by their terms.
+#: Aspects whose conflicts follow the domain's conflict strategy.
 STRATEGY_ASPECTS: Final = frozenset(
-    aspect for aspect, rule in ASPECTS.items() if rule.contested and aspect != "authority"
+    aspect for aspect in DECLARED if aspect.options.merge == aspect_pb2.MERGE_BY_STRATEGY
 )
 
 BACKLOG_KINDS: Final = ("message", "config", "policy", "version")
@@ -314,7 +264,7 @@ def aspect_in(stream: StreamId, event: event_pb2.Event) -> str | None:
         # A removed event (see `federation.storage.retention`) is empty, and has no subject either.
         return UNKNOWN_ASPECTS.get(stream[2]) if event.subject else None
     rule = ASPECTS[aspect]
-    if rule[0] != stream[2]:
+    if rule.lane is not stream[2]:
         raise InvalidWrite(
             f"aspect {aspect} belongs in lane {rule.lane.name}, not {stream.lane.name}"
         )

@@ -10,7 +10,12 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, Protocol
+
+from typing_extensions import TypeVar
+
+from federation.errors import NotFound
+from souverix.internal.v1 import aspect_pb2, event_pb2
 
 
 class Lane(enum.IntEnum):
@@ -48,12 +53,81 @@ class Dot(NamedTuple):
     sequence: int
 
 
+#: The message that is the body of an aspect's events. Without it, a type stands for any aspect.
+B = TypeVar("B", default=Any)
+
+
+class Aspect(str, Generic[B]):
+    """A kind of event. `federation.events.aspects` has one constant for each, generated from `Event.body`.
+
+    An aspect equals its name, which is how snapshots and the API refer to it.
+    """
+
+    __slots__ = ("backlog_kind", "contested", "lane", "message", "options")
+
+    message: type[B]
+    #: The declaration. The attributes below repeat the parts that the hot paths read.
+    options: aspect_pb2.AspectOptions
+    lane: Lane
+    #: True if concurrent values are a conflict for operators.
+    contested: bool
+    #: What the replication lag counts it as: message, config, policy or version.
+    backlog_kind: str
+
+    def __new__(cls, name: str, message: type[B], options: aspect_pb2.AspectOptions) -> Aspect[B]:
+        """Raises `ValueError` if the options name no lane."""
+        aspect = super().__new__(cls, name)
+        aspect.message, aspect.options = message, options
+        aspect.lane = Lane(options.lane)
+        aspect.contested = options.merge != aspect_pb2.MERGE_SILENTLY
+        backlog_kind = aspect_pb2.BacklogKind.Name(options.backlog)
+        aspect.backlog_kind = backlog_kind.removeprefix("BACKLOG_KIND_").lower()
+        return aspect
+
+    def __deepcopy__(self, memo: object) -> Aspect[B]:
+        return self
+
+    @classmethod
+    def declared(cls, name: str, message: type[B]) -> Aspect[B]:
+        """Returns the aspect that a field of `Event.body` declares."""
+        options: Any = event_pb2.Event.DESCRIPTOR.fields_by_name[name].GetOptions()
+        return cls(name, message, options.Extensions[aspect_pb2.aspect])
+
+    def read(self, facts: Winners, domain: str, subject: str) -> B | None:
+        """Returns the current value of this aspect of a subject, or None if it was never written."""
+        winner = facts.winner(as_key((domain, subject, self)))
+        return winner.body() if winner is not None else None
+
+    def require(self, facts: Winners, domain: str, subject: str) -> B:
+        """Like `read`, for a value that must be there. Raises `NotFound` if it is not."""
+        value = self.read(facts, domain, subject)
+        if value is None:
+            raise NotFound(f"no {self} of {subject} in {domain} is known here", subject=subject)
+        return value
+
+
 class Key(NamedTuple):
     """What a write replaces: one aspect of one subject in the stream's domain. No stream writes to another domain."""
 
     domain: str
     subject: str
     aspect: str
+
+    def read(self, facts: Winners) -> Any:
+        """Returns the current value of the key, or None if it was never written."""
+        winner = facts.winner(self)
+        return winner.body() if winner is not None else None
+
+
+class _Written(Protocol):
+    def body(self) -> Any: ...
+
+
+class Winners(Protocol):
+    """Read access to the current values: of a state, of a proposal, or of a past time."""
+
+    def winner(self, key: Key) -> _Written | None:
+        """Returns the winning write of a key, or None if the key was never written."""
 
 
 #: Build a name from a tuple of its parts. The named tuple's own constructor is Python code and slower: it costs a tenth

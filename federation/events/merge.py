@@ -12,6 +12,7 @@ import hashlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from federation.events.aspects import EXISTENCE
 from federation.events.causality import Context, has_seen, join
 from federation.events.codec import ASPECTS, Term, Write
 from federation.events.identifiers import Dot, Key, as_dot
@@ -157,7 +158,7 @@ def concurrent_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
 def _said(write: Write) -> Any:
     """Returns the value to compare. For `existence`, the creation time does not matter."""
     body = write.body()
-    return body.exists if write.aspect == "existence" else body
+    return body.exists if write.aspect == EXISTENCE else body
 
 
 def etag_of(siblings: Siblings, winner: Write) -> str:

@@ -10,23 +10,35 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from federation.events.aspects import (
+    ADMISSION,
+    AUTHORITY,
+    CERTIFICATE_AUTHORITY,
+    DECLARED,
+    GENESIS,
+    KEY_SUCCESSION,
+    ROOT_SUCCESSION,
+    RUN_DECISION,
+)
 from federation.events.chain import key_id_of
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Lane, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing, ends_of
 from federation.rules.root_succession import ROOT_UNKNOWN
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import aspect_pb2, event_pb2, facts_pb2
 from souverix.v1 import authority_pb2, controller_pb2, signing_key_pb2
 
 #: Facts that only a controller above the domain may write. The exception is the root's own certificate authority, which
 #: the root's controller writes.
-GRANTING_ASPECTS = frozenset(
-    {"authority", "key_grant", "certificate_authority", "stream_sealed", "run_decision"}
-)
+GRANTING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.writer)
 
 #: The granting aspects that are about a controller. The writer must be above that controller.
-BATCH_DECISION_ASPECTS = frozenset({"stream_sealed", "run_decision"})
+BATCH_DECISION_ASPECTS = frozenset(
+    aspect
+    for aspect in DECLARED
+    if aspect.options.core.writer == aspect_pb2.WRITER_ABOVE_CONTROLLER
+)
 
 
 #: Reasons for which a run is pending. For every other reason, it is quarantined.
@@ -46,7 +58,7 @@ def adopt_genesis(
     write: Write | None, stream: StreamId, keys: KeyRing, table: AuthorityTable
 ) -> bool:
     """Puts the root's key and authority record in force. Returns whether `write` is the valid genesis."""
-    if write is None or write.aspect != "genesis" or write.sequence != 1:
+    if write is None or write.aspect != GENESIS or write.sequence != 1:
         return False
     genesis: facts_pb2.Genesis = write.body()
     if genesis.domain != stream.domain or genesis.key.controller != stream.origin.controller:
@@ -78,7 +90,7 @@ def check_run(
     if not keys.knows(controller, seal.key_id):
         adopt_genesis(first, stream, keys, table)
         if not keys.knows(controller, seal.key_id):
-            begins = first is not None and first.aspect == "genesis"
+            begins = first is not None and first.aspect == GENESIS
             return ROOT_UNKNOWN if begins else KEY_UNKNOWN
     if not verified and not keys.seal_is_good(stream, seal):
         return "SEAL_INVALID"
@@ -95,7 +107,7 @@ def check_run(
 
 def _parent_of_new(stream: StreamId, first: Write | None) -> str:
     """Returns the parent in the authority record that begins a new domain's control stream, or ""."""
-    if stream.lane is not Lane.CONTROL or first is None or first.aspect != "authority":
+    if stream.lane is not Lane.CONTROL or first is None or first.aspect != AUTHORITY:
         return ""
     record: authority_pb2.AuthorityRecord = first.body()
     return record.parent if record.domain == stream.domain else ""
@@ -111,11 +123,11 @@ def check_event(
     reason = ""
     if write.aspect in GRANTING_ASPECTS:
         reason = check_decision(stream, write, keys, table)
-    elif write.aspect == "admission":
+    elif write.aspect == ADMISSION:
         reason = _check_timestamp_cap(stream, write.body(), keys, table)
-    elif write.aspect == "key_succession":
+    elif write.aspect == KEY_SUCCESSION:
         reason = _check_succession(stream, write, seal)
-    elif write.aspect == "root_succession":
+    elif write.aspect == ROOT_SUCCESSION:
         reason = _check_root_succession(stream, write.body(), keys, table)
     if not reason and not table.is_known(stream.domain, write.term):
         return "TERM_UNKNOWN"
@@ -130,21 +142,21 @@ def check_decision(stream: StreamId, write: Write, keys: KeyRing, table: Authori
     body = write.body()
     if body.domain != stream.domain:
         return "WRONG_DOMAIN"
-    if write.aspect == "authority":
+    if write.aspect == AUTHORITY:
         known = table.records.get(stream.domain)
         if known is not None and known.parent != body.parent:
             return "PARENT_CHANGED"
     elif write.aspect in BATCH_DECISION_ASPECTS:
         if not _rules_over(author, body.controller, stream.domain, keys, table):
             return "NOT_ABOVE_ORIGIN"
-        if write.aspect == "run_decision" and not _is_decision(body):
+        if write.aspect == RUN_DECISION and not _is_decision(body):
             return "DECISION_INVALID"
     return ""
 
 
 def _speaks_for_root(stream: StreamId, write: Write, table: AuthorityTable) -> bool:
     """Tells whether the root's controller names its own certificate authority, because no other could."""
-    return write.aspect == "certificate_authority" and table.path_of(stream.domain) == (
+    return write.aspect == CERTIFICATE_AUTHORITY and table.path_of(stream.domain) == (
         stream.domain,
     )
 

@@ -12,8 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
+from federation.events.aspects import DECLARED
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.keys import ends_of
 from federation.rules.truncation import Truncation
@@ -24,13 +26,8 @@ from souverix.v1 import controller_pb2
 STREAM_SEALED = "STREAM_SEALED"
 CHAIN_CONTRADICTED = "CHAIN_CONTRADICTED"
 
-#: Facts that limit the effect of other events, by aspect. Each applies to all events, also to those that arrived before
-#: it.
-BOUNDING_FACTS: Final[dict[str, Any]] = {
-    "stream_sealed": facts_pb2.StreamSealed,
-    "run_decision": facts_pb2.UnappliedBatchDecision,
-    "key_succession": facts_pb2.KeySuccession,
-}
+#: Facts that limit the effect of other events. Each applies to all events, also to those that arrived before it.
+BOUNDING_FACTS = tuple(aspect for aspect in DECLARED if aspect.options.core.bounds_events)
 
 #: Tells whether the first domain equals the second one or is below it.
 IsWithin = Callable[[str, str], bool]
@@ -87,7 +84,7 @@ class KnownInvalidations:
     def bodies(self, aspect: str) -> Iterator[Any]:
         """Returns the facts of an aspect, in an order that is the same everywhere."""
         for body in sorted(self.facts.get(aspect, ())):
-            yield BOUNDING_FACTS[aspect].FromString(body)
+            yield ASPECTS[aspect].message.FromString(body)
 
 
 class Bounds:

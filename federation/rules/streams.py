@@ -39,7 +39,7 @@ class ReceivedRun(NamedTuple):
         aspects = [write[4] for write in self.writes if write]
         kinds = {"message": len(self.writes) - len(aspects)}
         for aspect in set(aspects):
-            kind = ASPECTS[aspect][2]
+            kind = ASPECTS[aspect].backlog_kind
             kinds[kind] = kinds.get(kind, 0) + aspects.count(aspect)
         return kinds
 

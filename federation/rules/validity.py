@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from federation.events import aspects
+from federation.events.aspects import KEY_SUCCESSION
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId
 from federation.events.merge import Siblings
@@ -88,7 +90,7 @@ class Validity:
         """Applies a fact of `BOUNDING_FACTS` that took effect."""
         raw = body.SerializeToString(deterministic=True)
         self.discovered.add(aspect, raw)
-        if aspect == "key_succession":
+        if aspect == KEY_SUCCESSION:
             self._keys.succeed(body)
         if raw not in self.preloaded.facts.get(aspect, ()):
             self._put(aspect, body)
@@ -239,9 +241,9 @@ class Validity:
             self.bounds.contradict(stream)
 
     def _put(self, aspect: str, body: Any) -> None:
-        if aspect == "key_succession":
+        if aspect == KEY_SUCCESSION:
             self._keys.end(body)
-        elif aspect == "stream_sealed":
+        elif aspect == aspects.STREAM_SEALED:
             self.bounds.seal(body)
             self._keys.seal(body.controller, body.domain, body.incarnation)
         else:

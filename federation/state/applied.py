@@ -9,11 +9,12 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from federation.errors import CorruptStore
+from federation.events.aspects import DECLARED
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Key, StreamId
 
 #: Aspects whose writes are transitions: the history of values matters, not only the latest one.
-TRANSITION_ASPECTS = frozenset({"link_state", "lifecycle", "attestation", "local_event"})
+TRANSITION_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.history)
 
 
 class AuditItem(NamedTuple):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
 from federation.state.state import State
 from souverix.v1 import data_policy_pb2
@@ -29,7 +30,7 @@ def keeper_of(state: State, kind: data_policy_pb2.DataKind, domain: str, reader:
     for at in table.path_of(domain) or (domain,):
         if table.is_within(reader, at):
             continue
-        spec = state.winner(Key(at, f"domains/{at}", "domain_spec"))
+        spec = state.winner(Key(at, f"domains/{at}", DOMAIN_SPEC))
         kept = spec.body().kept_data if spec is not None else ()
         if kind in kept or (kind == BLOBS and OBSERVATIONS in kept):
             return at

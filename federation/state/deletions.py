@@ -11,24 +11,36 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from federation.events.aspects import DECLARED, EXISTENCE
 from federation.events.causality import Context, covers, join
-from federation.events.codec import STRATEGY_ASPECTS, Write
+from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import Siblings
-from souverix.internal.v1 import event_pb2
+from souverix.internal.v1 import aspect_pb2, event_pb2
 
 #: Values that are lost with their subject: all that can conflict, except the facts that say whether and where it is.
 #: All values of one subject must be in one lane, because a deletion names one number per writer.
-VALUES = tuple(sorted(STRATEGY_ASPECTS - {"existence", "placement"}))
+VALUES = tuple(
+    sorted(
+        aspect
+        for aspect in DECLARED
+        if aspect.options.deletion
+        not in (aspect_pb2.DELETION_UNSPECIFIED, aspect_pb2.DELETION_EXEMPT)
+    )
+)
 
 #: The values that every deletion covers, also one without `Event.deletes_cover_all`. This set never changes.
 _ALWAYS_COVERED = frozenset(
-    {"domain_spec", "policy", "node_spec", "desired_state", "relationship", "artifact"}
+    aspect for aspect in DECLARED if aspect.options.deletion == aspect_pb2.DELETION_ALWAYS_CONFLICTS
 )
 
 #: Values that controllers also write by themselves, from a node's reports. Such a write is nobody's change, and must
 #: not bring a deleted node back.
-_ALSO_AUTOMATIC = frozenset({"lifecycle", "attestation_baseline"})
+_ALSO_AUTOMATIC = frozenset(
+    aspect
+    for aspect in DECLARED
+    if aspect.options.deletion == aspect_pb2.DELETION_CONFLICTS_WITH_CLIENTS
+)
 
 
 def seen_values(siblings: Callable[[Key], Siblings], domain: str, subject: str) -> Context:
@@ -39,7 +51,7 @@ def seen_values(siblings: Callable[[Key], Siblings], domain: str, subject: str) 
 
 def lost_values(aspects: Mapping[str, Siblings]) -> list[Write]:
     """Returns the values of a subject that were lost, because no deletion of the subject had seen them."""
-    deletions = aspects.get("existence", ())
+    deletions = aspects.get(EXISTENCE, ())
     if not deletions or any(write.body().exists for write in deletions):
         return []
     events = [write.event() for write in deletions]

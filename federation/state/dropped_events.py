@@ -17,8 +17,6 @@ from typing import NamedTuple
 from federation.events.codec import ASPECTS, Write
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
 
-ASPECT = "dropped_events"
-
 #: Largest number of dropped events that are remembered per domain, the newest ones. They take about 4 MB.
 MAX_REMEMBERED = 10_000
 

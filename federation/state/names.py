@@ -13,10 +13,9 @@ nodes.
 
 from __future__ import annotations
 
+from federation.events.aspects import NAME_CLASH
 from federation.events.identifiers import Key, StreamId
 from federation.state.state import State
-
-ASPECT = "name_clash"
 
 #: The kind of the facts' subjects: "names/domains/{id}" and "names/nodes/{id}".
 COLLECTION = "names"
@@ -24,7 +23,7 @@ COLLECTION = "names"
 
 def clash_key(domain: str, subject: str) -> Key:
     """Returns the key of the fact, in a domain, that "domains/{id}" or "nodes/{id}" has lost its id."""
-    return Key(domain, f"{COLLECTION}/{subject}", ASPECT)
+    return Key(domain, f"{COLLECTION}/{subject}", NAME_CLASH)
 
 
 def lost_in(state: State, subject: str) -> tuple[str, ...]:

@@ -11,12 +11,11 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
-from federation.events.codec import ASPECTS, Write
+from federation.events.aspects import AUDIT, DECLARED, EXISTENCE
+from federation.events.codec import Write
 from federation.events.identifiers import StreamId, as_key
 from federation.events.merge import Siblings, merge
-from federation.rules.acceptance import GRANTING_ASPECTS
 from federation.rules.authority import AuthorityTable
-from federation.rules.bounds import BOUNDING_FACTS
 from federation.rules.streams import StreamState
 from federation.rules.validity import Validity
 from federation.state.applied import TRANSITION_ASPECTS, Applied, AuditItem, as_audit_item
@@ -24,21 +23,9 @@ from federation.state.requests import RememberedRequests
 from federation.state.table import Table
 
 #: Aspects whose writes are never plain, because the core itself acts on them.
-CORE_ASPECTS = frozenset(
-    {
-        *GRANTING_ASPECTS,
-        *BOUNDING_FACTS,
-        "admission",
-        "genesis",
-        "root_succession",
-        "existence",
-        "name_clash",
-        "conflict",
-        "confirmation",
-    }
-)
+CORE_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.HasField("core"))
 
-_CONTESTED = frozenset(aspect for aspect, rule in ASPECTS.items() if rule.contested)
+_CONTESTED = frozenset(aspect for aspect in DECLARED if aspect.contested)
 
 
 class MergeTarget(Protocol):
@@ -76,7 +63,7 @@ def merge_plain(
             yield write
             term = state.authority.term_of(domain)
             continue
-        if aspect == "audit":
+        if aspect == AUDIT:
             item = as_audit_item((stream, sequence, raw))
             state.audits.append(item)
             state.audits_seen += 1
@@ -94,7 +81,7 @@ def merge_plain(
             is_reported = held[0][1] > earlier and held[0][0] == origin
         if aspect in _CONTESTED:
             # Another controller may have deleted the subject meanwhile (see `federation.state.deletions`).
-            existence = aspects.get("existence")
+            existence = aspects.get(EXISTENCE)
             if existence and (len(existence) > 1 or existence[0][0] != origin):
                 yield write
                 continue

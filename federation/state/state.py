@@ -11,6 +11,21 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 
 from federation.errors import CorruptLog
+from federation.events.aspects import (
+    ADMISSION,
+    AUDIT,
+    AUTHORITY,
+    CONFIRMATION,
+    CONFLICT,
+    DECLARED,
+    EXISTENCE,
+    GENESIS,
+    KEY_GRANT,
+    NAME_CLASH,
+    PLACEMENT,
+    ROOT_SUCCESSION,
+    RUN_DECISION,
+)
 from federation.events.chain import Verifier, chain_start
 from federation.events.codec import ASPECTS, EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId, as_key
@@ -48,7 +63,7 @@ from souverix.v1 import controller_pb2, signing_key_pb2
 
 #: Facts that stay valid after a later write has replaced them. For example, the lowest timestamp cap counts, and a
 #: granted key keeps its signatures valid.
-ACCUMULATING_ASPECTS = BOUNDING_FACTS.keys() | {"admission", "key_grant", "root_succession"}
+ACCUMULATING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.accumulates)
 
 #: Audit entries kept in memory for listing. Verification and export read older ones from the log.
 MAX_AUDIT_AT_HAND = 100_000
@@ -125,9 +140,9 @@ class State:
 
     def rank(self, key: Key, write: Write) -> Precedence:
         """Returns the precedence of a write among the concurrent values of its key."""
-        if write.aspect == "existence" and write.body().yields:
+        if write.aspect == EXISTENCE and write.body().yields:
             return Precedence((), Weight.YIELDS, self.effective_stamp(key, write))
-        if write.aspect == "authority":
+        if write.aspect == AUTHORITY:
             # Two authority records can follow the same record. The one with the later term wins, because others may
             # have seen it.
             term = (*write.term, write.body().term)
@@ -316,7 +331,7 @@ class State:
 
     def _merge(self, stream: StreamId, write: Write, applied: Applied) -> None:
         aspect = write[4]
-        if aspect == "audit":
+        if aspect == AUDIT:
             item = as_audit_item((stream, write[1], write[11]))
             self.audits.append(item)
             self.audits_seen += 1
@@ -351,22 +366,22 @@ class State:
         applied.keys.append(key)
         if write[7]:
             self.requests.note(stream, write, applied.offset)
-        if ASPECTS[aspect][1]:
+        if ASPECTS[aspect].contested:
             if write[6] < self.authority.term_of(key[0]):
                 self._note_superseded(key, write, applied)
             # A writer has seen its own deletions.
-            existence = aspects.get("existence", ())
+            existence = aspects.get(EXISTENCE, ())
             if (
-                aspect == "existence"
+                aspect == EXISTENCE
                 or len(existence) > 1
                 or (existence and existence[0][0] != write[0])
             ):
                 self._note_lost_changes(key, aspects)
         if stream[2] is Lane.CONTROL:
             self._control(stream, key, write, applied)
-        elif aspect == "conflict":
+        elif aspect == CONFLICT:
             self._note_conflict_record(write)
-        elif aspect == "confirmation":
+        elif aspect == CONFIRMATION:
             applied.keys += self.confirmations.saw_confirmation(stream.domain, write.body())
 
     def _note_covered(
@@ -389,7 +404,7 @@ class State:
 
         A write is late if it was made after the successor's mastership began. Earlier writes may arrive at any time.
         """
-        if write.unconfirmed or key.aspect == "authority":
+        if write.unconfirmed or key.aspect == AUTHORITY:
             return
         term = self.authority.term_of(key.domain)
         if self.authority.rank_term(
@@ -419,23 +434,23 @@ class State:
         current run, because one of them may be the stream of this fact.
         """
         aspect = write.aspect
-        if aspect == "admission":
+        if aspect == ADMISSION:
             capped = self.timestamp_caps.put(stream.domain, write.body())
             self._rivals_may_turn(capped, applied)
             return
-        if aspect == "name_clash":
+        if aspect == NAME_CLASH:
             # The id of a node may mean another node from now on (see `federation.state.names`).
-            placement = Key(key.domain, key.subject.partition("/")[2], "placement")
+            placement = Key(key.domain, key.subject.partition("/")[2], PLACEMENT)
             if self.siblings(placement):
                 applied.keys.append(placement)
             return
-        if aspect == "authority":
+        if aspect == AUTHORITY:
             self._put_authority(key, applied)
-        elif aspect == "key_grant":
+        elif aspect == KEY_GRANT:
             self.keys.put(write.body())
-        elif aspect == "genesis":
+        elif aspect == GENESIS:
             adopt_genesis(write, stream, self.keys, self.authority)
-        elif aspect == "root_succession":
+        elif aspect == ROOT_SUCCESSION:
             self.keys.roots.take(write.body())
         elif aspect in BOUNDING_FACTS:
             self._bound(stream, write)
@@ -455,7 +470,7 @@ class State:
             return
         aspect, body = write.aspect, write.body()
         self.validity.take(aspect, body)
-        if aspect == "run_decision" and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
+        if aspect == RUN_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
             self.evidence.discard(decided_stream(body), body.chain_hash)
 
     def _put_authority(self, key: Key, applied: Applied) -> None:
@@ -480,7 +495,7 @@ class State:
         for key in self.conflicts.open_keys:
             if key.domain == capped.domain and ASPECTS[key.aspect].lane is capped.lane:
                 applied.keys.append(key)
-        authority = Key(capped.domain, f"domains/{capped.domain}", "authority")
+        authority = Key(capped.domain, f"domains/{capped.domain}", AUTHORITY)
         record = self.winner(authority)
         if record is not None and record.stamp == self.mastery_began.get(capped.domain):
             self.mastery_began[capped.domain] = self.effective_stamp(authority, record)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from federation.events.aspects import ADMISSION
 from federation.events.clock import MAX_AHEAD_MS, stamp_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -29,7 +30,7 @@ MAX_UNCAPPED_PER_STREAM = 1000
 def cap_key(domain: str, record: facts_pb2.Admission) -> Key:
     """Returns the key under which a cap is written."""
     origin = f"{record.controller}.{record.incarnation}.{record.lane}.{record.first_sequence}"
-    return Key(domain, f"admissions/{origin}", "admission")
+    return Key(domain, f"admissions/{origin}", ADMISSION)
 
 
 def cap_of(

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from federation.events.aspects import KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import dot_to_message, stream_to_message
 from federation.events.identifiers import Key, StreamId
 from federation.rules.bounds import KnownInvalidations
@@ -329,9 +330,9 @@ def _authorities(state: State) -> bytes:
 
 def _bounds(known: KnownInvalidations) -> snapshot_pb2.Bounds:
     return snapshot_pb2.Bounds(
-        sealed=known.bodies("stream_sealed"),
-        decisions=known.bodies("run_decision"),
-        successions=known.bodies("key_succession"),
+        sealed=known.bodies(STREAM_SEALED),
+        decisions=known.bodies(RUN_DECISION),
+        successions=known.bodies(KEY_SUCCESSION),
         contradicted=[stream_to_message(stream) for stream in sorted(known.contradicted)],
         truncations=[
             snapshot_pb2.LoggedTruncation(

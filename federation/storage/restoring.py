@@ -11,6 +11,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from federation.errors import CorruptStore, InvalidWrite
+from federation.events.aspects import KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Dot, Key, StreamId
 from federation.rules.bounds import KnownInvalidations
@@ -210,9 +211,9 @@ class _Restoring:
 def _bounds(part: snapshot_pb2.Bounds) -> KnownInvalidations:
     known = KnownInvalidations()
     for aspect, bodies in (
-        ("stream_sealed", part.sealed),
-        ("run_decision", part.decisions),
-        ("key_succession", part.successions),
+        (STREAM_SEALED, part.sealed),
+        (RUN_DECISION, part.decisions),
+        (KEY_SUCCESSION, part.successions),
     ):
         for body in bodies:
             known.add(aspect, body.SerializeToString(deterministic=True))

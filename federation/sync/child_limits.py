@@ -14,6 +14,7 @@ import enum
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key, Lane
 from federation.state.state import State
 from souverix.v1 import child_limit_pb2
@@ -73,7 +74,7 @@ class Wait(NamedTuple):
 
 def limit_of(state: State, parent: str, child: str) -> child_limit_pb2.ChildLimit:
     """Returns the limit that the domain `parent` declares for its child. It is empty if there is none."""
-    spec = state.winner(Key(parent, f"domains/{parent}", "domain_spec"))
+    spec = state.winner(Key(parent, f"domains/{parent}", DOMAIN_SPEC))
     declared = {each.domain: each for each in spec.body().child_limits} if spec is not None else {}
     return declared.get(child) or declared.get("") or child_limit_pb2.ChildLimit()
 

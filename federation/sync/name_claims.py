@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NAME_CLASH
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId, is_valid_id
-from federation.state.names import ASPECT, COLLECTION, clash_key, is_declined
+from federation.state.names import COLLECTION, clash_key, is_declined
 from federation.state.state import State
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -20,7 +21,7 @@ from federation.writes.run_verification import RunVerification, decoded
 from souverix.internal.v1 import event_pb2, facts_pb2
 
 #: Facts that name the controller of a domain.
-_CLAIMING_ASPECTS = frozenset({"authority", "key_grant"})
+_CLAIMING_ASPECTS = frozenset({AUTHORITY, KEY_GRANT})
 
 
 def receive_on_link(
@@ -96,7 +97,7 @@ def _clash_of(
 
 def _parent_declared_by(write: Write | None) -> str:
     """Returns the parent in an authority record that begins a stream, or an empty string for another event."""
-    is_first_record = write is not None and (write.sequence, write.aspect) == (1, "authority")
+    is_first_record = write is not None and (write.sequence, write.aspect) == (1, AUTHORITY)
     return write.body().parent if write is not None and is_first_record else ""
 
 
@@ -127,13 +128,13 @@ def giving_up_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.Na
     """
     due = []
     for subject in state.subjects_of(own_domain, COLLECTION):
-        key = Key(own_domain, subject, ASPECT)
+        key = Key(own_domain, subject, NAME_CLASH)
         _, _, lost = subject.partition("/")
         kind, _, domain = lost.partition("/")
         write = state.winner(key)
         if kind != "domains" or write is None:
             continue
-        existence = state.winner(Key(domain, lost, "existence"))
+        existence = state.winner(Key(domain, lost, EXISTENCE))
         is_gone = existence is None or not existence.body().exists
         clash: facts_pb2.NameClash = write.body()
         if clash.given_up != is_gone and not clash.declined_parent:

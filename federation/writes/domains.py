@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, KEY_GRANT
 from federation.events.chain import key_id_of
 from federation.events.codec import STRATEGY_ASPECTS, Term
 from federation.events.identifiers import Key
@@ -46,7 +47,7 @@ class KnownStrategies:
         if aspect not in STRATEGY_ASPECTS:
             return False
         if domain not in self._known:
-            spec = self._state.winner(Key(domain, f"domains/{domain}", "domain_spec"))
+            spec = self._state.winner(Key(domain, f"domains/{domain}", DOMAIN_SPEC))
             self._known[domain] = strategy_of(spec.body() if spec else domain_pb2.DomainSpec())
         return self._known[domain] == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 
@@ -77,7 +78,7 @@ def declare_domain(
     write(
         domain,
         subject,
-        "authority",
+        AUTHORITY,
         authority_pb2.AuthorityRecord(
             domain=domain,
             parent=declaration.spec.parent,
@@ -95,7 +96,7 @@ def declare_domain(
         write(
             domain,
             f"controllers/{declaration.controller}",
-            "key_grant",
+            KEY_GRANT,
             facts_pb2.KeyGrant(
                 controller=declaration.controller,
                 domain=domain,
@@ -105,7 +106,7 @@ def declare_domain(
         )
     spec = domain_pb2.DomainSpec(conflict_strategy=DEFAULT_STRATEGY)
     spec.MergeFrom(declaration.spec)
-    write(domain, subject, "domain_spec", spec)
+    write(domain, subject, DOMAIN_SPEC, spec)
     created = facts_pb2.Existence(exists=True, reason=declaration.reason)
     created.time.FromMilliseconds(wall_ms)
-    write(domain, subject, "existence", created)
+    write(domain, subject, EXISTENCE, created)

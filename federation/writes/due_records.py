@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from federation.events.aspects import CONFIRMATION, DROPPED_EVENTS
 from federation.events.clock import MAX_AHEAD_MS, stamp_of
 from federation.events.identifiers import Key, StreamId
 from federation.state.conflicts import DueConflict
-from federation.state.dropped_events import ASPECT
 from federation.state.state import State
 from federation.state.timestamp_caps import cap_key, caps_ahead, stands_above
 from federation.writes.proposal import Proposal
@@ -35,7 +35,7 @@ def confirmations_due(
         (writer, incarnation), lane = stream.origin, stream.lane
         subject = f"streams/{writer}.{incarnation}.{lane.name.lower()}"
         yield (
-            Key(stream.domain, subject, "confirmation"),
+            Key(stream.domain, subject, CONFIRMATION),
             facts_pb2.Confirmation(
                 controller=writer,
                 incarnation=incarnation,
@@ -60,7 +60,7 @@ def drops_due(state: State, own_domain: str) -> Iterator[tuple[Key, facts_pb2.Dr
         return
     for domain in state.dropped.missing:
         at = domain if state.authority.is_within(domain, own_domain) else own_domain
-        key = Key(at, f"drops/{state.controller}/{domain}", ASPECT)
+        key = Key(at, f"drops/{state.controller}/{domain}", DROPPED_EVENTS)
         record, written = state.dropped.record(domain), state.winner(key)
         told = written.body() if written is not None else facts_pb2.DroppedEvents(domain=domain)
         if told != record:

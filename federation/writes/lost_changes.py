@@ -7,12 +7,14 @@ somebody restores them.
 
 from __future__ import annotations
 
+from federation.events.aspects import EXISTENCE
 from federation.events.clock import stamp_of, wall_ms_of
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.state.deletions import lost_values
 from federation.state.state import State
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import aspect_pb2, facts_pb2
 
 
 def lost_changes_due(state: State, controller: str) -> list[tuple[str, str]]:
@@ -33,7 +35,7 @@ def show_lost_changes(proposal: Proposal) -> None:
 
 
 def _show_lost_change(proposal: Proposal, domain: str, subject: str) -> None:
-    existence = Key(domain, subject, "existence")
+    existence = Key(domain, subject, EXISTENCE)
     deletions = proposal.siblings(existence)
     lost = lost_values(proposal.state.table.glance(domain, subject))
     rank = proposal.state.rank
@@ -46,7 +48,7 @@ def _show_lost_change(proposal: Proposal, domain: str, subject: str) -> None:
     exists = facts_pb2.Existence(
         exists=True,
         reason="it was changed at the same time",
-        yields=change.aspect == "role_binding",
+        yields=ASPECTS[change.aspect].options.deletion == aspect_pb2.DELETION_WINS,
     )
     exists.time.FromMilliseconds(wall_ms_of(stamp))
     proposal.write(

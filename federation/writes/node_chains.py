@@ -13,6 +13,7 @@ import functools
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
+from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, StreamId, as_key
 from federation.state.names import clash_key, lost_in, means_another, reaches
@@ -63,7 +64,7 @@ def chains_of(
     placements = {
         domain: write
         for domain in domains
-        if (write := facts.winner(as_key((domain, subject, "placement")))) is not None
+        if (write := facts.winner(as_key((domain, subject, PLACEMENT)))) is not None
     }
     if len(placements) == 1:
         [(domain, write)] = placements.items()
@@ -142,7 +143,7 @@ def _arrival(state: State, domain: str, subject: str) -> int:
     """Returns the offset in this log from which on a node is known in a domain. Its existence outlasts its moves."""
     offsets = (
         state.streams[StreamId(domain, write.origin, Lane.CONTROL)].index.offset_of(write.sequence)
-        for aspect in ("existence", "placement")
+        for aspect in (EXISTENCE, PLACEMENT)
         for write in state.siblings(Key(domain, subject, aspect))
     )
     return min((each for each in offsets if each is not None), default=state.next_offset)
@@ -185,7 +186,7 @@ def clashes_due(state: State, subject: str) -> list[Key]:
 
 
 def _chain_ids(state: State, subject: str, chain: Chain) -> set[str]:
-    writes = ((d, state.winner(Key(d, subject, "placement"))) for d in chain.domains)
+    writes = ((d, state.winner(Key(d, subject, PLACEMENT))) for d in chain.domains)
     return {chain_id_of(domain, write) for domain, write in writes if write is not None} - {""}
 
 

@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from federation.errors import NotFound, WrongState
+from federation.events.aspects import DECLARED, PLACEMENT
 from federation.events.causality import Context, join
 from federation.events.codec import ASPECTS, Write, dot_to_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -29,27 +30,13 @@ from federation.rules.authority import AuthorityTable
 from federation.state.state import State
 from federation.writes.node_chains import chain_id_of, chains_of
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.internal.v1 import aspect_pb2, event_pb2, facts_pb2
 
 #: Aspects that move with the node. Its placement is written anew.
-CARRIED_ASPECTS = (
-    "existence",
-    "node_spec",
-    "desired_state",
-    "drift_waiver",
-    "lifecycle",
-    "actual_state",
-    "link_state",
-    "agent_key",
-    "return_incident",
-    "dropped_reports",
-    "trust_chain",
-    "inventory",
-    "local_event",
-    "node_sbom",
-    "attestation",
-    "attestation_baseline",
-    "attestation_demand",
+CARRIED_ASPECTS = tuple(
+    aspect
+    for aspect in DECLARED
+    if aspect.options.owner == aspect_pb2.OWNER_NODE and aspect != PLACEMENT
 )
 
 
@@ -87,7 +74,7 @@ def move_node(
     old domain, and `WrongState` while events of that domain wait to take effect here, or if the new domain has another
     node with its id.
     """
-    present = proposal.winner(Key(old_domain, subject, "placement"))
+    present = proposal.winner(Key(old_domain, subject, PLACEMENT))
     if present is None:
         raise NotFound(f"no placement of {subject} in {old_domain} is known here", subject=subject)
     if not is_settled(proposal.state, old_domain):
@@ -121,7 +108,7 @@ def move_node(
         proposal.write(
             domain,
             subject,
-            "placement",
+            PLACEMENT,
             placement,
             principal=principal,
             request_id=request_id,
@@ -146,7 +133,7 @@ def _require_no_other(proposal: Proposal, subject: str, old_domain: str, new_dom
 def moved_away(state: State, controller: str, subject: str) -> Iterator[tuple[str, Write]]:
     """Returns the domains out of which this controller moved the node, each with the placement that says so."""
     for domain in state.domains_of_subject.get(subject, ()):
-        placement = state.winner(Key(domain, subject, "placement"))
+        placement = state.winner(Key(domain, subject, PLACEMENT))
         if (
             placement is not None
             and placement.origin.controller == controller
@@ -190,9 +177,7 @@ def carry_late_writes(proposal: Proposal, subject: str) -> int:
         _carry(proposal, key, write, target, seen, demoted=True)
     for domain in {key.domain for key, _ in late}:
         placement = closing[domain]
-        proposal.write(
-            domain, subject, "placement", placement.body(), principal=placement.principal
-        )
+        proposal.write(domain, subject, PLACEMENT, placement.body(), principal=placement.principal)
     return len(late)
 
 

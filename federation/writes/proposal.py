@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from federation.errors import InvalidWrite, WrongState
+from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, EXISTENCE, GENESIS, KEY_SUCCESSION
 from federation.events.causality import Context, covers
 from federation.events.chain import Signer, key_id_of, sealed_runs
 from federation.events.clock import HybridClock
@@ -29,7 +30,6 @@ from federation.events.codec import (
 )
 from federation.events.identifiers import Identity, Key, Lane, StreamId, as_dot, as_key
 from federation.events.merge import Siblings, concurrent_writes, context_of, merge, winner_of
-from federation.rules.acceptance import GRANTING_ASPECTS
 from federation.rules.streams import ReceivedRun, own_stream
 from federation.state.deletions import seen_values
 from federation.state.state import State
@@ -48,7 +48,7 @@ MAX_EVENT_BYTES = 256 * 1024
 FULL_BYTES = 448 * 1024
 
 #: Facts after which a commit takes no further request, because the next decisions depend on them.
-CLOSING_ASPECTS = GRANTING_ASPECTS | {"key_succession", "root_succession"}
+CLOSING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.closes_commit)
 
 #: Upper estimates of what a commit holds beside its events. Per event: tags and lengths. Per run: the stream's name,
 #: numbers and the seal.
@@ -220,7 +220,7 @@ class Proposal:
             )
         key = as_key((domain, subject, aspect))
         stream = own_stream(domain, self._origin, aspect)
-        held: Siblings = self.siblings(key) if aspect != "audit" else ()
+        held: Siblings = self.siblings(key) if aspect != AUDIT else ()
         seen = context_of(held) if context is None else context
         resolves = self._resolved(key, held, seen) if len(held) > 1 else ()
         sequence = self._next.get(stream) or self.state.received(stream) + 1
@@ -229,7 +229,7 @@ class Proposal:
             stamp = self._clock.tick(self._clock_ms)
         if last_write_wins is None:
             last_write_wins = self._strategies.is_last_write_wins(domain, aspect)
-        is_deletion = aspect == "existence" and not body.exists
+        is_deletion = aspect == EXISTENCE and not body.exists
         raw = encode_event(
             self._origin,
             subject,
@@ -296,9 +296,9 @@ class Proposal:
     def _note_control(self, domain: str, aspect: str, body: Any) -> None:
         """Remembers facts that later decisions depend on, some of them in this same commit."""
         self._grants = self._grants or aspect in CLOSING_ASPECTS
-        if aspect == "authority":
+        if aspect == AUTHORITY:
             self._terms[domain] = (*self.state.authority.term_of(body.parent), body.term)
-        elif aspect == "genesis":
+        elif aspect == GENESIS:
             self._terms[domain] = (body.authority.term,)
 
     def succeed(self, public_key: bytes, *, principal: str) -> Write:
@@ -306,7 +306,7 @@ class Proposal:
         new key signs from the next commit on, once the caller has replaced the signer.
         """
         origin, domain = self._origin, self.identity.domain
-        own = own_stream(domain, origin, "key_succession")
+        own = own_stream(domain, origin, KEY_SUCCESSION)
         succession = facts_pb2.KeySuccession(
             controller=origin.controller,
             domain=domain,
@@ -329,7 +329,7 @@ class Proposal:
         return self.write(
             domain,
             f"controllers/{origin.controller}",
-            "key_succession",
+            KEY_SUCCESSION,
             succession,
             principal=principal,
         )
@@ -360,7 +360,7 @@ class Proposal:
             raise key_not_in_force(self.signing_blocked)
         key = as_key((stream.domain, lost.subject, lost.aspect))
         own = own_stream(stream.domain, self._origin, lost.aspect)
-        held = self.siblings(key) if lost.aspect != "audit" else ()
+        held = self.siblings(key) if lost.aspect != AUDIT else ()
         seen = {d.origin: d.sequence for d in lost.context}
         if seen.get(lost.origin, 0) > common:
             seen[lost.origin] = common
@@ -393,7 +393,7 @@ class Proposal:
         """Drops everything drafted and received since the mark."""
         for stream, write, key, before, is_first in reversed(self._drafts[mark.drafts :]):
             self._next[stream] = write.sequence
-            if write.aspect in ("authority", "genesis"):
+            if write.aspect in (AUTHORITY, GENESIS):
                 self._terms.pop(key.domain, None)
             if is_first:
                 del self._requests[(write.principal, write.request_id)]
@@ -465,7 +465,7 @@ class Proposal:
 
     @property
     def _changes_key(self) -> bool:
-        return bool(self._drafts) and self._drafts[-1].write.aspect == "key_succession"
+        return bool(self._drafts) and self._drafts[-1].write.aspect == KEY_SUCCESSION
 
     def _stands_above(self, stream: StreamId) -> bool:
         state = self.state

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from federation.events.aspects import KEY_SUCCESSION
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.writes.proposal import EVENT_OVERHEAD_BYTES, Proposal
 from souverix.internal.v1 import event_pb2
-
-#: Not appended again, because it refers to event numbers of the truncated streams. The key must be changed again
-#: instead.
-NOT_AGAIN = frozenset({"key_succession"})
 
 
 def adopt(proposal: Proposal, run: event_pb2.Run, peer: str) -> int:
@@ -95,6 +92,7 @@ def _reappend_one(proposal: Proposal, commit: event_pb2.Commit) -> int | None:
             if proposal.full:
                 return number - 1
             write = state.decoder.decode(stream, sequence, raw)
-            if write is not None and write.aspect not in NOT_AGAIN:
+            # A key succession refers to event numbers of the truncated streams. The key must be changed again.
+            if write is not None and write.aspect != KEY_SUCCESSION:
                 proposal.reappend(stream, write, common, follows_its_own=True)
     return None

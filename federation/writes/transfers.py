@@ -11,6 +11,7 @@ later transfer.
 from __future__ import annotations
 
 from federation.errors import InvalidWrite, NotFound, WrongState
+from federation.events.aspects import AUTHORITY, AUTHORITY_RELEASE
 from federation.events.identifiers import Key
 from federation.rules.authority import next_record
 from federation.state.state import State
@@ -20,12 +21,12 @@ from souverix.v1 import authority_pb2
 
 def authority_key(domain: str) -> Key:
     """Returns the key of a domain's authority record."""
-    return Key(domain, f"domains/{domain}", "authority")
+    return Key(domain, f"domains/{domain}", AUTHORITY)
 
 
 def release_key(domain: str) -> Key:
     """Returns the key of the release by the outgoing master."""
-    return Key(domain, f"domains/{domain}", "authority_release")
+    return Key(domain, f"domains/{domain}", AUTHORITY_RELEASE)
 
 
 def record_of(state: State, domain: str) -> authority_pb2.AuthorityRecord:

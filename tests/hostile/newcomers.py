@@ -36,6 +36,7 @@ from controller.fleet.facts import timestamp
 from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from federation.errors import InvalidWrite
+from federation.events.aspects import JOIN_TOKEN
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.trust.authority import new_request, requested_key
@@ -126,7 +127,7 @@ class _Newcomers(InProcess):
                 revoked=name == "revoked",
             )
             subject = f"{tokens.COLLECTION}/{name}"
-            proposal.write(DOMAIN, subject, tokens.ASPECT, record, principal="user:operator")
+            proposal.write(DOMAIN, subject, JOIN_TOKEN, record, principal="user:operator")
 
     def _asked(
         self,

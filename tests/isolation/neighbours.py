@@ -28,6 +28,7 @@ from controller.auth.methods import CONTRACT
 from controller.config.sections import AccessSection
 from controller.replica.blobs import BlobStore
 from controller.replica.owners import Owned
+from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2
@@ -208,7 +209,7 @@ class Neighbours:
     async def _report(self, at: str, domain: str, node: str, versions: Iterable[str]) -> None:
         for version in versions:
             reported = node_pb2.ActualState(reported_version=version)
-            await self.write(at, Key(domain, f"nodes/{node}", "actual_state"), reported)
+            await self.write(at, Key(domain, f"nodes/{node}", ACTUAL_STATE), reported)
 
     async def fill_zone_b(self) -> None:
         marked = {"configuration": {"password": MARK}}
@@ -226,7 +227,7 @@ class Neighbours:
         chunk: dict[str, Any] = {"digest": digest, "size_bytes": len(BLOB)}
         blob = observation_pb2.BlobRef(name="logs", chunks=[chunk], **chunk)
         inventory = observation_pb2.Inventory(hostname=MARK, blobs=[blob])
-        await self.write("zone-b", Key("zone-b", "nodes/b1", "inventory"), inventory)
+        await self.write("zone-b", Key("zone-b", "nodes/b1", INVENTORY), inventory)
 
         digest = sha256_digest(PAYLOAD)
         upload = request_for("UploadPayload", {"digest": digest, "size_bytes": len(PAYLOAD)})
@@ -268,7 +269,7 @@ class Neighbours:
         await self.sync()
         # The operator was an admin. The zone edited his binding during a cut, and the region demoted him later.
         await self.cut()
-        key = Key("zone-a", "bindings/operator", "role_binding")
+        key = Key("zone-a", "bindings/operator", ROLE_BINDING)
         for at, role in (("region", options_pb2.ROLE_DOMAIN_ADMIN), ("zone-a", ROLES["operator"])):
             await self.write(
                 at, key, access_pb2.RoleBindingSpec(role=role, members=["user:operator"])

@@ -19,6 +19,7 @@ from functools import partial
 from itertools import chain, product
 from typing import TYPE_CHECKING, NamedTuple
 
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.causality import covers
 from federation.events.codec import ASPECTS, EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Key, Lane, Origin
@@ -138,7 +139,7 @@ class Backups:
         body = node_pb2.ActualState(reported_version=f"at {self._world.now_ms} ms")
 
         def write(proposal: Proposal) -> None:
-            proposal.write(controller.domain, "nodes/n1", "actual_state", body, principal="node:n1")
+            proposal.write(controller.domain, "nodes/n1", ACTUAL_STATE, body, principal="node:n1")
 
         def done(value: None, error: Exception | None) -> None:
             if error is not None:

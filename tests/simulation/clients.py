@@ -10,6 +10,7 @@ from typing import Any
 
 from controller.replica.writes import write_audit
 from federation.errors import AuthorityError, FederationError, NotFound
+from federation.events.aspects import ACTUAL_STATE, AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.causality import Context, join
 from federation.events.identifiers import Key
 from federation.rules.authority import Permission, Placement
@@ -106,7 +107,7 @@ class Clients:
         body = node_pb2.ActualState(reported_version=f"v{self._count}")
 
         def write(proposal: Proposal) -> None:
-            proposal.write(controller.domain, node, "actual_state", body, principal="node:n0")
+            proposal.write(controller.domain, node, ACTUAL_STATE, body, principal="node:n0")
 
         if replica is not None:
             replica.submit(write, lambda value, error: None)
@@ -136,7 +137,7 @@ class Clients:
             proposal.write(
                 child.domain,
                 f"domains/{child.domain}",
-                "authority",
+                AUTHORITY,
                 transfer(
                     proposal.state,
                     actor.name,
@@ -312,7 +313,7 @@ class Clients:
         """Returns which values of the subject the controller has seen. Raises `NotFound` for a change of a deleted
         subject.
         """
-        existence = proposal.winner(Key(request.domain, request.subject, "existence"))
+        existence = proposal.winner(Key(request.domain, request.subject, EXISTENCE))
         if request.aspect != "existence" and existence is not None and not existence.body().exists:
             raise NotFound(f"{request.subject} is deleted")
         keys = [Key(request.domain, request.subject, aspect) for aspect in VALUES]
@@ -371,7 +372,7 @@ class Clients:
 
 
 def _knows_last_write_wins(replica: Replica, domain: str) -> bool:
-    spec = replica.state.winner(Key(domain, f"domains/{domain}", "domain_spec"))
+    spec = replica.state.winner(Key(domain, f"domains/{domain}", DOMAIN_SPEC))
     return (
         spec is not None
         and spec.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS

@@ -7,6 +7,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from federation.events.aspects import CONFLICT
 from federation.state.conflicts import conflict_record
 from federation.state.state import Applied
 from federation.sync.name_claims import give_up, giving_up_due
@@ -157,7 +158,7 @@ def write_conflicts(proposal: Proposal) -> None:
         proposal.write(
             due.key.domain,
             f"conflicts/{due.conflict_id}",
-            "conflict",
+            CONFLICT,
             conflict_record(due, state.rank, resolved=not stands),
             principal=f"controller:{me}",
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from federation.events.aspects import GENESIS
 from federation.events.clock import MAX_AHEAD_MS, stamp_of
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin
@@ -330,7 +331,7 @@ class Fleet:
         def write(proposal: Proposal) -> None:
             if root.domain not in proposal.state.authority.records:
                 proposal.write(
-                    root.domain, f"domains/{root.domain}", "genesis", genesis, principal="operator"
+                    root.domain, f"domains/{root.domain}", GENESIS, genesis, principal="operator"
                 )
 
         def done(value: None, error: Exception | None) -> None:

@@ -11,7 +11,9 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from controller.fleet.facts import body_of, exists, home_of
+from controller.fleet.facts import exists, home_of
+from federation.events import aspects
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.names import is_stranded, lost_in
 from federation.state.state import State
@@ -103,13 +105,13 @@ class Namesakes:
                 policy_pb2.PolicySpec(version=meant),
                 node_pb2.ActualState(reported_version=meant),
             )
-            proposal.write(domain, POLICY, "policy", policy, principal=PRINCIPAL)
-            proposal.write(domain, "nodes/n0", "actual_state", report, principal="node:n0")
+            proposal.write(domain, POLICY, aspects.POLICY, policy, principal=PRINCIPAL)
+            proposal.write(domain, "nodes/n0", ACTUAL_STATE, report, principal="node:n0")
 
     def _delete(self, controller: Controller, proposal: Proposal) -> None:
         for domain in self._own_domains(controller, proposal.state):
             gone = facts_pb2.Existence(exists=False)
-            proposal.write(domain, f"domains/{domain}", "existence", gone, principal=PRINCIPAL)
+            proposal.write(domain, f"domains/{domain}", EXISTENCE, gone, principal=PRINCIPAL)
 
     def _create_node(self, controller: Controller, proposal: Proposal) -> None:
         state, domain = proposal.state, controller.domain
@@ -125,7 +127,7 @@ class Namesakes:
     def _move_node(self, controller: Controller, proposal: Proposal) -> None:
         """Moves the controller's own node into a domain that it has declared directly below its own."""
         state, own = proposal.state, controller.domain
-        placement = body_of(proposal, Key(own, NODE, "placement"))
+        placement = PLACEMENT.read(proposal, own, NODE)
         for domain in self._own_domains(controller, state):
             record = state.authority.records[domain]
             is_served_here = record.parent == own and not record.controller
@@ -167,9 +169,9 @@ class Namesakes:
 
     def _check_own_node(self, state: State) -> None:
         own = self._fleet.by_name[state.controller].domain
-        if state.winner(Key(own, NODE, "placement")) is not None:
+        if state.winner(Key(own, NODE, PLACEMENT)) is not None:
             home = home_of(state, NODE)
-            spec = body_of(state, Key(home.domain, NODE, "node_spec")) if home else None
+            spec = NODE_SPEC.require(state, home.domain, NODE) if home else None
             if spec is None or spec.display_name != state.controller:
                 _fail(f"{state.controller} has lost its own {NODE} to {home}")
 
@@ -180,8 +182,8 @@ def _name_of(state: State, domain: str) -> str:
 
 def _check_meanings(state: State) -> None:
     for domain in SHARED_IDS:
-        said = [w.body().version for w in state.siblings(Key(domain, POLICY, "policy"))]
-        reports = state.siblings(Key(domain, "nodes/n0", "actual_state"))
+        said = [w.body().version for w in state.siblings(Key(domain, POLICY, aspects.POLICY))]
+        reports = state.siblings(Key(domain, "nodes/n0", ACTUAL_STATE))
         for meant in (*said, *(write.body().reported_version for write in reports)):
             if meant != _name_of(state, domain):
                 _fail(f"{state.controller} has a value of {meant} in {_name_of(state, domain)}")
@@ -195,9 +197,9 @@ def _check_node_owner(root: State) -> None:
     places: dict[str, set[str]] = {}
     visible = set()
     for domain in root.domains_of_subject.get(NODE, ()):
-        spec = body_of(root, Key(domain, NODE, "node_spec"))
+        spec = NODE_SPEC.require(root, domain, NODE)
         places.setdefault(spec.display_name, set()).add(domain)
-        if body_of(root, Key(domain, NODE, "placement")).domain == domain:
+        if PLACEMENT.require(root, domain, NODE).domain == domain:
             visible.add(spec.display_name)
     lost = set(lost_in(root, NODE))
     owners = {creator for creator in visible if not places[creator] & lost}

@@ -8,9 +8,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from controller.features.rollouts.run import Next, Own, Run, holder_of, next_run, seen_from
-from controller.fleet.facts import Facts, body_of
+from controller.fleet.facts import Facts
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.rollout.orders import declared, strictest_order
+from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER
 from federation.events.identifiers import Key
 from federation.state.state import State as FleetState
 from federation.writes.proposal import Proposal
@@ -102,7 +103,7 @@ class Rollouts:
             proposal.write(ROOT_DOMAIN, SUBJECT, aspect, body, principal="user:operator")
 
     def _resume(self, proposal: Proposal) -> None:
-        key = Key(ROOT_DOMAIN, SUBJECT, "rollout_order")
+        key = Key(ROOT_DOMAIN, SUBJECT, ROLLOUT_ORDER)
         number = strictest_order(proposal, key).number + 1
         order = facts_pb2.RolloutOrder(action=rollout_pb2.ROLLOUT_ACTION_RESUME, number=number)
         proposal.write(*key, order, principal="user:operator")
@@ -143,7 +144,7 @@ class Rollouts:
         rollout = seen_from(state, run)
         if rollout is None:
             return None
-        before = body_of(state, run.key_in(domain)) or facts_pb2.RolloutRun()
+        before = run.key_in(domain).read(state) or facts_pb2.RolloutRun()
         holder = holder_of(before, state, domain, replica.controller.origin(state))
         due = next_run(before, holder, rollout, self._own(state, domain))
         return due if due.run != before or due.may_begin else None
@@ -172,7 +173,7 @@ class Rollouts:
         """Returns the last attempt of each node of a domain, as a log says. It is empty if there is none."""
         nodes = [f"{domain}-{number}" for number in range(NODES)]
         empty = facts_pb2.RolloutAttempt()
-        return {n: body_of(state, attempt_key(domain, f"nodes/{n}")) or empty for n in nodes}
+        return {n: attempt_key(domain, f"nodes/{n}").read(state) or empty for n in nodes}
 
     def _begun(self, state: FleetState, domain: str) -> dict[str, str]:
         """Returns the nodes whose update has begun and not ended, each with its target."""
@@ -228,7 +229,7 @@ class Rollouts:
 
 
 def _spec_in(facts: Facts) -> rollout_pb2.RolloutSpec | None:
-    spec: rollout_pb2.RolloutSpec | None = body_of(facts, Key(ROOT_DOMAIN, SUBJECT, "rollout"))
+    spec: rollout_pb2.RolloutSpec | None = ROLLOUT.read(facts, ROOT_DOMAIN, SUBJECT)
     return spec
 
 

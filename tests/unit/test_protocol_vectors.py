@@ -15,6 +15,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
+from federation.events import aspects
+from federation.events.aspects import GENESIS
 from federation.events.chain import chain_start, seal_message
 from federation.events.clock import HybridClock, wall_ms_of
 from federation.events.codec import Write
@@ -34,7 +36,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "develop" / "protocol" / "
 
 ZONE, GLOBAL = "edge-zone-a1", "global"
 BEGIN_MS = 1_800_000_000_000
-POLICY = Key(ZONE, "policies/p1", "policy")
+POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
 
 
 def key_of(byte: int) -> Ed25519Signer:
@@ -83,7 +85,7 @@ class Controller:
 def begin_federation(root: Controller) -> facts_pb2.Genesis:
     genesis = make_genesis(ROOT_KEY, GLOBAL_KEY, root.identity.controller, GLOBAL)
     proposal = root.proposal(BEGIN_MS)
-    proposal.write(GLOBAL, f"domains/{GLOBAL}", "genesis", genesis, principal="controller:root")
+    proposal.write(GLOBAL, f"domains/{GLOBAL}", GENESIS, genesis, principal="controller:root")
     root.commit(proposal)
     proposal = root.proposal(BEGIN_MS + 1)
 

@@ -16,6 +16,7 @@ from controller.eventlog.port import Head, Log, MastershipLease
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.pki.signing import Ed25519Signer
 from federation.errors import CorruptStore
+from federation.events.aspects import EXISTENCE, POLICY
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity
 from federation.state.state import State
@@ -92,8 +93,8 @@ class FleetLogWriter:
         for policy, spec in policies():
             there = facts_pb2.Existence(exists=True)
             subject = f"policies/{policy}"
-            proposal.write(domain, subject, "existence", there, principal=_OPERATOR)
-            proposal.write(domain, subject, "policy", spec, principal=_OPERATOR)
+            proposal.write(domain, subject, EXISTENCE, there, principal=_OPERATOR)
+            proposal.write(domain, subject, POLICY, spec, principal=_OPERATOR)
         await self._append(proposal)
 
     async def write(self, nodes: Sequence[NodeFacts]) -> None:

@@ -22,7 +22,6 @@ from controller.config.file import load_config
 from controller.config.sections import ControllerConfig
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.features.rollouts.reconciler import RolloutReconciler
-from controller.fleet.facts import body_of
 from controller.fleet.rollout.attempts import State, attempt_key
 from controller.pki.credentials import load_signer
 from controller.replica.blobs import BlobStore
@@ -32,6 +31,7 @@ from controller.rpc.calls import RefusalAudit
 from controller.rpc.services import LocalCalls, Services
 from controller.sync.dialer import Dialer
 from controller.sync.links import Links
+from federation.events.aspects import ACTUAL_STATE, ROLLOUT_ATTEMPT
 from federation.events.identifiers import Key
 from federation.state.applied import Applied
 from federation.writes.proposal import Proposal
@@ -81,17 +81,17 @@ class PlayedZone:
                     )
 
     def _note(self, applied: Applied) -> None:
-        self._begun += (key.subject.partition("/")[2] for key in applied.of("rollout_attempt"))
+        self._begun += (key.subject.partition("/")[2] for key in applied.of(ROLLOUT_ATTEMPT))
 
 
 def report_target(proposal: Proposal, domain: str, nodes: Sequence[str]) -> None:
     """Writes the reports of those nodes whose updates have begun: they have what they should have."""
     for node in nodes:
         subject = f"nodes/{node}"
-        attempt = body_of(proposal, attempt_key(domain, subject))
+        attempt = attempt_key(domain, subject).read(proposal)
         if State(attempt.state) is State.UPDATING:
-            key = Key(domain, subject, "actual_state")
-            report = body_of(proposal, key)
+            key = Key(domain, subject, ACTUAL_STATE)
+            report = key.read(proposal)
             report.reported_version = attempt.wanted.target_version
             report.report_time.GetCurrentTime()
             proposal.write(*key, report, principal=f"node:{node}")

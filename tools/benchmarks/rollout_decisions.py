@@ -23,6 +23,7 @@ from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.genesis import make_genesis
+from federation.events.aspects import GENESIS
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity
 from federation.state.state import State
@@ -59,7 +60,7 @@ def _zone(version: str) -> tuple[NodeColumns, Reports]:
     identity, wall_ms = Identity(_CONTROLLER, _ZONE, 1), time.time_ns() // 1_000_000
     proposal = Proposal(state, identity, HybridClock(), signer, wall_ms)
     genesis = make_genesis(root, signer, _CONTROLLER, _ZONE)
-    proposal.write(_ZONE, f"domains/{_ZONE}", "genesis", genesis, principal="user:operator")
+    proposal.write(_ZONE, f"domains/{_ZONE}", GENESIS, genesis, principal="user:operator")
     nodes = list(live_fleet(NODES_A_ZONE))
     write_nodes(proposal, nodes)
     built = proposal.build(os.urandom(16), "r1", 1)

@@ -13,7 +13,6 @@ from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.revocation.entries import MAX_IN_FORCE, read_entry
 from controller.fleet.revocation.targets import (
-    ASPECT,
     COLLECTION,
     is_subject,
     issued_to,
@@ -29,6 +28,7 @@ from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import Scope
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, OutOfReach
+from federation.events.aspects import REVOCATION
 from federation.events.identifiers import is_valid_id
 from souverix.v1 import revocation_pb2
 
@@ -50,7 +50,7 @@ class _Revocations(ResourceKind[revocation_pb2.Revocation]):
 class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
     """The service of one replica."""
 
-    kind = _Revocations(revocation_pb2.Revocation, COLLECTION, ASPECT, deletable=False)
+    kind = _Revocations(revocation_pb2.Revocation, COLLECTION, REVOCATION, deletable=False)
     #: Any controller at or above the domain may revoke. A revocation must not wait for the domain's master-of-record.
     permissions = ()
 
@@ -80,7 +80,10 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             earlier = read_entry(facts, domain, subject)
             earlier_s = (earlier.issued_before_s or 0) if earlier is not None else 0
             draft.write(
-                domain, subject, ASPECT, spec_of(asked, request.reason, earlier_s, facts.wall_ms)
+                domain,
+                subject,
+                REVOCATION,
+                spec_of(asked, request.reason, earlier_s, facts.wall_ms),
             )
 
         return await self.write(request, caller, domain, subject, decide)

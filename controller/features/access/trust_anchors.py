@@ -10,7 +10,6 @@ import asyncio
 import hashlib
 from functools import partial
 
-from controller.auth.client_identity import ASPECT
 from controller.pki.authority_files import (
     AuthorityFile,
     authority_files,
@@ -22,6 +21,7 @@ from controller.replica.journal import Journal
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
+from federation.events.aspects import CERTIFICATE_AUTHORITY
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -99,4 +99,4 @@ class TrustAnchors(Reconciler[AuthorityFile]):
 
 
 def _fact_of(domain: str) -> Key:
-    return Key(domain, f"domains/{domain}", ASPECT)
+    return Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)

@@ -21,7 +21,7 @@ from controller.features.attention.marks import check_mark, new_mark
 from controller.features.attention.past import UNKNOWN_KINDS, past_reader
 from controller.features.attention.queue import Item
 from controller.fleet.attention.conditions import Cause, Kind, Severity, item_id
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, timestamp
 from controller.fleet.twin.fields import check_id, check_text, id_in_name
 from controller.replica.node_rules import check_etag, freshness_of
 from controller.replica.replica import Replica
@@ -110,7 +110,7 @@ class AttentionService(Part):
 
         def decide(draft: WriteContext) -> None:
             check_etag(request.etag, item_etag(draft.proposal, item), request.name)
-            held, now_ms = body_of(draft.proposal, mark_key(item)), draft.proposal.wall_ms
+            held, now_ms = mark_key(item).read(draft.proposal), draft.proposal.wall_ms
             mark = new_mark(item, held, request.state, request.reason, snooze_ms, now_ms)
             draft.write(*mark_key(item), mark)
 

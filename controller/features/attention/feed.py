@@ -47,6 +47,7 @@ from controller.scheduling.work_queue import Scan, WorkQueue
 from controller.sync.links import PeerView
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
+from federation.events.aspects import ATTENTION_MARK, ATTESTATION_POLICY, SUPPLY_POLICY
 from federation.state.state import Applied
 from federation.sync.phases import Phase
 from souverix.v1 import artifact_pb2
@@ -157,11 +158,11 @@ class AttentionFeed:
         for domain, subject, aspect in applied.except_nodes():
             if subject.startswith("policies/"):
                 self._scan_below(domain, self._drifting)
-            elif aspect == "attestation_policy":
+            elif aspect == ATTESTATION_POLICY:
                 self._scan_below(domain, self._attesting)
-            elif aspect == "supply_policy" or subject.startswith("artifacts/"):
+            elif aspect == SUPPLY_POLICY or subject.startswith("artifacts/"):
                 self._scan_below(domain, self._gated)
-            elif aspect == "attention_mark":
+            elif aspect == ATTENTION_MARK:
                 self.queue.touch(subject.partition("/")[2])
                 self._notify()
 

@@ -26,6 +26,7 @@ from controller.fleet.twin.freshness import Freshness
 from controller.replica.replica import Replica
 from controller.rpc.scopes import Scope
 from federation.errors import InvalidField
+from federation.events.aspects import ATTENTION_MARK
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2
@@ -175,7 +176,7 @@ def _message_of(
 
 def mark_key(item: Item) -> Key:
     """Returns the key that holds the mark of an item."""
-    return Key(item.domain, item_name(item.id), "attention_mark")
+    return Key(item.domain, item_name(item.id), ATTENTION_MARK)
 
 
 def item_name(id_: str) -> str:
@@ -185,4 +186,4 @@ def item_name(id_: str) -> str:
 
 def item_etag(facts: Facts, item: Item) -> str:
     """Returns an etag that changes with each mark."""
-    return digest_of(facts, held_of(facts, item.domain, item_name(item.id), ["attention_mark"]))
+    return digest_of(facts, held_of(facts, item.domain, item_name(item.id), [ATTENTION_MARK]))

@@ -12,9 +12,9 @@ from functools import partial
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.marks import STANDING, ending
 from controller.fleet.attention.conditions import FROM_FACTS, Cause, Kind
-from controller.fleet.facts import body_of
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
+from federation.events.aspects import ATTENTION_MARK
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
@@ -36,16 +36,16 @@ class MarkEnding(Reconciler[Key]):
     def begin(self) -> None:
         """Adds all marks."""
         marks = self.state.subjects_everywhere("attention")
-        self.queue.scan(lambda: (Key(*mark, "attention_mark") for mark in marks))
+        self.queue.scan(lambda: (Key(*mark, ATTENTION_MARK) for mark in marks))
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of("attention_mark"):
+        for key in applied.of(ATTENTION_MARK):
             self.queue.add(key, LOOK_S)
 
     async def reconcile(self, key: Key) -> Outcome:
         """See `Reconciler.reconcile`."""
-        mark = body_of(self.state, key)
+        mark = key.read(self.state)
         # A kind that is switched off here may still create items at another controller.
         if (
             mark.state not in STANDING
@@ -59,6 +59,6 @@ class MarkEnding(Reconciler[Key]):
         return partial(self._end, key=key)
 
     def _end(self, proposal: Proposal, key: Key) -> None:
-        mark = body_of(proposal, key)
+        mark = key.read(proposal)
         if mark.state in STANDING:
             proposal.write(*key, ending(mark), principal=self.principal)

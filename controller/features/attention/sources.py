@@ -17,12 +17,11 @@ from controller.fleet.attention.conditions import CheckResult, Condition, Kind, 
 from controller.fleet.attention.controllers import check_drops, check_hop, check_set_back
 from controller.fleet.attention.names import check_clash
 from controller.fleet.attention.rules import Limits
-from controller.fleet.enrollment.enrollments import ASPECT, Record
+from controller.fleet.enrollment.enrollments import Record
 from controller.fleet.enrollment.stages import Stage, stage_at
 from controller.fleet.facts import (
     Facts,
     authority_in,
-    body_of,
     conflicts_in,
     effective_ms,
     exists,
@@ -32,6 +31,23 @@ from controller.fleet.facts import (
 )
 from controller.fleet.pending_audit import SUPERSEDED_WRITE
 from controller.fleet.twin.node import HISTORY_ASPECTS
+from federation.events.aspects import (
+    AUTHORITY,
+    CONFLICT,
+    DELIVERY,
+    DESIRED_STATE,
+    DROPPED_EVENTS,
+    ENROLLMENT,
+    EXISTENCE,
+    INVENTORY,
+    LIFECYCLE,
+    LOG_SET_BACK,
+    NAME_CLASH,
+    PEER_LINK,
+    PLACEMENT,
+    POLICY,
+    ROLLOUT_RUN,
+)
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -44,7 +60,7 @@ from souverix.v1 import audit_pb2, command_pb2, rollout_pb2
 
 def check_enrollment(facts: Facts, domain: str, subject: str, now_ms: int) -> CheckResult:
     """Judges whether an enrollment waits for a decision. It ends when the enrollment expires."""
-    record: Record | None = body_of(facts, Key(domain, subject, ASPECT))
+    record: Record | None = ENROLLMENT.read(facts, domain, subject)
     if record is None or stage_at(record, now_ms) is not Stage.PENDING:
         return CheckResult()
     node = subject.partition("/")[2]
@@ -64,11 +80,11 @@ def check_enrollment(facts: Facts, domain: str, subject: str, now_ms: int) -> Ch
 #: Severity of a conflict by aspect. These aspects decide more than one value: where a node lives, or what governs many
 #: nodes. Conflicts in all others are of low severity.
 CONFLICT_SEVERITIES: Final = {
-    "placement": Severity.HIGH,
-    "existence": Severity.HIGH,
-    "policy": Severity.MEDIUM,
-    "desired_state": Severity.MEDIUM,
-    "lifecycle": Severity.MEDIUM,
+    PLACEMENT: Severity.HIGH,
+    EXISTENCE: Severity.HIGH,
+    POLICY: Severity.MEDIUM,
+    DESIRED_STATE: Severity.MEDIUM,
+    LIFECYCLE: Severity.MEDIUM,
 }
 
 
@@ -86,10 +102,10 @@ def check_conflict(facts: Facts, key: Key) -> CheckResult:
         f"{' and '.join(writers)} wrote {key.aspect} of {key.subject} without seeing each other; "
         "one value is in force"
     )
-    if key.aspect == "existence":
+    if key.aspect == EXISTENCE:
         outcome = "it exists" if exists(facts, key.domain, key.subject) else "it is deleted"
         message = f"{key.subject} was deleted, and changed or created at the same time; {outcome}"
-    elif key.aspect == "authority":
+    elif key.aspect == AUTHORITY:
         kind, severity = Kind.AUTHORITY_MISMATCH, Severity.CRITICAL
         masters = sorted({write.body().master_of_record for write in facts.siblings(key)})
         winner = facts.winner(key)
@@ -105,7 +121,7 @@ def check_conflict(facts: Facts, key: Key) -> CheckResult:
 def check_transfer(facts: Facts, domain: str, limits: Limits, now_ms: int) -> CheckResult:
     """Judges whether a planned transfer of a domain's authority is stuck."""
     record = authority_in(facts).records.get(domain)
-    key = Key(domain, f"domains/{domain}", "authority")
+    key = Key(domain, f"domains/{domain}", AUTHORITY)
     write = facts.winner(key)
     if record is None or write is None or not record.next_master:
         return CheckResult()
@@ -152,7 +168,7 @@ def check_rollout(facts: Facts, domain: str, subject: str) -> CheckResult:
     """Judges whether a rollout waits for a person, or for nodes that are away. A person who pauses it without a reason
     needs no reminder.
     """
-    run: facts_pb2.RolloutRun | None = body_of(facts, Key(domain, subject, "rollout_run"))
+    run: facts_pb2.RolloutRun | None = ROLLOUT_RUN.read(facts, domain, subject)
     if run is None or not exists(facts, domain, subject) or not run.reason:
         return CheckResult()
     is_going_on = any(wave.ready or wave.updating or wave.soaking for wave in run.waves)
@@ -248,7 +264,7 @@ class CommandOutcomes:
 
 
 #: Aspects of a node that cause no condition.
-SILENT_ASPECTS = frozenset({"inventory", *HISTORY_ASPECTS})
+SILENT_ASPECTS = frozenset({INVENTORY, *HISTORY_ASPECTS})
 
 #: This text is in every audit entry about a late write of a superseded master.
 _SUPERSEDED = SUPERSEDED_WRITE.encode()
@@ -285,19 +301,19 @@ class FactSources:
         for domain, subject, aspect in applied.except_nodes():
             if subject.startswith("rollouts/"):
                 yield f"rollout/{domain}/{subject}"
-            elif aspect in ("delivery", "enrollment"):
+            elif aspect in (DELIVERY, ENROLLMENT):
                 yield f"{aspect}/{domain}/{subject}"
-            elif aspect == "peer_link":
+            elif aspect == PEER_LINK:
                 yield f"hop/{domain}"
-            elif aspect == "log_set_back":
+            elif aspect == LOG_SET_BACK:
                 yield f"log/{domain}"
-            elif aspect == "dropped_events":
+            elif aspect == DROPPED_EVENTS:
                 yield f"drops/{domain}/{subject}"
-            elif aspect == "conflict":
+            elif aspect == CONFLICT:
                 recorded = conflicts.recorded.get(subject.partition("/")[2])
                 if recorded is not None:
                     yield _conflict(recorded[0])
-        for key in applied.of(names.ASPECT, "existence", "placement"):
+        for key in applied.of(NAME_CLASH, EXISTENCE, PLACEMENT):
             yield from self._clashes(key.subject.removeprefix(f"{names.COLLECTION}/"))
         if conflicts.open_keys or self._shown_conflicts:
             for key in applied.keys:
@@ -377,7 +393,7 @@ class FactSources:
             case "log":
                 result = check_set_back(facts, domain, limits, now_ms)
             case "drops":
-                result = check_drops(facts, Key(domain, subject, "dropped_events"), now_ms)
+                result = check_drops(facts, Key(domain, subject, DROPPED_EVENTS), now_ms)
             case _:
                 result = self._check_late_writes(source)
         return source, result

@@ -24,7 +24,7 @@ from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import format_findings, state_at, state_in
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import Facts, body_of, domains_of, effective_ms, optional_ms, stated_ms
+from controller.fleet.facts import Facts, domains_of, effective_ms, optional_ms, stated_ms
 from controller.fleet.lifecycle.stages import stage_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import WEIGHTS, DriftAnalyzer, DriftObject, NodeDrift
@@ -36,6 +36,16 @@ from controller.fleet.twin.effective import (
     versions_in,
 )
 from controller.fleet.twin.node import NodeAt, find_node
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ATTESTATION,
+    DESIRED_STATE,
+    DROPPED_REPORTS,
+    LIFECYCLE,
+    LINK_STATE,
+    PLACEMENT,
+    RETURN_INCIDENT,
+)
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
@@ -83,16 +93,14 @@ class TwinSignals:
         if at is None:
             return None
         domain = at.home.domain
-        link, mode_since_ms = self._read(at, "link_state", connectivity_pb2.LinkState(), "since")
+        link, mode_since_ms = self._read(at, LINK_STATE, connectivity_pb2.LinkState(), "since")
         lifecycle, stage_since_ms = self._read(
-            at, "lifecycle", lifecycle_pb2.LifecycleState(), "last_transition_time"
+            at, LIFECYCLE, lifecycle_pb2.LifecycleState(), "last_transition_time"
         )
         incident, refused_ms = self._read(
-            at, "return_incident", reconnect_pb2.ReturnIncident(), "time"
+            at, RETURN_INCIDENT, reconnect_pb2.ReturnIncident(), "time"
         )
-        report = (
-            body_of(self._facts, Key(domain, subject, "actual_state")) or node_pb2.ActualState()
-        )
+        report = ACTUAL_STATE.read(self._facts, domain, subject) or node_pb2.ActualState()
         drift = self._analyzer.drift_of(at)
         health = report.runtime.health
         refusal_reason = ""
@@ -125,7 +133,7 @@ class TwinSignals:
             update=_failed_update(report, drift),
             refused_ms=refused_ms if refusal_reason else None,
             refusal_reason=refusal_reason,
-            dropped=body_of(self._facts, Key(domain, subject, "dropped_reports")),
+            dropped=DROPPED_REPORTS.read(self._facts, domain, subject),
             claimed_twice_ms=self._claimed_twice_ms(subject) if at.home.disputed else None,
             attestation=self._attestation(domain, subject),
             runs_unverified=runs,
@@ -161,7 +169,7 @@ class TwinSignals:
         return first([(reported, "")]), first([*sorted(held_back), *desired])
 
     def _attestation(self, domain: str, subject: str) -> AttestationSignal | None:
-        recorded = body_of(self._facts, Key(domain, subject, "attestation"))
+        recorded = ATTESTATION.read(self._facts, domain, subject)
         expected = expected_in(self._facts, domain)
         if (
             recorded is None
@@ -177,8 +185,8 @@ class TwinSignals:
         return AttestationSignal(state is Integrity.FAILED, since.ToMilliseconds(), message)
 
     def _mode_changes(self, at: NodeAt) -> Sequence[int]:
-        key = Key(at.home.domain, at.subject, "link_state")
-        changes = self._history(at.subject, "link_state")[-RECENT_CHANGES:]
+        key = Key(at.home.domain, at.subject, LINK_STATE)
+        changes = self._history(at.subject, LINK_STATE)[-RECENT_CHANGES:]
         return [effective_ms(self._facts, key, write) for write in changes]
 
     def _drift(
@@ -220,7 +228,7 @@ class TwinSignals:
         along = self._analyzer.policies_along(domain)
         effective = effective_state(self._facts, domain, subject, along, self._gate)
         keys = {policy.name: policy.key for policy in effective.policies}
-        keys[subject] = Key(domain, subject, "desired_state")
+        keys[subject] = Key(domain, subject, DESIRED_STATE)
         differing = {each.field for each in drift.objects}
         differing |= {field.partition(".")[0] for field in differing}
         deciding = {effective.decided_by[name] for name in differing & effective.decided_by.keys()}
@@ -234,7 +242,7 @@ class TwinSignals:
         placements = [
             effective_ms(self._facts, key, write)
             for domain in domains_of(self._facts, subject)
-            if (write := self._facts.winner(key := Key(domain, subject, "placement"))) is not None
+            if (write := self._facts.winner(key := Key(domain, subject, PLACEMENT))) is not None
         ]
         return max(placements, default=0)
 

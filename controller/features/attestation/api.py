@@ -10,16 +10,10 @@ from typing import Any, Final
 from google.protobuf.duration_pb2 import Duration
 
 from controller.auth.caller import Caller
-from controller.fleet.attestation.policy import (
-    ASPECT,
-    accepted,
-    effective_policy,
-    expected_in,
-    forbidden,
-)
+from controller.fleet.attestation.policy import accepted, effective_policy, expected_in, forbidden
 from controller.fleet.attestation.record import installed_baseline, state_at, state_in
 from controller.fleet.attestation.statement import MAX_REGISTERS, REGISTER_PATTERN
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import SingletonKind
 from controller.fleet.twin.fields import check_size, check_text, id_in_name
 from controller.nodelink.attestation_results import baseline_message
@@ -35,6 +29,12 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.writes import write
 from federation.errors import InvalidField, WrongState
+from federation.events.aspects import (
+    ATTESTATION,
+    ATTESTATION_BASELINE,
+    ATTESTATION_DEMAND,
+    ATTESTATION_POLICY,
+)
 from federation.events.identifiers import Key
 from souverix.v1 import attestation_pb2
 
@@ -52,7 +52,9 @@ MAX_AGE_MS: Final = 90 * 86_400_000
 class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
     """The service of one replica."""
 
-    kind = SingletonKind(attestation_pb2.AttestationPolicy, "attestation-policy", ASPECT)
+    kind = SingletonKind(
+        attestation_pb2.AttestationPolicy, "attestation-policy", ATTESTATION_POLICY
+    )
 
     def check(self, spec: Any) -> None:
         """Checks a spec. Raises `InvalidWrite`."""
@@ -86,7 +88,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             _demand(draft, domain, subject, request.reason)
 
         def show(facts: Facts, reply: attestation_pb2.AttestNodeResponse) -> None:
-            demand = body_of(facts, Key(domain, subject, "attestation_demand"))
+            demand = ATTESTATION_DEMAND.require(facts, domain, subject)
             reply.demand_time.CopyFrom(demand.time)
 
         return await write(self._replica, request, caller, domain, subject, decide, show)
@@ -121,7 +123,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             before = installed_baseline(proposal, domain, subject, proposal.wall_ms)
             baseline = accepted(registers, attestation.public_key, expected, before)
             message = baseline_message(baseline, proposal.wall_ms, request.reason)
-            draft.write(domain, subject, "attestation_baseline", message)
+            draft.write(domain, subject, ATTESTATION_BASELINE, message)
             _demand(draft, domain, subject, "measurements were accepted")
 
         def show(facts: Facts, reply: attestation_pb2.AcceptMeasurementsResponse) -> None:
@@ -147,20 +149,18 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
 def _demand(draft: WriteContext, domain: str, subject: str, reason: str) -> None:
     """Writes a demand for a statement. Two demands never have the same time."""
     now_ms = draft.proposal.wall_ms
-    earlier = body_of(draft.proposal, Key(domain, subject, "attestation_demand"))
+    earlier = ATTESTATION_DEMAND.read(draft.proposal, domain, subject)
     if earlier is not None:
         now_ms = max(now_ms, earlier.time.ToMilliseconds() + 1)
     demand = attestation_pb2.AttestationDemand(time=timestamp(now_ms), reason=reason)
-    draft.write(domain, subject, "attestation_demand", demand)
+    draft.write(domain, subject, ATTESTATION_DEMAND, demand)
 
 
 def _acceptable(
     facts: Facts, domain: str, subject: str, digest: str
 ) -> attestation_pb2.NodeAttestation:
     """Returns the attestation to accept. Raises `WrongState` if there is none, or the last one has another digest."""
-    held: attestation_pb2.NodeAttestation | None = body_of(
-        facts, Key(domain, subject, "attestation")
-    )
+    held: attestation_pb2.NodeAttestation | None = ATTESTATION.read(facts, domain, subject)
     if held is None or not held.measurements_digest:
         raise WrongState(
             f"no statement of {subject} is known here; demand one with 'souverixctl attestation attest "
@@ -182,7 +182,7 @@ def _attestation(
     reply = attestation_pb2.Attestation(
         name=subject, domain=domain, effective_policy=effective_policy(facts, domain)
     )
-    recorded = body_of(facts, Key(domain, subject, "attestation"))
+    recorded = ATTESTATION.read(facts, domain, subject)
     if recorded is not None:
         reply.attestation.CopyFrom(recorded)
         state = state_at(recorded, now_ms)
@@ -191,11 +191,11 @@ def _attestation(
             reply.attestation.state = int(state)  # type: ignore[assignment]
             reply.attestation.transition_time.CopyFrom(recorded.expire_time)
             reply.attestation.reason = "TOO_OLD"
-    baseline = facts.winner(Key(domain, subject, "attestation_baseline"))
+    baseline = facts.winner(Key(domain, subject, ATTESTATION_BASELINE))
     if baseline is not None:
         reply.baseline.CopyFrom(baseline.body())
         reply.baseline_writer = baseline.principal
-    demand = body_of(facts, Key(domain, subject, "attestation_demand"))
+    demand = ATTESTATION_DEMAND.read(facts, domain, subject)
     if demand is not None:
         reply.demand.CopyFrom(demand)
     return reply

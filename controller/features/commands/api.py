@@ -37,6 +37,7 @@ from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound, OutOfReach, WrongState
+from federation.events.aspects import COMMAND, COMMAND_CANCEL
 from federation.events.identifiers import Key
 from federation.state.state import Applied, State
 from souverix.internal.v1 import facts_pb2
@@ -69,7 +70,7 @@ class CommandService(Part):
         )
 
         def decide(draft: WriteContext) -> None:
-            held = draft.proposal.winner(Key(next(iter(facts)), subject, "command"))
+            held = draft.proposal.winner(Key(next(iter(facts)), subject, COMMAND))
             if held is not None:
                 # Commands are kept longer than request ids, so a repeat must be checked against the
                 # command.
@@ -79,7 +80,7 @@ class CommandService(Part):
                 if request.override_constraints:
                     authorizer = self._replica.authorizer
                     fact.override_domain = authorizer.topmost(OVERRIDING_ROLE, caller, domain)
-                draft.write(domain, subject, "command", fact)
+                draft.write(domain, subject, COMMAND, fact)
             if request.override_constraints:
                 audit_override(draft, next(iter(facts)), subject, request.override_constraints)
 
@@ -132,7 +133,7 @@ class CommandService(Part):
                 )
             asked = facts_pb2.CancelRequest(command_id=command_id, reason=request.reason)
             for domain in self._cancellable(draft, command_id):
-                key = Key(domain, request.name, "command_cancel")
+                key = Key(domain, request.name, COMMAND_CANCEL)
                 if draft.proposal.winner(key) is None:
                     draft.write(*key, asked)
 
@@ -259,7 +260,7 @@ class _DeliveryView:
     def keys(self, item: str) -> Iterable[Key]:
         """Returns the keys that a delivery is composed of."""
         target = self._targets[item]
-        return Key(target.domain, self._subject, "command"), delivery_key(target)
+        return Key(target.domain, self._subject, COMMAND), delivery_key(target)
 
     def show(self, item: str) -> command_pb2.Delivery:
         """Returns the delivery to a node."""

@@ -26,6 +26,7 @@ from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
 from controller.rpc.writes import write
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
+from federation.events.aspects import AUTHORITY, CONFLICT, DESIRED_STATE, PLACEMENT
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -96,7 +97,7 @@ class ConflictService(Part):
         conflict_id, key = self._recorded(request.name)
         if not request.controller:
             raise InvalidField("controller", "is required: whose value to restore")
-        if key.aspect == "authority":
+        if key.aspect == AUTHORITY:
             raise WrongState(
                 f"the authority of {key.domain} is moved by TransferAuthority; the record it writes settles this "
                 "conflict",
@@ -117,7 +118,7 @@ class ConflictService(Part):
             restored = next(each for each in values if _is_write_of(each, chosen))
             self._check_moved_node(draft.proposal, key, caller, is_winner=restored is values[0])
             body = restored.body()
-            if key.aspect == "placement":  # Nodes refuse frames of an earlier epoch.
+            if key.aspect == PLACEMENT:  # Nodes refuse frames of an earlier epoch.
                 body.epoch = max(each.body().epoch for each in values) + 1
             draft.write(*key, body)
 
@@ -137,7 +138,7 @@ class ConflictService(Part):
         settle the conflict, and needs the role there too. Raises `AccessDenied`, `WrongState`.
         """
         home = home_of(facts, key.subject, lived_in=key.domain)
-        if home is None or home.domain == key.domain or key.aspect == "placement":
+        if home is None or home.domain == key.domain or key.aspect == PLACEMENT:
             return
         role = RULES[ruled_aspects(key)[0]].role
         if not (
@@ -187,7 +188,7 @@ class _View:
         for key in applied.keys:
             if not self._covers(key.domain):
                 continue
-            if key.aspect == "conflict":
+            if key.aspect == CONFLICT:
                 yield key.subject.partition("/")[2]
             elif key in self._open and self._state.conflicts.open_keys.get(key) != self._open[key]:
                 yield self._open.pop(key)
@@ -302,6 +303,6 @@ def _chosen(
 
 def _first_permission(key: Key, event: event_pb2.Event) -> Permissions:
     """Returns what decides whether a value is restored in the master-of-record's place. Its rule checks the rest."""
-    if key.aspect == "desired_state":
+    if key.aspect == DESIRED_STATE:
         return permissions_to_declare(event.desired_state)[:1]
     return RULES[ruled_aspects(key)[0]].permissions[:1] or OPERATE

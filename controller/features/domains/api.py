@@ -27,7 +27,7 @@ from controller.features.domains.lag_history import Lag
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder, NodeCounts
 from controller.features.nodes.reads import fill_freshness
-from controller.fleet.facts import Facts, authority_in, body_of, state_of, timestamp
+from controller.fleet.facts import Facts, authority_in, state_of, timestamp
 from controller.fleet.twin.domain import (
     DOMAIN_ASPECTS,
     authority_etag,
@@ -63,6 +63,7 @@ from federation.errors import (
     NotFound,
     WrongState,
 )
+from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.identifiers import Key
 from federation.state.names import lost_in
 from federation.state.state import Applied, State
@@ -135,7 +136,7 @@ class DomainView:
         """Notes the domains that a commit changed. Domains inherit authority and rules from those above."""
         for key in applied.keys:
             if key.aspect in DOMAIN_ASPECTS and key.subject == f"domains/{key.domain}":
-                is_inherited = key.aspect in ("authority", "domain_spec")
+                is_inherited = key.aspect in (AUTHORITY, DOMAIN_SPEC)
                 below = self._state.authority.subtree_of(key.domain) if is_inherited else []
                 for domain in below or [key.domain]:
                     if is_in_scope(self._state, self._request, domain):
@@ -295,7 +296,7 @@ class DomainMethods(Part):
         def decide(draft: WriteContext) -> None:
             check_domain(draft.proposal, domain)
             check_etag(changed.etag, domain_etag(draft.proposal, domain), f"domains/{domain}")
-            old = body_of(draft.proposal, Key(domain, f"domains/{domain}", "domain_spec"))
+            old = DOMAIN_SPEC.read(draft.proposal, domain, f"domains/{domain}")
             old = old or domain_pb2.DomainSpec()
             new = domain_pb2.DomainSpec(parent=old.parent)
             new.MergeFrom(changed.spec)
@@ -312,7 +313,7 @@ class DomainMethods(Part):
             _require_children(spec, {*self._state.authority.children_of(domain), *limited})
             record = self._state.authority.records.get(domain)
             _require_keeper(spec, record.controller if record is not None else "")
-            draft.write(domain, f"domains/{domain}", "domain_spec", spec)
+            draft.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
 
         return await self._write(request, caller, domain, decide)
 
@@ -334,7 +335,7 @@ class DomainMethods(Part):
             check_etag(request.etag, domain_etag(draft.proposal, domain), f"domains/{domain}")
             now = timestamp(draft.proposal.wall_ms)
             gone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
-            draft.write(domain, f"domains/{domain}", "existence", gone)
+            draft.write(domain, f"domains/{domain}", EXISTENCE, gone)
 
         return await self._write(request, caller, domain, decide, parent)
 

@@ -35,6 +35,7 @@ from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
+from federation.events.aspects import EXISTENCE, LINK_STATE
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
@@ -161,11 +162,11 @@ class _Report:
         """Adds the present state of some nodes, and finds the events before it."""
         scan = Scan(self._state, [subject for _, subject in subjects])
         for domain, subject in subjects:
-            home, key = home_of(scan, subject), Key(domain, subject, "link_state")
+            home, key = home_of(scan, subject), Key(domain, subject, LINK_STATE)
             write = scan.winner(key)
             if home is None or home.domain != domain or write is None:
                 continue
-            end_ms, existence = self._end_ms, Key(domain, subject, "existence")
+            end_ms, existence = self._end_ms, Key(domain, subject, EXISTENCE)
             if not exists(scan, domain, subject) and (deleted := scan.winner(existence)):
                 end_ms = min(end_ms, effective_ms(scan, existence, deleted))
             if end_ms > self._start_ms:

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from functools import partial
 
 from controller.replica.reconciler import Outcome, Reconciler
-from federation.state.names import ASPECT, COLLECTION
+from federation.events.aspects import EXISTENCE, NAME_CLASH, PLACEMENT
+from federation.state.names import COLLECTION
 from federation.state.state import Applied
 from federation.sync.name_claims import give_up, giving_up_due
 from federation.writes.node_chains import clashes_due, record_clashes
@@ -32,7 +33,7 @@ class NameClashes(Reconciler[str]):
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of("placement", "existence", ASPECT):
+        for key in applied.of(PLACEMENT, EXISTENCE, NAME_CLASH):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             if subject.startswith(f"{DOMAINS}/"):
                 self.queue.add(DOMAINS)

@@ -13,6 +13,7 @@ from controller.replica.kept_record import KeptRecord
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import CONTROLLER_OUTAGE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 
@@ -22,12 +23,10 @@ SIGN_INTERVAL_S = 60.0
 #: Shorter outages are not recorded: the last sign of life can be as old as its interval before a fail-over.
 MIN_OUTAGE_MS = 120_000
 
-ASPECT = "controller_outage"
-
 
 def outage_key(domain: str, controller: str) -> Key:
     """Returns the key under which a controller's outages are recorded."""
-    return Key(domain, f"controllers/{controller}", ASPECT)
+    return Key(domain, f"controllers/{controller}", CONTROLLER_OUTAGE)
 
 
 class OutageRecorder:

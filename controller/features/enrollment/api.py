@@ -16,7 +16,7 @@ from controller.fleet.enrollment import enrollments, tokens
 from controller.fleet.enrollment.enrollments import Waiting
 from controller.fleet.enrollment.errors import AuthorityNotHeld, QueueFull
 from controller.fleet.enrollment.stages import Step, stage_at
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, timestamp
 from controller.fleet.resource import ResourceKind
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.issuing import Issuer
@@ -27,7 +27,7 @@ from controller.rpc.resources import ResourceMethods
 from controller.rpc.writes import made_id
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, WrongState
-from federation.events.identifiers import Key
+from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from souverix.v1 import enrollment_pb2
 
 M = TypeVar("M", bound=Message)
@@ -75,7 +75,7 @@ class _IssuerMethods(ResourceMethods[M]):
 class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     """The join tokens of one replica."""
 
-    kind = ResourceKind(enrollment_pb2.JoinToken, tokens.COLLECTION, tokens.ASPECT, deletable=False)
+    kind = ResourceKind(enrollment_pb2.JoinToken, tokens.COLLECTION, JOIN_TOKEN, deletable=False)
 
     def __init__(
         self, replica: Replica, issuer: Issuer | None, waiting: Callable[[], Waiting]
@@ -103,7 +103,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 create_time=timestamp(now_ms),
             )
             record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
-            draft.write(domain, subject, tokens.ASPECT, record)
+            draft.write(domain, subject, JOIN_TOKEN, record)
             is_made = not request.validate_only
 
         reply = await self.write(request, caller, domain, subject, decide)
@@ -132,7 +132,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
 
     def complete(self, resource: enrollment_pb2.JoinToken, facts: Facts, subject: str) -> None:
         """Adds the present state."""
-        record = body_of(facts, Key(resource.domain, subject, tokens.ASPECT))
+        record = JOIN_TOKEN.require(facts, resource.domain, subject)
         resource.state = tokens.state_at(record, wall_clock_ms())
 
     def matches(self, request: Any, resource: enrollment_pb2.JoinToken) -> bool:
@@ -152,7 +152,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
     """The enrollments of one replica."""
 
     kind = ResourceKind(
-        enrollment_pb2.Enrollment, enrollments.COLLECTION, enrollments.ASPECT, deletable=False
+        enrollment_pb2.Enrollment, enrollments.COLLECTION, ENROLLMENT, deletable=False
     )
 
     async def approve_enrollment(
@@ -184,9 +184,7 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
 
     def complete(self, resource: enrollment_pb2.Enrollment, facts: Facts, subject: str) -> None:
         """Adds the present stage, and names the keys."""
-        record: enrollments.Record = body_of(
-            facts, Key(resource.domain, subject, enrollments.ASPECT)
-        )
+        record: enrollments.Record = ENROLLMENT.require(facts, resource.domain, subject)
         resource.node = subject.partition("/")[2]
         resource.stage = stage_at(record, wall_clock_ms())  # type: ignore[assignment]
         resource.key_fingerprint = record.key_hash.hex()

@@ -36,6 +36,7 @@ from controller.replica.writes import write_audit
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite
+from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
@@ -183,12 +184,12 @@ class JoinService(Part):
         principal = f"token:{newcomer.token.id}"
         if outcome.token is not None:
             proposal.write(
-                domain, newcomer.token.subject, tokens.ASPECT, outcome.token, principal=principal
+                domain, newcomer.token.subject, JOIN_TOKEN, outcome.token, principal=principal
             )
-        held = proposal.winner(Key(domain, newcomer.subject, enrollments.ASPECT))
+        held = proposal.winner(Key(domain, newcomer.subject, ENROLLMENT))
         if held is None or held.body() != outcome.record:
             proposal.write(
-                domain, newcomer.subject, enrollments.ASPECT, outcome.record, principal=principal
+                domain, newcomer.subject, ENROLLMENT, outcome.record, principal=principal
             )
             write_audit(proposal, _audit_of(newcomer, outcome), domain=domain)
         return outcome

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import CertificateAuthentication
 from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.facts import Facts, body_of, resource_name
+from controller.fleet.facts import Facts, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms
 from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
@@ -20,6 +20,7 @@ from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from controller.rpc.services import Part
+from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
@@ -88,11 +89,11 @@ class Wipes(Part):
                 decided_by=leaver.principal,
             )
         ]
-        if stage_of(body_of(proposal, key)) is not Stage.RETIRED:
+        if stage_of(key.read(proposal)) is not Stage.RETIRED:
             controller = f"controller:{proposal.identity.controller}"
             steps.append(Asked(Transition.RETIRE, "it is wiped", decided_by=controller))
         for asked in steps:
-            entered = transit(body_of(proposal, key), asked, proposal.wall_ms)
+            entered = transit(key.read(proposal), asked, proposal.wall_ms)
             proposal.write(*key, entered, principal=asked.decided_by)
         record = audit_pb2.AuditRecord(
             principal=leaver.principal,
@@ -125,16 +126,16 @@ class Wipes(Part):
             bearer.identity.domain,
         ):
             raise _not_ordered(bearer.principal)
-        began = began_ms(self._replica.histories.of(node.subject, "lifecycle"))
+        began = began_ms(self._replica.histories.of(node.subject, LIFECYCLE))
         return _Leaver(
             bearer.principal,
-            Key(node.home.domain, node.subject, "lifecycle"),
+            Key(node.home.domain, node.subject, LIFECYCLE),
             f"{node.home.domain}/{node.subject}/{began}",
         )
 
 
 def _is_open(facts: Facts, leaver: _Leaver) -> bool:
-    recorded = body_of(facts, leaver.lifecycle)
+    recorded = leaver.lifecycle.read(facts)
     return recorded is not None and recorded.wipe_not_confirmed
 
 

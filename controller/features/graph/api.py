@@ -34,6 +34,7 @@ from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import Scope
 from controller.sync.links import PeerView
 from federation.errors import InvalidField, NotFound
+from federation.events.aspects import RELATIONSHIP
 from federation.events.identifiers import is_valid_id
 from federation.state.state import Applied
 from federation.sync.phases import Phase
@@ -87,7 +88,7 @@ class GraphIndex:
 class GraphService(ResourceMethods[graph_pb2.Relationship]):
     """The service of one replica. `peers` returns the state of its own links."""
 
-    kind = ResourceKind(graph_pb2.Relationship, "relationships", "relationship")
+    kind = ResourceKind(graph_pb2.Relationship, "relationships", RELATIONSHIP)
     check = staticmethod(check_relationship)
 
     def __init__(self, replica: Replica, peers: Callable[[], Sequence[PeerView]]) -> None:

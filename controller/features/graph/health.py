@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from controller.features.graph.surroundings import Surroundings
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import Facts, authority_in, body_of, state_of, timestamp
+from controller.fleet.facts import Facts, authority_in, state_of, timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.hops import Hop
 from controller.fleet.vertices import CONTROLLERS, NODES, Edge, EdgeType, id_of
-from federation.events.identifiers import Key
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from souverix.v1 import graph_pb2, lifecycle_pb2, node_pb2
 
 
@@ -85,7 +85,7 @@ class EdgeEvaluator:
         if not vertex.startswith(f"{NODES}/"):
             return self._reached(vertex, id_of(vertex)) or FINE
         domain = self.surroundings.domain_of(vertex)
-        phase = body_of(self.facts, Key(domain, vertex, "lifecycle"))
+        phase = LIFECYCLE.read(self.facts, domain, vertex)
         if phase is not None and phase.phase in _OUT_OF_WORK:
             return Condition(Health.DOWN, f"{vertex} is {_OUT_OF_WORK[phase.phase]}")
         return self._reached(vertex, domain) or self._heard(vertex, domain)
@@ -99,7 +99,7 @@ class EdgeEvaluator:
             return Condition(Health.DOWN, f"{vertex} is DISCONNECTED")
         if mode in (Mode.AUTONOMOUS, Mode.UNKNOWN):
             return Condition(Health.UNKNOWN, f"{vertex} is not heard of", since_ms)
-        report = body_of(self.facts, Key(domain, vertex, "actual_state"))
+        report = ACTUAL_STATE.read(self.facts, domain, vertex)
         health = report.runtime.health if report is not None else 0
         if health == node_pb2.RUNTIME_HEALTH_FAILED:
             return Condition(Health.DOWN, f"{vertex} reports FAILED")
@@ -154,8 +154,8 @@ class EdgeEvaluator:
         )
 
     def _mode(self, vertex: str, domain: str) -> tuple[Mode, int | None]:
-        link = body_of(self.facts, Key(domain, vertex, "link_state"))
-        if link is None or link.mode not in set(Mode):
+        link = LINK_STATE.read(self.facts, domain, vertex)
+        if link is None or int(link.mode) not in set(Mode):
             return Mode.UNKNOWN, None
         since = link.last_seen_time if link.HasField("last_seen_time") else link.since
         return Mode(link.mode), since.ToMilliseconds() or None

@@ -18,7 +18,7 @@ from controller.features.graph.traversal import (
     paths_between,
 )
 from controller.fleet.connectivity.spectrum import Mode
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, timestamp
 from controller.fleet.twin.connectivity import controller_mode, mode_now
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.vertices import (
@@ -35,7 +35,8 @@ from controller.fleet.vertices import (
 )
 from controller.rpc.paging import Page, Room, bad_token, page_of
 from federation.errors import InvalidField, NotFound
-from federation.events.identifiers import Key, is_valid_id
+from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC
+from federation.events.identifiers import is_valid_id
 from souverix.v1 import graph_pb2
 
 #: Maximum depth of a search, in edges. More than the depth of any tree of domains.
@@ -232,7 +233,7 @@ class GraphReads:
         elif collection == CONTROLLERS:
             message.mode = controller_mode(message.domain, self._freshness)
         elif collection == DOMAINS:
-            spec = body_of(self._facts, Key(id_of(vertex), vertex, "domain_spec"))
+            spec = DOMAIN_SPEC.read(self._facts, id_of(vertex), vertex)
             if spec is not None:
                 message.display_name = spec.display_name
                 message.domain_kind = spec.kind
@@ -246,13 +247,13 @@ class GraphReads:
         mode = mode_now(self._facts, domain, vertex, self._freshness)
         if int(mode) in set(map(int, Mode)):
             message.mode = mode
-        spec = body_of(self._facts, Key(domain, vertex, "node_spec"))
+        spec = NODE_SPEC.read(self._facts, domain, vertex)
         if spec is not None:
             message.display_name = spec.display_name
-        report = body_of(self._facts, Key(domain, vertex, "actual_state"))
+        report = ACTUAL_STATE.read(self._facts, domain, vertex)
         if report is not None:
             message.runtime_health = report.runtime.health
-        lifecycle = body_of(self._facts, Key(domain, vertex, "lifecycle"))
+        lifecycle = LIFECYCLE.read(self._facts, domain, vertex)
         if lifecycle is not None:
             message.phase = lifecycle.phase
 

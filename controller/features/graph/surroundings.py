@@ -11,15 +11,7 @@ from functools import cache
 from heapq import nsmallest
 
 from controller.features.graph.traversal import MAX_VERTICES
-from controller.fleet.facts import (
-    Facts,
-    authority_in,
-    body_of,
-    domains_of,
-    exists,
-    resource_name,
-    state_of,
-)
+from controller.fleet.facts import Facts, authority_in, domains_of, exists, resource_name, state_of
 from controller.fleet.twin.domain import is_known
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.fleet.vertices import (
@@ -36,7 +28,7 @@ from controller.fleet.vertices import (
     id_of,
     named,
 )
-from federation.events.identifiers import Key
+from federation.events.aspects import LINK_STATE, NODE_SPEC, RELATIONSHIP
 from souverix.v1 import node_pb2
 
 #: Collection name of the subjects that are edges.
@@ -47,7 +39,7 @@ def declared_edge(facts: Facts, domain: str, subject: str) -> Edge | None:
     """Returns the edge as it is declared now, or None if it does not exist or its type is not known here."""
     if not exists(facts, domain, subject):
         return None
-    spec = body_of(facts, Key(domain, subject, "relationship"))
+    spec = RELATIONSHIP.read(facts, domain, subject)
     if spec is None or spec.type not in DECLARABLE:
         return None
     start, end = ends_of(spec)
@@ -283,7 +275,7 @@ class Surroundings:
 
     def relay_of(self, at: NodeAt) -> str:
         """Returns the id of the relay through which a node was last connected; empty if none was used."""
-        link = body_of(self._facts, Key(at.home.domain, at.subject, "link_state"))
+        link = LINK_STATE.read(self._facts, at.home.domain, at.subject)
         relay: str = link.relay if link is not None else ""
         return relay
 
@@ -366,7 +358,7 @@ class Surroundings:
         at = self.node(vertex)
         if at is None:
             return False
-        spec = body_of(self._facts, Key(at.home.domain, vertex, "node_spec"))
+        spec = NODE_SPEC.read(self._facts, at.home.domain, vertex)
         return spec is not None and spec.kind == node_pb2.NODE_KIND_RELAY
 
     # Vertices that fail together.

@@ -15,13 +15,14 @@ from google.protobuf.message import Message
 from controller.fleet.command.decommission_steps import BY_NODE, command_for, evidence_in
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_to, subject_of_command
-from controller.fleet.facts import Facts, body_of, conflicted, resource_name
+from controller.fleet.facts import Facts, conflicted, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms, next_step
 from controller.fleet.lifecycle.stages import Transition
 from controller.fleet.lifecycle.transitions import Asked, transit
 from controller.fleet.revocation.nodes import revocation_of
 from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Outcome, Reconciler
+from federation.events.aspects import COMMAND, LIFECYCLE
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied
@@ -59,7 +60,7 @@ class DecommissionReconciler(Reconciler[str]):
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of("lifecycle"):
+        for key in applied.of(LIFECYCLE):
             self.queue.add(key.subject)
 
     async def reconcile(self, key: str) -> Outcome:
@@ -79,8 +80,8 @@ class DecommissionReconciler(Reconciler[str]):
         at = find_node(facts, subject)
         if at is None or not self.decides(at.home.domain):
             return None
-        key = Key(at.home.domain, subject, "lifecycle")
-        step = next_step(body_of(facts, key))
+        key = Key(at.home.domain, subject, LIFECYCLE)
+        step = next_step(key.read(facts))
         if step is None or conflicted(facts, [(key, facts.siblings(key))]):
             return None
         if step in BY_NODE:
@@ -101,9 +102,9 @@ class DecommissionReconciler(Reconciler[str]):
         self, facts: Facts, key: Key, step: lifecycle_pb2.DecommissionStep
     ) -> _Due | None:
         node = key.subject.partition("/")[2]
-        began = began_ms(self.replica.histories.of(key.subject, "lifecycle"))
+        began = began_ms(self.replica.histories.of(key.subject, LIFECYCLE))
         command = command_for(node, step, began, self.me, self.replica.steady_clock.now_ms())
-        issued = Key(key.domain, subject_of_command(command.command_id), "command")
+        issued = Key(key.domain, subject_of_command(command.command_id), COMMAND)
         if facts.winner(issued) is None:
             return _Due(key, (issued, command), None, {})
         delivery = delivery_to(facts, Target(key.domain, command.command_id, node))
@@ -129,11 +130,11 @@ class DecommissionReconciler(Reconciler[str]):
         reason = ", ".join(f"{name} {value}" for name, value in due.evidence.items())
         confirm = Asked(Transition.CONFIRM_DECOMMISSION_STEP, reason, step=due.step)
         self._move(proposal, due.lifecycle, confirm)
-        if next_step(body_of(proposal, due.lifecycle)) is None:
+        if next_step(due.lifecycle.read(proposal)) is None:
             retire = Asked(Transition.RETIRE, "the whole checklist is done")
             self._move(proposal, due.lifecycle, retire)
 
     def _move(self, proposal: Proposal, key: Key, asked: Asked) -> None:
-        entered = transit(body_of(proposal, key), asked, proposal.wall_ms)
+        entered = transit(key.read(proposal), asked, proposal.wall_ms)
         entered.decided_by = self.principal
         proposal.write(*key, entered, principal=self.principal)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from controller.fleet.facts import Facts, body_of, exists, home_of
+from controller.fleet.facts import Facts, exists, home_of
 from controller.fleet.lifecycle.transitions import expired
 from controller.fleet.twin.node_flags import EXPIRES, may_be
 from controller.replica.reconciler import Outcome, Reconciler
+from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied
@@ -32,13 +33,13 @@ class MaintenanceExpiry(Reconciler[Key]):
         state = self.state
         for domain, subject in state.subjects_everywhere("nodes"):
             can_expire = may_be(state, domain, subject, EXPIRES)
-            yield Key(domain, subject, "lifecycle") if can_expire else None
+            yield Key(domain, subject, LIFECYCLE) if can_expire else None
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
         if applied.authority_changed:
             self.begin()
-        for key in applied.of("lifecycle"):
+        for key in applied.of(LIFECYCLE):
             self.queue.add(key)
 
     async def reconcile(self, key: Key) -> Outcome:
@@ -60,5 +61,5 @@ class MaintenanceExpiry(Reconciler[Key]):
         home = home_of(facts, key.subject) if self.decides(key.domain) else None
         if home is None or home.domain != key.domain or not exists(facts, *key[:2]):
             return None
-        recorded: lifecycle_pb2.LifecycleState | None = body_of(facts, key)
+        recorded: lifecycle_pb2.LifecycleState | None = key.read(facts)
         return recorded

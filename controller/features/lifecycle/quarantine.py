@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 
 from controller.features.lifecycle.rule_breaches import RuleBreaches
-from controller.fleet.facts import Facts, body_of, conflicted
+from controller.fleet.facts import Facts, conflicted
 from controller.fleet.lifecycle.evidence import facts_of
 from controller.fleet.lifecycle.quarantine import Breach, quarantine
 from controller.fleet.lifecycle.transitions import Asked, transit
@@ -21,6 +21,7 @@ from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import DOMAIN_SPEC, LIFECYCLE
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied
@@ -53,7 +54,7 @@ class QuarantineReconciler(Reconciler[str]):
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        if applied.authority_changed or applied.of("domain_spec"):
+        if applied.authority_changed or applied.of(DOMAIN_SPEC):
             self._rules = None
 
     async def reconcile(self, key: str) -> Outcome:
@@ -83,7 +84,7 @@ class QuarantineReconciler(Reconciler[str]):
         if decided is None:
             return
         key, asked = decided
-        entered = transit(body_of(proposal, key), asked, proposal.wall_ms)
+        entered = transit(key.read(proposal), asked, proposal.wall_ms)
         proposal.write(*key, entered, principal=self.principal)
         record = audit_pb2.AuditRecord(
             action="node.quarantined",
@@ -98,7 +99,7 @@ class QuarantineReconciler(Reconciler[str]):
         at, breach = find_node(facts, subject), self._due.get(subject)
         if at is None or breach is None or not self.decides(at.home.domain):
             return None
-        key = Key(at.home.domain, subject, "lifecycle")
+        key = Key(at.home.domain, subject, LIFECYCLE)
         rules = quarantine_rules_in(facts, key.domain)
         now_ms = wall_clock_ms()
         known = facts_of(facts, key.domain, subject, self.replica.histories.of, now_ms)

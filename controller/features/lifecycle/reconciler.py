@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, arrived_ms, body_of, conflicted, exists, home_of
+from controller.fleet.facts import Facts, arrived_ms, conflicted, exists, home_of
 from controller.fleet.lifecycle.evidence import (
     REPORTED_WITHIN_MS,
     counts_later,
@@ -26,13 +26,14 @@ from controller.fleet.twin.node_flags import MAY_MOVE, may_be
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 
 #: The aspects of a node that count as evidence.
-TRIGGER_ASPECTS = ("lifecycle", "link_state", "actual_state")
+TRIGGER_ASPECTS = (LIFECYCLE, LINK_STATE, ACTUAL_STATE)
 
 
 class _Lasting(NamedTuple):
@@ -97,10 +98,10 @@ class LifecycleReconciler(Reconciler[str]):
         home = home_of(proposal, subject)
         if home is None or not isinstance(due, list):
             return
-        key = Key(home.domain, subject, "lifecycle")
+        key = Key(home.domain, subject, LIFECYCLE)
         for asked in due:
             decided = replace(asked, decided_by=self.principal)
-            entered = transit(body_of(proposal, key), decided, proposal.wall_ms)
+            entered = transit(key.read(proposal), decided, proposal.wall_ms)
             proposal.write(*key, entered, principal=self.principal)
 
     def _moves(self, facts: Facts, subject: str) -> list[Asked] | float | None:
@@ -132,13 +133,13 @@ class LifecycleReconciler(Reconciler[str]):
             return None
         if not exists(facts, home.domain, subject):
             return None
-        key = Key(home.domain, subject, "lifecycle")
+        key = Key(home.domain, subject, LIFECYCLE)
         return None if conflicted(facts, [(key, facts.siblings(key))]) else home.domain
 
 
 def _arrived_s(facts: Facts, domain: str, subject: str) -> float:
     """Returns when the evidence about a node's health was complete here, in monotonic seconds."""
-    keys = [Key(domain, subject, aspect) for aspect in ("link_state", "actual_state")]
+    keys = [Key(domain, subject, aspect) for aspect in (LINK_STATE, ACTUAL_STATE)]
     wall_ms = wall_clock_ms()
     arrived = [arrived_ms(facts, key, w) or wall_ms for key in keys if (w := facts.winner(key))]
     return time.monotonic() - max(0, wall_ms - max(arrived, default=wall_ms)) / 1000

@@ -34,21 +34,34 @@ from controller.replica.node_rules import freshness_of, required_node
 from controller.replica.replica import Replica
 from controller.rpc.services import Part
 from federation.errors import InvalidField, InvalidWrite
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ATTESTATION,
+    AUTHORITY,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    EXISTENCE,
+    GENESIS,
+    INVENTORY,
+    LINK_STATE,
+    NODE_SPEC,
+    PLACEMENT,
+)
 from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from federation.events.merge import WIN_EXPLANATIONS, Precedence, why_wins
 from souverix.v1 import history_pb2, node_pb2
 
 #: Aspects that state each part of a node, if they have other names than the part.
-STATED: dict[str, tuple[str, ...]] = {
-    **dict.fromkeys(("name", "id", "create_time"), ("existence",)),
-    **dict.fromkeys(("domain", "placement_epoch"), ("placement",)),
-    **dict.fromkeys(("spec", "supply_chain"), ("node_spec",)),
+STATED: dict[str, tuple[Aspect, ...]] = {
+    **dict.fromkeys(("name", "id", "create_time"), (EXISTENCE,)),
+    **dict.fromkeys(("domain", "placement_epoch"), (PLACEMENT,)),
+    **dict.fromkeys(("spec", "supply_chain"), (NODE_SPEC,)),
     **dict.fromkeys(("conflicted_aspects", "etag", "update_time"), NODE_ASPECTS),
-    "connectivity": ("link_state",),
-    "trust": ("attestation",),
-    "observations": ("inventory", "actual_state"),
-    "drift_waivers": ("drift_waiver",),
+    "connectivity": (LINK_STATE,),
+    "trust": (ATTESTATION,),
+    "observations": (INVENTORY, ACTUAL_STATE),
+    "drift_waivers": (DRIFT_WAIVER,),
     "unconfirmed": DECLARED_ASPECTS,
 }
 
@@ -121,18 +134,18 @@ class _Explainer:
         if part == "effective_desired_state":
             yield from self._levels(rest)
         elif part == "drift":
-            yield from self._key(self._own("actual_state"), _INPUT)
+            yield from self._key(self._own(ACTUAL_STATE), _INPUT)
             yield from self._followed() if path.startswith(POLICIES) else self._governing()
-            yield from self._key(self._own("drift_waiver"), _INPUT)
+            yield from self._key(self._own(DRIFT_WAIVER), _INPUT)
         elif part == "authority":
             # The records of the domain and of those above it, nearest first.
             domain = self._at.home.domain
             for above in reversed(self._state.authority.path_of(domain) or (domain,)):
-                for aspect in ("authority", "genesis"):
-                    key = Key(above, f"domains/{above}", aspect)
+                for record in (AUTHORITY, GENESIS):
+                    key = Key(above, f"domains/{above}", record)
                     yield from self._key(key, _DECIDES if above == domain else _INPUT)
         else:
-            aspects = STATED.get(part, (part,) if part in NODE_ASPECTS else ())
+            aspects = STATED.get(part, tuple(each for each in NODE_ASPECTS if each == part))
             for aspect in aspects:
                 yield from self._key(self._own(aspect), _DECIDES)
             if len(aspects) == 1:
@@ -163,12 +176,12 @@ class _Explainer:
     def _levels(self, rest: str) -> _Chain:
         """Yields every level that declares the field: first the decider, then the others from the node upwards."""
         effective = effective_state(self._state, self._at.home.domain, self._at.subject)
-        own = self._state.winner(self._own("desired_state"))
+        own = self._state.winner(self._own(DESIRED_STATE))
         # From the node upwards. The node's own declaration is not a policy.
         levels: list[_Level] = []
         if own is not None:
             declared = frozenset(declared_in(own.body()))
-            levels.append(_Level(self._at.subject, self._own("desired_state"), None, declared))
+            levels.append(_Level(self._at.subject, self._own(DESIRED_STATE), None, declared))
         levels += [
             _Level(at.name, at.key, at, frozenset(declared_in(at.spec)))
             for at in reversed(effective.policies)
@@ -218,7 +231,7 @@ class _Explainer:
             if policy is followed or policy.spec.value_limits:
                 yield from self._key(policy.key, _INPUT)
         if effective.desired.policy:
-            yield from self._key(self._own("desired_state"), _INPUT)
+            yield from self._key(self._own(DESIRED_STATE), _INPUT)
 
     def _explanation(
         self, role: history_pb2.ExplanationRole, key: Key, write: Write, note: str

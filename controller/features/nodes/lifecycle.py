@@ -7,7 +7,7 @@ from controller.auth.methods import method_of
 from controller.auth.roles import Role
 from controller.features.nodes.writes import change_of, write_node
 from controller.fleet.attestation.record import verified_ms
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, timestamp
 from controller.fleet.lifecycle.decommissioning import began_ms
 from controller.fleet.lifecycle.stages import Transition
 from controller.fleet.lifecycle.transitions import Asked, transit
@@ -20,7 +20,13 @@ from controller.nodelink.incidents import draft_resolution
 from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from federation.errors import InvalidField, InvalidWrite, WrongState
-from federation.events.identifiers import Key
+from federation.events.aspects import (
+    AGENT_KEY,
+    ATTESTATION,
+    ATTESTATION_BASELINE,
+    LIFECYCLE,
+    NODE_SPEC,
+)
 from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
 
 
@@ -44,8 +50,8 @@ class NodeLifecycle(Part):
         def decide(draft: WriteContext, at: NodeAt) -> None:
             proposal, domain, subject = draft.proposal, at.home.domain, at.subject
             spec = node_pb2.NodeSpec()
-            spec.MergeFrom(body_of(proposal, Key(domain, subject, "node_spec")) or spec)
-            attested = body_of(proposal, Key(domain, subject, "attestation"))
+            spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
+            attested = ATTESTATION.read(proposal, domain, subject)
             asked = Asked(
                 transition,
                 request.reason,
@@ -58,17 +64,17 @@ class NodeLifecycle(Part):
                 verified_ms=verified_ms(attested, proposal.wall_ms),
                 overrides_attestation=request.override_attestation,
             )
-            recorded = body_of(proposal, Key(domain, subject, "lifecycle"))
+            recorded = LIFECYCLE.read(proposal, domain, subject)
             entered = transit(recorded, asked, proposal.wall_ms)
             if request.step == lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED:
                 self._check_revoked(proposal, domain, subject)
-            draft.write(domain, subject, "lifecycle", entered)
+            draft.write(domain, subject, LIFECYCLE, entered)
             if transition is Transition.BEGIN_EMERGENCY_DECOMMISSION:
                 self._revoke(draft, domain, subject, request.reason)
             if request.HasField("hardware"):
                 spec.hardware.CopyFrom(request.hardware)
                 check_node_spec(spec, "hardware")
-                draft.write(domain, subject, "node_spec", spec)
+                draft.write(domain, subject, NODE_SPEC, spec)
                 draft_key_given_up(draft, domain, subject, "the node stands on other hardware")
 
         change = change_of(self._replica, request, caller, decide)
@@ -118,7 +124,7 @@ class NodeLifecycle(Part):
         if self._replica.credentials is None:
             return
         principal, _ = certificate_owner(facts, domain, subject)
-        began_s = began_ms(self._replica.histories.of(subject, "lifecycle")) // 1000
+        began_s = began_ms(self._replica.histories.of(subject, LIFECYCLE)) // 1000
         for issuer in self._replica.state.authority.path_of(domain) or (domain,):
             entry = self._replica.revocations.held(issuer, subject_of_identity(principal))
             if entry is not None and (entry.issued_before_s or 0) >= began_s:
@@ -136,7 +142,7 @@ def draft_key_given_up(draft: WriteContext, domain: str, subject: str, reason: s
     if not pinned_key(proposal, domain, node):
         return False
     given_up = reconnect_pb2.AgentKey(reason=reason, time=timestamp(proposal.wall_ms))
-    draft.write(domain, subject, "agent_key", given_up)
+    draft.write(domain, subject, AGENT_KEY, given_up)
     draft_resolution(
         proposal,
         domain,
@@ -151,9 +157,9 @@ def draft_key_given_up(draft: WriteContext, domain: str, subject: str, reason: s
 
 def _draft_attester_given_up(draft: WriteContext, domain: str, subject: str) -> None:
     """Removes the attester's key, which is replaced together with the agent's. The accepted measurements stay."""
-    held = body_of(draft.proposal, Key(domain, subject, "attestation_baseline"))
+    held = ATTESTATION_BASELINE.read(draft.proposal, domain, subject)
     if held is not None and held.public_key:
         baseline = attestation_pb2.AttestationBaseline()
         baseline.CopyFrom(held)
         baseline.ClearField("public_key")
-        draft.write(domain, subject, "attestation_baseline", baseline)
+        draft.write(domain, subject, ATTESTATION_BASELINE, baseline)

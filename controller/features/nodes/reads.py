@@ -48,6 +48,7 @@ from controller.rpc.past import columns_at, facts_at, freshness_at, past_time_ms
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.rpc.watching import Watch, reply_of
+from federation.events.aspects import LOCAL_EVENT
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from souverix.v1 import node_pb2, reads_pb2
@@ -80,7 +81,7 @@ class NodeReads(Part):
         with_drift = _wants_drift(request.read_mask)
         node = whole_node(facts, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
-            local_events = self._replica.histories.of(subject, "local_event")
+            local_events = self._replica.histories.of(subject, LOCAL_EVENT)
             fill_update_history(node, (write.body() for write in local_events))
         transitions = legal_from(stage_of(node.lifecycle))
         return node_pb2.GetNodeResponse(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from controller.auth.caller import Caller
-from controller.fleet.facts import Facts, body_of, timestamp
+from controller.fleet.facts import Facts, timestamp
 from controller.fleet.rollout.attempts import IN_PROGRESS, State, attempt_key
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.domain import check_domain
@@ -40,7 +40,7 @@ from controller.rpc.kept_data import leave_out_kept
 from controller.rpc.services import Part
 from controller.rpc.writes import made_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState
-from federation.events.identifiers import Key
+from federation.events.aspects import DRIFT_WAIVER, EXISTENCE, NODE_SPEC
 from federation.writes.placement import common_ancestor, move_node
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2
@@ -91,7 +91,7 @@ class NodeWrites(Part):
         def decide(draft: WriteContext, at: NodeAt) -> None:
             now = timestamp(draft.proposal.wall_ms)
             gone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
-            draft.write(at.home.domain, at.subject, "existence", gone)
+            draft.write(at.home.domain, at.subject, EXISTENCE, gone)
 
         deletion = change_of(self._replica, request, caller, decide)
         return await write_node(self._replica, deletion, caller)
@@ -152,10 +152,10 @@ class NodeWrites(Part):
             )
             drift = DriftAnalyzer(draft.proposal, now_ms).drift_of(at)
             differing = [*drift.objects, *(each for each, _ in drift.waived)]
-            held = body_of(draft.proposal, Key(at.home.domain, at.subject, "drift_waiver"))
+            held = DRIFT_WAIVER.read(draft.proposal, at.home.domain, at.subject)
             standing = {each.field: each.actual for each in differing}
             waivers = with_waiver(held, waiver, standing, now_ms)
-            draft.write(at.home.domain, at.subject, "drift_waiver", waivers)
+            draft.write(at.home.domain, at.subject, DRIFT_WAIVER, waivers)
 
         change = change_of(self._replica, request, caller, decide, POLICIES)
         return await write_node(self._replica, change, caller, with_drift=True)
@@ -168,9 +168,9 @@ class NodeWrites(Part):
             raise InvalidField("field", "is required: name the waiver by its field")
 
         def decide(draft: WriteContext, at: NodeAt) -> None:
-            held = body_of(draft.proposal, Key(at.home.domain, at.subject, "drift_waiver"))
+            held = DRIFT_WAIVER.read(draft.proposal, at.home.domain, at.subject)
             waivers = without_waiver(held, request.field, self._replica.steady_clock.now_ms())
-            draft.write(at.home.domain, at.subject, "drift_waiver", waivers)
+            draft.write(at.home.domain, at.subject, DRIFT_WAIVER, waivers)
 
         change = change_of(self._replica, request, caller, decide, POLICIES)
         return await write_node(self._replica, change, caller, with_drift=True)
@@ -224,10 +224,10 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
     def decide(draft: WriteContext, at: NodeAt) -> None:
         domain, subject = at.home.domain, at.subject
         if spec_mask is not None:
-            old = body_of(draft.proposal, Key(domain, subject, "node_spec")) or node_pb2.NodeSpec()
+            old = NODE_SPEC.read(draft.proposal, domain, subject) or node_pb2.NodeSpec()
             spec = apply_update_mask(spec_mask, old, node.spec)
             check_node_spec(spec)
-            draft.write(domain, subject, "node_spec", spec)
+            draft.write(domain, subject, NODE_SPEC, spec)
         if desired_mask is not None:
             declare_desired(draft, domain, subject, desired, desired_mask)
 
@@ -296,7 +296,7 @@ def _check_not_updating(facts: Facts, at: NodeAt) -> None:
     """Refuses to move a node while a rollout updates it: its place in the budget would be free too early. Raises
     `WrongState`.
     """
-    attempt = body_of(facts, attempt_key(at.home.domain, at.subject))
+    attempt = attempt_key(at.home.domain, at.subject).read(facts)
     if attempt is not None and State(attempt.state) in IN_PROGRESS:
         raise WrongState(
             f"{attempt.rollout} updates {at.subject}: move it when the update has ended",

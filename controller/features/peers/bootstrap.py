@@ -21,6 +21,7 @@ from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
+from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, GENESIS, KEY_GRANT
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Key
 from federation.writes.domains import DEFAULT_STRATEGY, DomainDeclaration, declare_domain
@@ -124,14 +125,14 @@ async def _own_authority(replica: Replica) -> None:
 def _write_genesis(proposal: Proposal, genesis: facts_pb2.Genesis, principal: str) -> None:
     domain = genesis.domain
     subject = f"domains/{domain}"
-    proposal.write(domain, subject, "genesis", genesis, principal=principal)
+    proposal.write(domain, subject, GENESIS, genesis, principal=principal)
     spec = domain_pb2.DomainSpec(
         kind=domain_pb2.DOMAIN_KIND_GLOBAL, display_name=domain, conflict_strategy=DEFAULT_STRATEGY
     )
-    proposal.write(domain, subject, "domain_spec", spec, principal=principal)
+    proposal.write(domain, subject, DOMAIN_SPEC, spec, principal=principal)
     existence = facts_pb2.Existence(exists=True, reason="genesis")
     existence.time.FromMilliseconds(proposal.wall_ms)
-    proposal.write(domain, subject, "existence", existence, principal=principal)
+    proposal.write(domain, subject, EXISTENCE, existence, principal=principal)
 
 
 def _declare_child(
@@ -150,7 +151,7 @@ def _declare_child(
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
         details={"controller": child.controller, "key_id": key_id_of(public_key)},
     )
-    if not state.siblings(Key(child.domain, f"domains/{child.domain}", "authority")):
+    if not state.siblings(Key(child.domain, f"domains/{child.domain}", AUTHORITY)):
         declaration = _declaration(child, replica.config.controller.domain, public_key)
         parent_term = state.authority.term_of(replica.config.controller.domain)
         declare_domain(
@@ -160,7 +161,7 @@ def _declare_child(
     elif not state.keys.knows(child.controller, key_id_of(public_key)):
         grant = new_key(state, child.controller, child.domain, public_key)
         subject = f"controllers/{child.controller}"
-        proposal.write(child.domain, subject, "key_grant", grant, principal=principal)
+        proposal.write(child.domain, subject, KEY_GRANT, grant, principal=principal)
         record.action = "key.granted"
     else:
         return

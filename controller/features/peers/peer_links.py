@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from controller.fleet.connectivity.peer_links import Contact, PeerChange, PeerLinks, PeerLinkState
 from controller.fleet.connectivity.spectrum import Thresholds
-from controller.fleet.facts import body_of, timestamp
+from controller.fleet.facts import timestamp
 from controller.fleet.twin.hops import Hop, link_key
 from controller.replica.children import refused_children
 from controller.replica.journal import Journal
@@ -72,7 +72,7 @@ class PeerLinkRecorder:
     def _take_up(self, watched: PeerLinks, hop: Hop, now_s: float) -> None:
         """Loads the recorded state of a link. The peer was last heard when its last event was committed here."""
         state = self._replica.state
-        link = body_of(state, link_key(hop))
+        link = link_key(hop).read(state)
         heard_ms = max(
             (
                 time_ms

@@ -15,6 +15,7 @@ from controller.fleet.pending_audit import PendingAudit
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
+from federation.events.aspects import AUTHORITY_RELEASE, CONFLICT
 from federation.events.identifiers import Identity, Key
 from federation.events.merge import WIN_EXPLANATIONS
 from federation.state.conflicts import conflict_record, win_reason_of
@@ -92,7 +93,7 @@ class FederationReconciler(Reconciler[str]):
             or self.state.confirmations.waiting
             or self.state.reappending.overlooked
             or timestamp_caps_due(self.state, self._own_domain)
-            or applied.of("authority_release")
+            or applied.of(AUTHORITY_RELEASE)
         ):
             self.begin()
 
@@ -182,7 +183,7 @@ class FederationReconciler(Reconciler[str]):
             stands = self.state.conflicts.open_keys.get(due.key) == due.conflict_id
             record = conflict_record(due, self.state.rank, resolved=not stands)
             subject = f"conflicts/{record.conflict_id}"
-            proposal.write(record.domain, subject, "conflict", record, principal=self.principal)
+            proposal.write(record.domain, subject, CONFLICT, record, principal=self.principal)
             self.audit(proposal, record.domain, _conflict_audit(record))
             if proposal.full:
                 return

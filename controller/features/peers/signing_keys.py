@@ -19,6 +19,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.services import Part
 from controller.rpc.writes import parent_of, write_as_parent
 from federation.errors import InvalidField, InvalidWrite, WrongState
+from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import key_id_of
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
@@ -79,11 +80,11 @@ class SigningKeyService(Part):
 
         def decide(draft: WriteContext) -> None:
             sealed = seal_of(state, controller, domain, positions, request.reason)
-            draft.write(domain, subject, "stream_sealed", sealed)
+            draft.write(domain, subject, STREAM_SEALED, sealed)
             if request.public_key:
                 first = sealed.incarnation + 1
                 grant = new_key(state, controller, domain, request.public_key, first)
-                draft.write(domain, subject, "key_grant", grant)
+                draft.write(domain, subject, KEY_GRANT, grant)
 
         received = sum(state.streams[stream].received for stream in positions)
         voided = received - sum(last for last, _ in positions.values())
@@ -104,7 +105,7 @@ class SigningKeyService(Part):
 
         def decide(draft: WriteContext) -> None:
             grant = new_key(self._state, request.controller, domain, request.public_key)
-            draft.write(domain, subject, "key_grant", grant)
+            draft.write(domain, subject, KEY_GRANT, grant)
 
         def show(_: Facts, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
             reply.key_id = key_id_of(request.public_key)

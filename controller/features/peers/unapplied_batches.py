@@ -14,6 +14,7 @@ from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.rpc.writes import parent_of, write_as_parent
 from federation.errors import InvalidField, NotFound, WrongState
+from federation.events.aspects import RUN_DECISION
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.bounds import CHAIN_CONTRADICTED, STREAM_SEALED
@@ -77,7 +78,7 @@ class UnappliedBatchMethods(Part):
                 reason=request.reason,
             )
             subject = batch.name.replace("unapplied/", "runs/", 1)
-            draft.write(domain, subject, "run_decision", decision)
+            draft.write(domain, subject, RUN_DECISION, decision)
 
         parent, resource = parent_of(self._state, domain), f"domains/{domain}/{request.name}"
         return await write_as_parent(self._replica, request, caller, parent, resource, decide)

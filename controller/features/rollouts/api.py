@@ -10,7 +10,7 @@ from controller.features.rollouts.accounts import budget_of, places_taken
 from controller.features.rollouts.nodes import check_filters
 from controller.features.rollouts.run import Run
 from controller.fleet.command.issuing import check_action
-from controller.fleet.facts import Facts, body_of
+from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind
 from controller.fleet.rollout.demands import declaration_of, demands_along, missing_approval
 from controller.fleet.rollout.orders import approved, declared
@@ -18,6 +18,7 @@ from controller.fleet.twin.fields import accept_desired_state, check_size, check
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
+from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER, ROLLOUT_RUN
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, rollout_pb2
 
@@ -28,7 +29,7 @@ MAX_WAVES = 32
 class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
     """The rollouts of one replica."""
 
-    kind = ResourceKind(rollout_pb2.Rollout, "rollouts", "rollout", "rollout_run")
+    kind = ResourceKind(rollout_pb2.Rollout, "rollouts", ROLLOUT, ROLLOUT_RUN)
 
     def check(self, spec: rollout_pb2.RolloutSpec) -> None:
         """Checks a rollout, and sets the hash of its configuration. Raises `InvalidWrite`, which names the field."""
@@ -59,7 +60,7 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
     def complete(self, resource: rollout_pb2.Rollout, facts: Facts, subject: str) -> None:
         """Fills in how far the rollout is."""
         resource.budget.CopyFrom(budget_of(resource.spec))
-        run = body_of(facts, Run(resource.domain, resource.domain, subject).key_in(resource.domain))
+        run = Run(resource.domain, resource.domain, subject).key_in(resource.domain).read(facts)
         rollout = declaration_of(facts, resource.domain, subject)
         resource.approver = rollout.revision.approver
         resource.awaits_approval = any(
@@ -101,7 +102,7 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
             else:
                 order.action, order.reason = request.action, request.reason
                 order.number += 1
-            draft.write(domain, subject, "rollout_order", order)
+            draft.write(domain, subject, ROLLOUT_ORDER, order)
 
         reply: rollout_pb2.ControlRolloutResponse = await self.write(
             request, caller, domain, subject, decide

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.rollouts.accounts import NODE_STATES
-from controller.fleet.facts import body_of, exists
+from controller.fleet.facts import exists
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
-from federation.events.identifiers import Key
+from federation.events.aspects import ROLLOUT_RUN
 from federation.state.state import State
 from souverix.v1.rollout_pb2 import RolloutState
 
@@ -20,7 +20,7 @@ def rollout_gauges(state: State) -> Iterator[GaugeValue]:
     for domain in state.authority.records:
         is_own = state.authority.is_decided_by(state.controller, domain)
         for subject in state.subjects_of(domain, "rollouts") if is_own else ():
-            run = body_of(state, Key(domain, subject, "rollout_run"))
+            run = ROLLOUT_RUN.read(state, domain, subject)
             if run is None or run.state in _ENDED or not exists(state, domain, subject):
                 continue
             name = f"{domain}/{subject.partition('/')[2]}"

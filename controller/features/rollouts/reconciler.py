@@ -15,7 +15,7 @@ from controller.features.rollouts.run import Next, Run, holder_of, next_run, see
 from controller.features.rollouts.updates import begin_updates, lives_in, why_overruled
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_to
-from controller.fleet.facts import Facts, body_of, exists, set_time
+from controller.fleet.facts import Facts, exists, set_time
 from controller.fleet.rollout.attempts import (
     MAX_REFUSED,
     TRANSITIONS,
@@ -39,7 +39,19 @@ from controller.replica.node_rules import freshness_of
 from controller.replica.reconciler import Draft, Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.identifiers import Key, Origin
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    DELIVERY,
+    DESIRED_STATE,
+    EXISTENCE,
+    LINK_STATE,
+    PLACEMENT,
+    ROLLOUT,
+    ROLLOUT_ATTEMPT,
+    ROLLOUT_ORDER,
+    ROLLOUT_RUN,
+)
+from federation.events.identifiers import Origin
 from federation.state.state import Applied, State
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -78,24 +90,24 @@ class RolloutReconciler(Reconciler[Run | str]):
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        if applied.authority_changed or applied.of("rollout", "rollout_order", "rollout_run"):
+        if applied.authority_changed or applied.of(ROLLOUT, ROLLOUT_ORDER, ROLLOUT_RUN):
             self.queue.scan(self._runs)
-        for key in applied.of("rollout_attempt"):
-            attempt = body_of(self.state, key)
+        for key in applied.of(ROLLOUT_ATTEMPT):
+            attempt = key.read(self.state)
             for run, nodes in self._nodes.items():
                 if run.domain == key.domain:
                     nodes.note(key.subject.partition("/")[2], attempt)
                     self.queue.add(run)
             self.queue.add(f"nodes/{key.subject.partition('/')[2]}")
-        for key in applied.of("existence", "placement"):
+        for key in applied.of(EXISTENCE, PLACEMENT):
             for run, nodes in self._nodes.items():
                 if key.subject.startswith("nodes/") and not lives_in(self.state, *key[:2]):
                     nodes.forget(key.subject.partition("/")[2])
                     self.queue.add(run)
-        for key in applied.of("delivery"):
+        for key in applied.of(DELIVERY):
             self.queue.add(f"nodes/{key.subject.rpartition('/')[2]}")
         kinds = self.state.table.subjects
-        for domain, subject, _ in applied.of("actual_state", "link_state"):
+        for domain, subject, _ in applied.of(ACTUAL_STATE, LINK_STATE):
             if (domain, "attempts") in kinds and self.state.siblings(attempt_key(domain, subject)):
                 self.queue.add(subject)
 
@@ -119,7 +131,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         declaration = Declaration(key.owner, key.subject, rollout.spec, rollout.order)
         levels = levels_for(self.state, declaration, key.domain)
         own = nodes.count(at, levels, self._newer(key, nodes))
-        before = body_of(self.state, key.key_in(key.domain)) or facts_pb2.RolloutRun()
+        before = key.key_in(key.domain).read(self.state) or facts_pb2.RolloutRun()
         me = Origin(self.me, self.replica.incarnation)
         holder = holder_of(before, self.state, key.domain, me)
         due = next_run(before, holder, rollout, own)
@@ -139,7 +151,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         ]
 
     def _competes(self, run: Run, nodes: RolloutNodes) -> bool:
-        top = body_of(self.state, run.key_in(run.owner))
+        top = run.key_in(run.owner).read(self.state)
         is_on = top is not None and CourseState(top.state) not in _NOT_ON
         return is_on and not (nodes.spec.HasField("action") or nodes.spec.undoes)
 
@@ -165,14 +177,14 @@ class RolloutReconciler(Reconciler[Run | str]):
         if due.run.state and not due.run.HasField("state_time"):
             set_time(due.run.state_time, proposal.wall_ms)
         self._audit(proposal, run, due.run)
-        if body_of(proposal, run.key_in(run.domain)) != due.run:
+        if run.key_in(run.domain).read(proposal) != due.run:
             proposal.write(*run.key_in(run.domain), due.run, principal=self.principal)
         left = begin_updates(proposal, run, rollout, due.run.target, begun, self.me)
         return partial(self._write, run=run, rollout=rollout, due=due, begun=left) if left else None
 
     def _audit(self, proposal: Proposal, run: Run, now: facts_pb2.RolloutRun) -> None:
         """Records that a rollout has entered another state, or that its next wave begins."""
-        before = body_of(proposal, run.key_in(run.domain)) or facts_pb2.RolloutRun()
+        before = run.key_in(run.domain).read(proposal) or facts_pb2.RolloutRun()
         if (now.state, now.released_waves) == (before.state, before.released_waves):
             return
         record = audit_pb2.AuditRecord(
@@ -206,10 +218,10 @@ class RolloutReconciler(Reconciler[Run | str]):
             del attempt.refused_targets[:]
             attempt.refused_targets.extend(refused)
             proposal.write(
-                domain, subject, "desired_state", attempt.before, principal=attempt.rollout
+                domain, subject, DESIRED_STATE, attempt.before, principal=attempt.rollout
             )
         if AttemptState(attempt.state) in _NOT_WELL:
-            report = body_of(proposal, Key(domain, subject, "actual_state"))
+            report = ACTUAL_STATE.read(proposal, domain, subject)
             details = why(report or node_pb2.ActualState(), attempt)
             attempt.reason += f": {details}" if details else ""
         proposal.write(*attempt_key(domain, subject), attempt, principal=self.principal)
@@ -220,7 +232,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         at = find_node(facts, subject)
         if at is None or not self.decides(at.home.domain):
             return None
-        attempt = body_of(facts, attempt_key(at.home.domain, subject))
+        attempt = attempt_key(at.home.domain, subject).read(facts)
         return (at.home.domain, attempt) if attempt is not None else None
 
     def _next_attempt(
@@ -231,10 +243,10 @@ class RolloutReconciler(Reconciler[Run | str]):
         if held is None:
             return None
         domain, attempt = held
-        report = body_of(facts, Key(domain, subject, "actual_state")) or node_pb2.ActualState()
-        link = body_of(facts, Key(domain, subject, "link_state"))
-        is_live = link is not None and link.mode in _LINKED
-        live_since_ms = link.since.ToMilliseconds() if is_live else None
+        report = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
+        link = LINK_STATE.read(facts, domain, subject)
+        live_since_ms = link.since.ToMilliseconds() if link and link.mode in _LINKED else None
+        is_live = live_since_ms is not None
         now_ms = wall_clock_ms()
         limits = limits_of(spec_of(facts, attempt))
         seen = observe(attempt, report, limits, now_ms, live_since_ms)
@@ -268,7 +280,7 @@ def read_nodes(state: State, run: Run, spec: rollout_pb2.RolloutSpec, target: st
     nodes = RolloutNodes(run.domain, run.name, spec, target)
     for subject in state.subjects_of(run.domain, "attempts"):
         node_id = subject.partition("/")[2]
-        attempt = body_of(state, Key(run.domain, subject, "rollout_attempt"))
+        attempt = ROLLOUT_ATTEMPT.read(state, run.domain, subject)
         if attempt is not None and lives_in(state, run.domain, f"nodes/{node_id}"):
             nodes.note(node_id, attempt)
     return nodes

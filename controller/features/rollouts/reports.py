@@ -13,7 +13,7 @@ from controller.features.rollouts.plan import obstacles, shortest_time_s
 from controller.features.rollouts.reconciler import read_nodes
 from controller.features.rollouts.run import Run, added_up
 from controller.fleet.command.desired_state import DesiredStates
-from controller.fleet.facts import body_of, timestamp
+from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.rollout.demands import Declaration, declaration_of, demands_along, levels_for
 from controller.fleet.rollout.orders import declared
@@ -90,7 +90,7 @@ class RolloutReports(Part):
         """Says whether the next wave may begin, and which nodes are not updated."""
         rollout = self._rollouts.required(request.name)
         owner, subject = self._rollouts.kind.named(request.name)
-        run = body_of(self._state, Run(owner, owner, subject).key_in(owner))
+        run = Run(owner, owner, subject).key_in(owner).read(self._state)
         reply = rollout_pb2.ExplainRolloutResponse()
         if run is None:
             return reply
@@ -113,7 +113,7 @@ class RolloutReports(Part):
         desired = DesiredStates(self._state)
         declaration = declaration_of(self._state, owner, subject)
         for node in found[:size]:
-            attempt = body_of(self._state, attempt_key(node.domain, f"nodes/{node.node}"))
+            attempt = attempt_key(node.domain, f"nodes/{node.node}").read(self._state)
             if node.state == "deferred":
                 levels = levels_for(self._state, declaration, node.domain)
                 held = check_levels(levels, freshness.now_ms).reasons
@@ -144,7 +144,7 @@ class RolloutReports(Part):
         self, run: Run, spec: rollout_pb2.RolloutSpec, *, unreachable: bool
     ) -> Iterator[rollout_pb2.RolloutDomain]:
         """Yields the places of a domain, if it takes part."""
-        reported: facts_pb2.RolloutRun | None = body_of(self._state, run.key_in(run.domain))
+        reported: facts_pb2.RolloutRun | None = run.key_in(run.domain).read(self._state)
         if reported is None or not is_known(self._state, run.domain):
             return
         is_top, accounts = run.domain == run.owner, reported.above.values()

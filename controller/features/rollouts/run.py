@@ -25,7 +25,7 @@ from controller.features.rollouts.course import (
     pause_after_change,
 )
 from controller.features.rollouts.course import State as CourseState
-from controller.fleet.facts import body_of, exists
+from controller.fleet.facts import exists
 from controller.fleet.rollout.demands import (
     Declaration,
     declaration_of,
@@ -33,6 +33,7 @@ from controller.fleet.rollout.demands import (
     missing_approval,
 )
 from controller.fleet.rollout.orders import declared
+from federation.events.aspects import ROLLOUT, ROLLOUT_RUN
 from federation.events.identifiers import Key, Origin
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
@@ -58,7 +59,7 @@ class Run(NamedTuple):
         rollout_id = self.subject.partition("/")[2]
         is_owner = domain == self.owner
         subject = self.subject if is_owner else f"runs/{self.owner}.{rollout_id}"
-        return Key(domain, subject, "rollout_run")
+        return Key(domain, subject, ROLLOUT_RUN)
 
 
 class Own(NamedTuple):
@@ -100,18 +101,18 @@ def seen_from(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout 
     that cannot be reached.
     """
     record = state.authority.records.get(run.domain)
-    written = state.winner(Key(run.owner, run.subject, "rollout"))
+    written = state.winner(Key(run.owner, run.subject, ROLLOUT))
     if written is None or record is None or not exists(state, run.owner, run.subject):
         return None
     rollout = declaration_of(state, run.owner, run.subject)
     below = state.authority.children_of(run.domain)
-    reported = {child: body_of(state, run.key_in(child)) for child in below}
+    reported = {child: run.key_in(child).read(state) for child in below}
     is_top = run.domain == run.owner
-    above = None if is_top else body_of(state, run.key_in(record.parent))
+    above = None if is_top else run.key_in(record.parent).read(state)
     return Rollout(
         rollout.spec,
         rollout.order,
-        top=None if is_top else body_of(state, run.key_in(run.owner)),
+        top=None if is_top else run.key_in(run.owner).read(state),
         above=None if is_top else above or facts_pb2.RolloutRun(),
         below=[
             _as_away(record) if child in cut_off else record
@@ -129,7 +130,7 @@ def _missing_approval_below(state: State, run: Run, rollout: Declaration) -> str
     for domain in (
         () if rollout.revision.is_approved else demands_along(state, run.owner, rollout.spec)
     ):
-        reported = body_of(state, run.key_in(domain))
+        reported = run.key_in(domain).read(state)
         if reported is not None and any(wave.deferred for wave in reported.waves):
             return missing_approval(state, rollout, domain)
     return ""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from controller.features.rollouts.run import Run
 from controller.fleet.command.issuing import MAX_TTL_S, command_id_of
 from controller.fleet.command.messages import subject_of_command
-from controller.fleet.facts import Facts, body_of, set_time, timestamp
+from controller.fleet.facts import Facts, set_time, timestamp
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import (
     HELD,
@@ -28,6 +28,7 @@ from controller.fleet.twin.effective import (
     versions_in,
 )
 from controller.fleet.twin.node import find_node
+from federation.events.aspects import ACTUAL_STATE, COMMAND, DESIRED_STATE, LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -78,7 +79,7 @@ def begin_updates(
             command.nodes.append(node_id)
     if spec.HasField("action") and command.nodes:
         command.target_count = len(command.nodes)
-        key = Key(run.domain, subject_of_command(command.command_id), "command")
+        key = Key(run.domain, subject_of_command(command.command_id), COMMAND)
         proposal.write(*key, command, principal=shared.principal)
     return nodes[now:]
 
@@ -113,14 +114,14 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
     run, spec, principal = shared.run, shared.spec, shared.principal
     if not lives_in(proposal, run.domain, subject):
         return False
-    lifecycle = body_of(proposal, Key(run.domain, subject, "lifecycle"))
-    earlier = body_of(proposal, attempt_key(run.domain, subject))
+    lifecycle = LIFECYCLE.read(proposal, run.domain, subject)
+    earlier = attempt_key(run.domain, subject).read(proposal)
     is_busy = earlier is not None and State(earlier.state) in IN_PROGRESS
     is_held = earlier is not None and State(earlier.state) in HELD
     if is_busy or not takes_desired_state(lifecycle):
         return False
-    key = Key(run.domain, subject, "desired_state")
-    present = body_of(proposal, key) or node_pb2.DesiredState()
+    key = Key(run.domain, subject, DESIRED_STATE)
+    present = key.read(proposal) or node_pb2.DesiredState()
     desired = node_pb2.DesiredState()
     if spec.undoes:
         if earlier is None or earlier.rollout != spec.undoes:
@@ -131,7 +132,7 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
         if spec.target.HasField("configuration"):
             desired.ClearField("configuration")
         desired.MergeFrom(spec.target)
-    report = body_of(proposal, Key(run.domain, subject, "actual_state")) or node_pb2.ActualState()
+    report = ACTUAL_STATE.read(proposal, run.domain, subject) or node_pb2.ActualState()
     attempt = facts_pb2.RolloutAttempt(
         rollout=run.name,
         target=shared.target,

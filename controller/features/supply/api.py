@@ -26,7 +26,7 @@ from controller.features.supply.sbom import Named, Reference, Sbom
 from controller.features.supply.sbom_index import LiveSboms
 from controller.features.supply.sbom_store import Found
 from controller.features.supply.version_ranges import BadRange, VersionRange
-from controller.fleet.facts import body_of, optional_timestamp, timestamp
+from controller.fleet.facts import optional_timestamp, timestamp
 from controller.fleet.supply.admission_policy import AdmissionPolicy, Standing
 from controller.fleet.twin.fields import check_id, check_text
 from controller.fleet.twin.node import NodeAt
@@ -38,7 +38,7 @@ from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, InvalidWrite
-from federation.events.identifiers import Key
+from federation.events.aspects import NODE_SBOM
 from souverix.v1 import artifact_pb2
 
 #: Maximum number of package URLs shown per node. They are versions of one package; a host rarely has more
@@ -129,7 +129,7 @@ class SupplyQueries(Part):
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")
         at = required_node(self._state, subject)
-        held = body_of(self._state, Key(at.home.domain, subject, "node_sbom"))
+        held = NODE_SBOM.read(self._state, at.home.domain, subject)
         versions = list(held.versions) if held is not None else []
         reply = artifact_pb2.GetSbomLineageResponse(versions=versions)
         digest = request.compare_with or (versions[1].digest if len(versions) > 1 else "")

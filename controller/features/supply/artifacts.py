@@ -23,7 +23,7 @@ from controller.features.supply.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbo
 from controller.features.supply.uploads import give, owner_of_upload
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.command.targets import delivering_controller
-from controller.fleet.facts import Facts, body_of
+from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.supply.admission_policy import is_stale, standing_verdict
 from controller.fleet.supply.content_rights import digests_in
@@ -38,7 +38,7 @@ from controller.rpc.resources import ResourceMethods
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidWrite
-from federation.events.identifiers import Key
+from federation.events.aspects import ARTIFACT, ARTIFACT_VERDICT, SUPPLY_POLICY
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, observation_pb2
 
@@ -59,7 +59,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     """The artifacts of one replica. Each write is followed by a verdict."""
 
     kind = ResourceKind(
-        artifact_pb2.Artifact, "artifacts", "artifact", verdict_aspect="artifact_verdict"
+        artifact_pb2.Artifact, "artifacts", ARTIFACT, verdict_aspect=ARTIFACT_VERDICT
     )
     check = staticmethod(check_artifact_spec)
 
@@ -92,7 +92,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     async def update(self, request: Any, caller: Caller) -> Any:
         """Changes an artifact, and verifies it."""
         domain, subject = self.kind.named(request.artifact.name)
-        held = body_of(self._state, Key(domain, subject, self.kind.aspect))
+        held = self.kind.aspect.read(self._state, domain, subject)
         if held is not None:
             # Somebody else may have named the digests that stay. Changing a label must not give their content away.
             fresh = digests_in(request.artifact.spec) - digests_in(held)
@@ -169,7 +169,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
 class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
     """The supply policies of one replica."""
 
-    kind = SingletonKind(artifact_pb2.SupplyPolicy, "supply-policy", "supply_policy")
+    kind = SingletonKind(artifact_pb2.SupplyPolicy, "supply-policy", SUPPLY_POLICY)
     check = staticmethod(check_supply_policy)
 
     def complete(self, resource: artifact_pb2.SupplyPolicy, facts: Facts, subject: str) -> None:

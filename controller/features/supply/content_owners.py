@@ -8,11 +8,12 @@ import logging
 from collections.abc import Container, Iterator
 from concurrent.futures import Future
 
-from controller.fleet.facts import body_of, exists
+from controller.fleet.facts import exists
 from controller.fleet.twin.node_flags import NAMES_VALUES, may_be
 from controller.replica.blobs import BlobStore, chunks_in
 from controller.replica.owners import Owned, is_adopted, set_adopted
 from controller.replica.replica import Replica
+from federation.events.aspects import ARTIFACT, INVENTORY, NODE_SBOM
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied
@@ -59,7 +60,7 @@ class ContentOwners:
     def _take_note(self, applied: Applied) -> None:
         """Lets the blobs of a moved node follow it, if a controller that may read them has moved it."""
         state, table = self._state, self._state.authority
-        for key in applied.of("inventory"):
+        for key in applied.of(INVENTORY):
             if len(state.domains_of_subject.get(key.subject, ())) < 2:
                 continue
             for write in state.siblings(key):
@@ -95,7 +96,7 @@ class ContentOwners:
 
     def _artifacts(self) -> Iterator[tuple[str, artifact_pb2.ArtifactSpec]]:
         for domain, subject in self._state.subjects_everywhere("artifacts"):
-            spec = body_of(self._state, Key(domain, subject, "artifact"))
+            spec = ARTIFACT.read(self._state, domain, subject)
             if spec is not None and exists(self._state, domain, subject):
                 yield domain, spec
 
@@ -104,12 +105,12 @@ class ContentOwners:
         for domain, subject in nodes:
             if not may_be(self._state, domain, subject, NAMES_VALUES):
                 continue
-            for write in scan.siblings(Key(domain, subject, "inventory")):
+            for write in scan.siblings(Key(domain, subject, INVENTORY)):
                 for blob in write.body().blobs:
                     stored = [digest for digest in chunks_in(blob) if digest in chunks]
                     whole = [blob.digest] if stored == chunks_in(blob) else []
                     yield from (Owned(domain, digest) for digest in (*stored, *whole))
-            lineage = body_of(scan, Key(domain, subject, "node_sbom"))
+            lineage = NODE_SBOM.read(scan, domain, subject)
             earlier = lineage.versions if lineage is not None else ()
             yield from (Owned(domain, each.digest) for each in earlier if each.digest in chunks)
 

@@ -35,6 +35,7 @@ from controller.replica.owners import Owned
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
+from federation.events.aspects import EXISTENCE, INVENTORY, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied
@@ -130,7 +131,7 @@ class LiveSboms:
             return "", None
         facts = Scan(state)
         home = home_of(facts, subject)
-        winner = facts.winner(Key(home.domain, subject, "inventory")) if home else None
+        winner = facts.winner(Key(home.domain, subject, INVENTORY)) if home else None
         return (home.domain, named_by(winner.body())) if home and winner is not None else ("", None)
 
     def _look_at_all(self) -> None:
@@ -140,7 +141,7 @@ class LiveSboms:
         return (subject for _, subject in self._replica.state.subjects_everywhere("nodes"))
 
     def _take_note(self, applied: Applied) -> None:
-        keys = applied.of("inventory", "placement", "existence")
+        keys = applied.of(INVENTORY, PLACEMENT, EXISTENCE)
         self._queue.add_all(subject for _, subject, _ in keys if subject.startswith("nodes/"))
 
     def _row_of(self, subject: str) -> int | None:

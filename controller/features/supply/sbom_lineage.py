@@ -7,10 +7,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from controller.features.supply.sbom_store import Document
-from controller.fleet.facts import Facts, body_of, exists, home_of, timestamp
+from controller.fleet.facts import Facts, exists, home_of, timestamp
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
-from federation.events.identifiers import Key
+from federation.events.aspects import ACTUAL_STATE, NODE_SBOM
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2
@@ -60,7 +60,7 @@ class Lineage(Reconciler[str]):
         home = home_of(facts, subject)
         if home is None or not self.decides(home.domain) or not exists(facts, home.domain, subject):
             return None
-        held = body_of(facts, Key(home.domain, subject, "node_sbom"))
+        held = NODE_SBOM.read(facts, home.domain, subject)
         is_latest = held is not None and held.versions and held.versions[0].digest == seen.digest
         return None if is_latest else home.domain
 
@@ -68,8 +68,8 @@ class Lineage(Reconciler[str]):
         domain = self._due_in(proposal, subject, seen)
         if domain is None:
             return
-        held = body_of(proposal, Key(domain, subject, "node_sbom")) or facts_pb2.NodeSbom()
-        actual = body_of(proposal, Key(domain, subject, "actual_state"))
+        held = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()
+        actual = ACTUAL_STATE.read(proposal, domain, subject)
         document = seen.document
         version = artifact_pb2.SbomVersion(
             digest=seen.digest,
@@ -85,4 +85,4 @@ class Lineage(Reconciler[str]):
         if seen.observed_ms:
             version.observe_time.CopyFrom(timestamp(seen.observed_ms))
         lineage = facts_pb2.NodeSbom(versions=[version, *held.versions[: MAX_VERSIONS - 1]])
-        proposal.write(domain, subject, "node_sbom", lineage, principal=self.principal)
+        proposal.write(domain, subject, NODE_SBOM, lineage, principal=self.principal)

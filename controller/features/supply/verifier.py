@@ -16,7 +16,7 @@ from functools import partial
 from controller.features.supply.envelopes import sign_summary
 from controller.features.supply.sbom import MAX_SBOM_BYTES
 from controller.features.supply.verdict import verify_artifact
-from controller.fleet.facts import Facts, body_of, exists
+from controller.fleet.facts import Facts, exists
 from controller.fleet.supply.admission_policy import (
     is_same_verdict,
     is_stale,
@@ -32,6 +32,7 @@ from controller.replica.blobs import BlobStore, BlobStoreError, chunks_in
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ARTIFACT, ARTIFACT_VERDICT, AUTHORITY, SUPPLY_POLICY
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
@@ -57,9 +58,9 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
 
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of("artifact"):
+        for key in applied.of(ARTIFACT):
             self.queue.add((key.domain, key.subject))
-        if applied.of("supply_policy", "authority"):
+        if applied.of(SUPPLY_POLICY, AUTHORITY):
             self.begin()
 
     async def reconcile(self, key: tuple[str, str]) -> Outcome:
@@ -115,7 +116,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             return
         standing = standing_verdict(proposal, domain, subject, present)
         if standing is None or not is_same_verdict(standing, verdict):
-            key = Key(domain, subject, "artifact_verdict")
+            key = Key(domain, subject, ARTIFACT_VERDICT)
             proposal.write(*key, verdict, principal=self.principal)
 
     async def _document(self, domain: str, reference: observation_pb2.BlobRef) -> bytes | None:
@@ -133,5 +134,5 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
 def _artifact(facts: Facts, domain: str, subject: str) -> artifact_pb2.ArtifactSpec | None:
     if not exists(facts, domain, subject):
         return None
-    spec: artifact_pb2.ArtifactSpec | None = body_of(facts, Key(domain, subject, "artifact"))
+    spec: artifact_pb2.ArtifactSpec | None = ARTIFACT.read(facts, domain, subject)
     return spec

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from controller.fleet.attention.conditions import CheckResult, Condition, Kind, Severity
-from controller.fleet.facts import Facts, body_of, exists, home_of, state_of
+from controller.fleet.facts import Facts, exists, home_of, state_of
 from federation.state.names import clash_key, is_declined
 from souverix.internal.v1 import facts_pb2
 
 
 def check_clash(facts: Facts, own_domain: str, domain: str, subject: str) -> CheckResult:
     """Judges the fact in `domain` that "domains/{id}" or "nodes/{id}" has lost its id."""
-    clash: facts_pb2.NameClash | None = body_of(facts, clash_key(domain, subject))
+    clash: facts_pb2.NameClash | None = clash_key(domain, subject).read(facts)
     if clash is None:
         return CheckResult()
     if subject.startswith("nodes/"):

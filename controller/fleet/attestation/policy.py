@@ -22,11 +22,10 @@ from controller.fleet.attestation.baseline import (
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import Evidence
 from controller.fleet.facts import Facts, state_of
+from federation.events.aspects import ATTESTATION_POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import attestation_pb2
-
-ASPECT: Final = "attestation_policy"
 
 #: Default interval between challenges of a node. Changes are noticed within an hour, and a controller with a hundred
 #: thousand nodes judges thirty statements a second.
@@ -59,7 +58,7 @@ class Expected:
 def expected_in(facts: Facts, domain: str) -> Expected:
     """Returns the effective policy for the nodes of a domain."""
     path = state_of(facts).authority.path_of(domain) or (domain,)
-    winners = (facts.winner(Key(at, f"domains/{at}", ASPECT)) for at in path)
+    winners = (facts.winner(Key(at, f"domains/{at}", ATTESTATION_POLICY)) for at in path)
     return _joined(tuple(winner.raw for winner in winners if winner is not None))
 
 

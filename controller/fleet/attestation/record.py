@@ -13,10 +13,15 @@ from controller.fleet.attestation.baseline import Baseline, with_installed
 from controller.fleet.attestation.policy import KEY, Expected, Verdict, appraise, expected_in
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import Evidence, Integrity, moved
-from controller.fleet.facts import Facts, body_of, exists, home_of, some_of
+from controller.fleet.facts import Facts, exists, home_of, some_of
 from controller.fleet.lifecycle.stages import TRANSITIONS, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked
-from federation.events.identifiers import Key
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ATTESTATION,
+    ATTESTATION_BASELINE,
+    ATTESTATION_DEMAND,
+)
 from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2
 
 #: Share of the validity time after which a verification is recorded again.
@@ -245,7 +250,7 @@ def decide(facts: Facts, given: Given, now_ms: int, verifier: str) -> Decision |
     expected = expected_in(facts, domain)
     if given.said is Evidence.SILENT and not expected.is_anything:
         return None
-    recorded = body_of(facts, Key(domain, subject, "attestation"))
+    recorded = ATTESTATION.read(facts, domain, subject)
     verdict = (
         Verdict(given.said)
         if isinstance(given.said, Evidence)
@@ -281,14 +286,14 @@ def installed_baseline(facts: Facts, domain: str, subject: str, now_ms: int) -> 
     before = baseline_of(facts, domain, subject)
     if not before.open_updates:
         return before
-    reported = body_of(facts, Key(domain, subject, "actual_state")) or node_pb2.ActualState()
+    reported = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
     return with_installed(before, reported, now_ms)
 
 
 def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
     """Returns the accepted measurements and key of a node."""
-    held: attestation_pb2.AttestationBaseline | None = body_of(
-        facts, Key(domain, subject, "attestation_baseline")
+    held: attestation_pb2.AttestationBaseline | None = ATTESTATION_BASELINE.read(
+        facts, domain, subject
     )
     if held is None:
         return Baseline()
@@ -303,12 +308,12 @@ def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
 
 def open_demand_ms(facts: Facts, domain: str, subject: str) -> int | None:
     """Returns when an operator requested an attestation that has not arrived yet, or None."""
-    demand: attestation_pb2.AttestationDemand | None = body_of(
-        facts, Key(domain, subject, "attestation_demand")
+    demand: attestation_pb2.AttestationDemand | None = ATTESTATION_DEMAND.read(
+        facts, domain, subject
     )
     if demand is None:
         return None
-    recorded = body_of(facts, Key(domain, subject, "attestation"))
+    recorded = ATTESTATION.read(facts, domain, subject)
     asked_ms = demand.time.ToMilliseconds()
     answered_ms = recorded.demand_time.ToMilliseconds() if recorded is not None else 0
     return asked_ms if asked_ms > answered_ms else None

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from controller.fleet.attestation.baseline import CONFIGURATION, configuration_value
-from controller.fleet.facts import Facts, body_of
+from controller.fleet.facts import Facts
 from controller.fleet.lifecycle.transitions import takes_desired_state
 from controller.fleet.rollout.attempts import rollout_updating
 from controller.fleet.rollout.demands import emergency_of
@@ -31,6 +31,7 @@ from controller.fleet.twin.effective import (
     policy_to_follow,
 )
 from federation.errors import InvalidWrite
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, domain_pb2, node_pb2
 
@@ -105,7 +106,7 @@ class DesiredStates:
             return Kept(_NOTHING, verdict.until_ms or now_ms + RECHECK_MS)
         awaits = self._awaits_component(domain, subject, effective.desired.target_version)
         # A version without its content would fail, and the first report is about to name the component.
-        if awaits and not self._facts.siblings(Key(domain, subject, "actual_state")):
+        if awaits and not self._facts.siblings(Key(domain, subject, ACTUAL_STATE)):
             return Kept(_NOTHING, awaits_component=True)
         return Kept(self._apply(domain, subject, effective), verdict.until_ms, awaits)
 
@@ -194,9 +195,7 @@ class DesiredStates:
             correct = domain_pb2.DRIFT_CORRECTION_CORRECT
             corrects = drift_correction_in(self._facts, domain) == correct
             self._corrects[domain] = corrects
-        return corrects and takes_desired_state(
-            body_of(self._facts, Key(domain, subject, "lifecycle"))
-        )
+        return corrects and takes_desired_state(LIFECYCLE.read(self._facts, domain, subject))
 
     def planned_updates(
         self, domain: str, node: str, apply: command_pb2.ApplyConfig

@@ -17,13 +17,13 @@ from controller.fleet.command.delivery import (
 )
 from controller.fleet.facts import (
     Facts,
-    body_of,
     domains_of,
     optional_ms,
     optional_timestamp,
     state_of,
     timestamp,
 )
+from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -85,7 +85,7 @@ def subject_of_command(command_id: str) -> str:
 
 def delivery_key(target: Target) -> Key:
     """Returns the key that holds the delivery to one node."""
-    return Key(target.domain, f"commands/{target.command_id}/{target.node}", "delivery")
+    return Key(target.domain, f"commands/{target.command_id}/{target.node}", DELIVERY)
 
 
 def command_from_fact(domain: str, fact: facts_pb2.CommandFact, stamp_ms: int) -> CommandForNodes:
@@ -184,7 +184,7 @@ def command_facts(
     """
     subject = subject_of_command(command_id)
     for domain in sorted({*domains_of(facts, subject), *also_in}):
-        write = facts.winner(Key(domain, subject, "command"))
+        write = facts.winner(Key(domain, subject, COMMAND))
         if write is not None:
             yield domain, write
 
@@ -200,7 +200,7 @@ def targets_of(facts: Facts, command_id: str, also_in: Iterable[str] = ()) -> li
 
 def delivery_to(facts: Facts, target: Target) -> command_pb2.Delivery:
     """Returns the delivery to one node. It is pending if nothing is recorded here."""
-    recorded: command_pb2.Delivery | None = body_of(facts, delivery_key(target))
+    recorded: command_pb2.Delivery | None = delivery_key(target).read(facts)
     return recorded or command_pb2.Delivery(
         command_id=target.command_id,
         node=target.node,
@@ -226,7 +226,7 @@ def view_of(
     found = [(domain, w) for domain, w in parts if w.request_digest == shown.request_digest]
     subject = subject_of_command(command_id)
     fact, principal = shown.body(), shown.principal
-    keys = [Key(domain, subject, "command_cancel") for domain, _ in found]
+    keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in found]
     cancels = [write for key in keys if sees(key.domain) and (write := facts.winner(key))]
     targets = [Target(domain, command_id, node) for domain, w in found for node in w.body().nodes]
     states = Counter(DeliveryState(delivery_to(facts, each).state) for each in targets)
@@ -269,7 +269,7 @@ def listed_commands(facts: Facts, covers: Callable[[str], bool]) -> list[tuple[i
         for subject in state.subjects_of(at, "commands"):
             if subject.count("/") != 1:
                 continue
-            write = facts.winner(Key(at, subject, "command"))
+            write = facts.winner(Key(at, subject, COMMAND))
             if write is not None:
                 command_id = subject.partition("/")[2]
                 newest[command_id] = max(newest.get(command_id, 0), write.stamp)

@@ -12,15 +12,14 @@ from typing import NamedTuple
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import Stage, Step, after, stage_at
-from controller.fleet.facts import Facts, body_of, domains_of, resource_name, timestamp
+from controller.fleet.facts import Facts, domains_of, resource_name, timestamp
 from federation.errors import WrongState
+from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import Key
 from federation.state.state import Applied, State
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.identity import Kind
 from souverix.v1 import enrollment_pb2
-
-ASPECT = "enrollment"
 
 #: The kind of subject, and its part of the resource name.
 COLLECTION = "enrollments"
@@ -87,7 +86,7 @@ def admit(
             f"the token is for node {token.spec.node}, and this calls itself {newcomer.node}",
             subject=f"nodes/{newcomer.node}",
         )
-    earlier: Record | None = body_of(facts, Key(own_domain, newcomer.subject, ASPECT))
+    earlier: Record | None = ENROLLMENT.read(facts, own_domain, newcomer.subject)
     if token.used_by:
         return _again(token, earlier, newcomer, now_ms, certificate)
     tokens.check_open(token, presented, now_ms)
@@ -199,7 +198,7 @@ def decided(
 
 def certificate_of(facts: Facts, domain: str, node: str) -> bytes:
     """Returns the certificate of a node's latest enrollment, in DER. Empty: none was issued yet."""
-    record: Record | None = body_of(facts, Key(domain, f"{COLLECTION}/{node}", ASPECT))
+    record: Record | None = ENROLLMENT.read(facts, domain, f"{COLLECTION}/{node}")
     return record.certificate if record is not None else b""
 
 
@@ -212,13 +211,13 @@ class Waiting:
         self._tokens: dict[str, dict[str, int]] = {}
         self._pending: dict[str, dict[str, int]] = {}
         for domain, subject in state.subjects_everywhere(tokens.COLLECTION):
-            self._look_at(Key(domain, subject, tokens.ASPECT))
+            self._look_at(Key(domain, subject, JOIN_TOKEN))
         for domain, subject in state.subjects_everywhere(COLLECTION):
-            self._look_at(Key(domain, subject, ASPECT))
+            self._look_at(Key(domain, subject, ENROLLMENT))
 
     def note(self, applied: Applied) -> None:
         """Updates the counts after a commit."""
-        for key in applied.of(tokens.ASPECT, ASPECT):
+        for key in applied.of(JOIN_TOKEN, ENROLLMENT):
             self._look_at(key)
 
     def open_tokens(self, domain: str, now_ms: int) -> int:
@@ -234,7 +233,7 @@ class Waiting:
         if winner is None:
             return
         record = winner.body()
-        if key.aspect == tokens.ASPECT:
+        if key.aspect == JOIN_TOKEN:
             standing, ends = not (record.used_by or record.revoked), record.spec.expire_time
             held = self._tokens.setdefault(key.domain, {})
         else:

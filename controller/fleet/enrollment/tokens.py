@@ -12,12 +12,10 @@ import re
 from typing import NamedTuple
 
 from controller.fleet.enrollment.errors import EnrollmentRefused
-from controller.fleet.facts import Facts, body_of, resource_name
-from federation.events.identifiers import Key
+from controller.fleet.facts import Facts, resource_name
+from federation.events.aspects import JOIN_TOKEN
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import enrollment_pb2
-
-ASPECT = "join_token"
 
 #: The kind of subject, and its part of the resource name.
 COLLECTION = "join-tokens"
@@ -92,7 +90,7 @@ def known(facts: Facts, presented: PresentedToken, own_domain: str) -> Record:
             f"the token is of domain {presented.domain}, and this is the controller of {own_domain}; ask that domain's",
             domain=own_domain,
         )
-    record: Record | None = body_of(facts, Key(own_domain, presented.subject, ASPECT))
+    record: Record | None = JOIN_TOKEN.read(facts, own_domain, presented.subject)
     if record is None or not hmac.compare_digest(record.secret_hash, presented.secret_hash):
         raise EnrollmentRefused(
             "JOIN_TOKEN_UNKNOWN",

@@ -17,6 +17,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.clock import stamp_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -113,21 +114,21 @@ def facts_of(
         write = facts.winner(key)
         return (write.body(), effective_stamp(key, write)) if write is not None else (empty, 0)
 
-    lifecycle = recorded("lifecycle", lifecycle_pb2.LifecycleState())
+    lifecycle = recorded(LIFECYCLE, lifecycle_pb2.LifecycleState())
     stage = stage_of(lifecycle[0])
     if stage not in MOVED_STAGES:
         return None
-    link = recorded("link_state", connectivity_pb2.LinkState())
-    report = recorded("actual_state", node_pb2.ActualState())
+    link = recorded(LINK_STATE, connectivity_pb2.LinkState())
+    report = recorded(ACTUAL_STATE, node_pb2.ActualState())
     settled_ms = now_ms - REPORTED_WITHIN_MS
     if report[1] and link[0].mode in LINKED and link[0].since.ToMilliseconds() <= settled_ms:
         report = report[0], max(report[1], stamp_of(settled_ms))
     provisioned = [0]
     if stage is Stage.ENROLLED and report[1]:
-        key = Key(domain, subject, "lifecycle")
+        key = Key(domain, subject, LIFECYCLE)
         provisioned += [
             effective_stamp(key, write)
-            for write in history(subject, "lifecycle")
+            for write in history(subject, LIFECYCLE)
             if stage_of(write.body()) is Stage.PROVISIONING
         ]
     return NodeFacts(*lifecycle, max(provisioned), *link, *report)

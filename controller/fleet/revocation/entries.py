@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from controller.fleet.facts import Facts, effective_ms
 from controller.fleet.revocation.targets import (
-    ASPECT,
     COLLECTION,
     MAX_AHEAD_MS,
     Issued,
@@ -24,6 +23,7 @@ from controller.fleet.revocation.targets import (
 )
 from controller.scheduling.deadline_queue import DeadlineQueue
 from federation.errors import InvalidWrite
+from federation.events.aspects import ADMISSION, REVOCATION
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -61,7 +61,7 @@ class Entry(NamedTuple):
 
 def read_entry(facts: Facts, domain: str, subject: str) -> Entry | None:
     """Returns the revocation of a subject, or None if there is none."""
-    key = Key(domain, subject, ASPECT)
+    key = Key(domain, subject, REVOCATION)
     winner = facts.winner(key)
     if winner is None or not is_subject(subject):
         return None
@@ -116,10 +116,10 @@ class Revocations:
         """Updates the index after a commit."""
         if not self._is_read:
             return
-        if applied.of("admission"):
+        if applied.of(ADMISSION):
             self._is_read = False  # The effective times of revocations may have changed.
             return
-        for key in applied.of(ASPECT):
+        for key in applied.of(REVOCATION):
             self._take(key.domain, key.subject)
 
     def find(

@@ -25,7 +25,6 @@ from souverix.trust.identity import Kind, check_bearer_name
 from souverix.trust.renewal import MAX_RECOVERY
 from souverix.v1 import revocation_pb2
 
-ASPECT: Final = "revocation"
 COLLECTION: Final = "revocations"
 
 _BY_FINGERPRINT: Final = f"{COLLECTION}/sha256-"

@@ -13,8 +13,9 @@ from typing import Final, NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from controller.fleet.facts import Facts, body_of
+from controller.fleet.facts import Facts
 from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ROLLOUT, ROLLOUT_ATTEMPT
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, node_pb2, rollout_pb2
@@ -130,12 +131,12 @@ def limits_of(spec: rollout_pb2.RolloutSpec) -> Limits:
 
 def attempt_key(domain: str, subject: str) -> Key:
     """Returns the key of the last attempt to update a node ("nodes/{id}")."""
-    return Key(domain, f"attempts/{subject.partition('/')[2]}", "rollout_attempt")
+    return Key(domain, f"attempts/{subject.partition('/')[2]}", ROLLOUT_ATTEMPT)
 
 
 def rollout_updating(facts: Facts, domain: str, subject: str) -> str | None:
     """Returns the name of the rollout that has begun to update a node; None if no update is going on."""
-    attempt = body_of(facts, attempt_key(domain, subject))
+    attempt = attempt_key(domain, subject).read(facts)
     if attempt is None or State(attempt.state) not in UNAVAILABLE:
         return None
     name: str = attempt.rollout
@@ -145,7 +146,7 @@ def rollout_updating(facts: Facts, domain: str, subject: str) -> str | None:
 def spec_of(facts: Facts, attempt: facts_pb2.RolloutAttempt) -> rollout_pb2.RolloutSpec:
     """Returns the rollout that made an attempt; an empty one if it does not exist any more."""
     _, owner, rollout = attempt.rollout.split("/", 2)
-    return body_of(facts, Key(owner, rollout, "rollout")) or rollout_pb2.RolloutSpec()
+    return ROLLOUT.read(facts, owner, rollout) or rollout_pb2.RolloutSpec()
 
 
 def observe(

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from controller.fleet.facts import Facts, authority_in, body_of
+from controller.fleet.facts import Facts, authority_in
 from controller.fleet.rollout.orders import declared, revision_of, strictest_order
 from controller.fleet.supply.admitted_content import names_software
 from controller.fleet.twin.change_rules import Level, freezes_above, levels_above
 from controller.fleet.twin.domain_rules import approval_domain_of, demanding_approval, path_to
 from controller.fleet.twin.effective import versions_in
+from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER, ROLLOUT_RUN
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, rollout_pb2
@@ -36,8 +37,8 @@ class Declaration(NamedTuple):
 
 def declaration_of(facts: Facts, owner: str, subject: str) -> Declaration:
     """Returns a rollout; one with an empty spec if it is not known here."""
-    spec = body_of(facts, Key(owner, subject, "rollout")) or rollout_pb2.RolloutSpec()
-    order = strictest_order(facts, Key(owner, subject, "rollout_order"))
+    spec = ROLLOUT.read(facts, owner, subject) or rollout_pb2.RolloutSpec()
+    order = strictest_order(facts, Key(owner, subject, ROLLOUT_ORDER))
     return Declaration(owner, subject, spec, order)
 
 
@@ -85,7 +86,7 @@ def levels_for(facts: Facts, rollout: Declaration, domain: str) -> list[Level]:
 def emergency_of(facts: Facts, name: str, domain: str) -> list[Level] | None:
     """Returns what an update by a rollout must still obey, if the rollout is an emergency; otherwise None."""
     _, owner, subject = name.split("/", 2)
-    spec = body_of(facts, Key(owner, subject, "rollout"))
+    spec = ROLLOUT.read(facts, owner, subject)
     if spec is None or not spec.override_constraints:
         return None
     rollout = declaration_of(facts, owner, subject)
@@ -98,7 +99,7 @@ def _began_in_earlier_release(facts: Facts, rollout: Declaration) -> bool:
     """Earlier releases did not stop a rollout that got `needs_approval` after its start. An upgrade does not either."""
     if rollout.order.HasField("revision"):
         return False
-    run = body_of(facts, Key(rollout.owner, rollout.subject, "rollout_run"))
+    run = ROLLOUT_RUN.read(facts, rollout.owner, rollout.subject)
     return (
         run is not None
         and run.target == declared(rollout.spec, rollout.order)

@@ -9,6 +9,7 @@ import hashlib
 from typing import Final
 
 from controller.fleet.facts import Facts
+from federation.events.aspects import ROLLOUT
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
@@ -41,7 +42,7 @@ def strictest_order(facts: Facts, key: Key) -> facts_pb2.RolloutOrder:
     orders: list[facts_pb2.RolloutOrder] = [write.body() for write in facts.siblings(key)]
     order = max(orders, key=lambda order: order.action, default=facts_pb2.RolloutOrder())
     revisions = [each.revision for each in orders if each.HasField("revision")]
-    written = facts.winner(Key(key.domain, key.subject, "rollout"))
+    written = facts.winner(Key(key.domain, key.subject, ROLLOUT))
     if revisions and written is not None:
         digest = _digest_of(written.body())
         # Of its writer, it is only known that they have a role in the rollout's own domain.

@@ -13,9 +13,10 @@ from typing import Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from controller.fleet.facts import Facts, body_of, exists, state_of, timestamp
+from controller.fleet.facts import Facts, exists, state_of, timestamp
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import SummaryKey, Verification
+from federation.events.aspects import ARTIFACT, ARTIFACT_VERDICT
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.state import State
@@ -38,9 +39,7 @@ def standing_verdict(
     facts: Facts, domain: str, subject: str, spec: artifact_pb2.ArtifactSpec
 ) -> artifact_pb2.ArtifactVerdict | None:
     """Returns the verdict about this spec of an artifact, even an outdated one, or None if there is none."""
-    verdict: artifact_pb2.ArtifactVerdict | None = body_of(
-        facts, Key(domain, subject, "artifact_verdict")
-    )
+    verdict: artifact_pb2.ArtifactVerdict | None = ARTIFACT_VERDICT.read(facts, domain, subject)
     if verdict is None or verdict.spec_digest != spec_digest(spec):
         return None
     return verdict
@@ -186,7 +185,7 @@ class AdmissionPolicy:
             if standing.artifact == f"domains/{at}/{subject}" and (
                 component or version != spec.version
             ):
-                verdict = body_of(self._facts, Key(at, subject, "artifact_verdict"))
+                verdict = ARTIFACT_VERDICT.read(self._facts, at, subject)
                 return standing, spec, verdict or artifact_pb2.ArtifactVerdict()
         return None
 
@@ -216,12 +215,12 @@ class AdmissionPolicy:
         empty if it does not count in this domain.
         """
         for at, subject, spec in self._artifacts(domain, version, model, firmware=True):
-            verdict = body_of(self._facts, Key(at, subject, "artifact_verdict"))
+            verdict = ARTIFACT_VERDICT.read(self._facts, at, subject)
             counts = self._evaluate(domain, at, subject, spec).is_verified
             return (
                 f"domains/{at}/{subject}",
                 spec,
-                verdict if counts else artifact_pb2.ArtifactVerdict(),
+                verdict if verdict and counts else artifact_pb2.ArtifactVerdict(),
             )
         return None
 
@@ -237,7 +236,7 @@ class AdmissionPolicy:
         state = state_of(self._facts)
         for at in state.authority.path_of(domain) or (domain,):
             for subject in state.subjects_of(at, "artifacts"):
-                winner = self._facts.winner(Key(at, subject, "artifact"))
+                winner = self._facts.winner(Key(at, subject, ARTIFACT))
                 if (
                     winner is not None
                     and _stands_for(winner, version, component, firmware=firmware)

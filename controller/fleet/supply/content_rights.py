@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from controller.fleet.facts import exists
+from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key
 from federation.state.state import State
 from souverix.v1 import artifact_pb2
@@ -37,7 +38,7 @@ def may_have(
 def _declares(state: State, domain: str, digest: str) -> bool:
     wanted = digest.encode()
     for subject in state.subjects_of(domain, "artifacts"):
-        winner = state.winner(Key(domain, subject, "artifact"))
+        winner = state.winner(Key(domain, subject, ARTIFACT))
         # The digest appears literally in the event, so only events that contain it need decoding.
         is_named = (
             winner is not None and wanted in winner.raw and digest in digests_in(winner.body())

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.supply.certificates import BadChain, PublicKey, accepted_key
+from federation.events.aspects import SUPPLY_POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.trust.certificates import parse_pem
@@ -78,7 +79,7 @@ class Trust:
 def effective_policy(facts: Facts, domain: str) -> artifact_pb2.SupplyPolicySpec:
     """Returns the combined policies along a domain's path. The result is cached, so callers must not change it."""
     path = state_of(facts).authority.path_of(domain) or (domain,)
-    winners = (facts.winner(Key(at, f"domains/{at}", "supply_policy")) for at in path)
+    winners = (facts.winner(Key(at, f"domains/{at}", SUPPLY_POLICY)) for at in path)
     return _joined(tuple(winner.raw for winner in winners if winner is not None))
 
 

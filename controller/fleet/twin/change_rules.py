@@ -13,10 +13,10 @@ from datetime import UTC, datetime
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-from controller.fleet.facts import Facts, body_of
+from controller.fleet.facts import Facts
 from controller.fleet.twin.domain_rules import path_to
 from controller.fleet.twin.effective import EffectiveState
-from federation.events.identifiers import Key
+from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LINK_STATE
 from souverix.settings.time_windows import read_windows
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 
@@ -63,7 +63,7 @@ def levels_above(facts: Facts, domain: str) -> list[Level]:
     """Returns what the domains on a path demand, from the root down."""
     levels = []
     for at in path_to(facts, domain):
-        spec = body_of(facts, Key(at, f"domains/{at}", "domain_spec"))
+        spec = DOMAIN_SPEC.read(facts, at, f"domains/{at}")
         if spec is not None and (spec.HasField("constraints") or spec.freezes):
             levels.append(Level(f"domains/{at}", spec.constraints, spec.freezes))
     return levels
@@ -79,7 +79,7 @@ def freezes_above(facts: Facts, domain: str, override_domain: str | None = None)
         return []
     levels = []
     for at in takewhile(lambda at: at != override_domain, path_to(facts, domain)):
-        spec = body_of(facts, Key(at, f"domains/{at}", "domain_spec")) or domain_pb2.DomainSpec()
+        spec = DOMAIN_SPEC.read(facts, at, f"domains/{at}") or domain_pb2.DomainSpec()
         freezes = [
             each
             for each in spec.freezes
@@ -115,7 +115,7 @@ def check_change_allowed(
     """
     own = Level(effective.decided_by.get("constraints", ""), effective.desired.constraints)
     levels = [*(levels_above(facts, domain) if above is None else above), own]
-    report = body_of(facts, Key(domain, subject, "actual_state")) or node_pb2.ActualState()
+    report = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
     update_s = 1 if has_begun else usual_update_s(report)
     reasons = [
         reason
@@ -131,7 +131,7 @@ def check_change_allowed(
         until_ms = next_span.begin_ms
     elif next_span is not None and next_span.end_ms != _NEVER_MS:
         until_ms = next_span.end_ms - update_s * 1000
-    link = body_of(facts, Key(domain, subject, "link_state")) or connectivity_pb2.LinkState()
+    link = LINK_STATE.read(facts, domain, subject) or connectivity_pb2.LinkState()
     others = [*_unmet(levels, report.runtime, link.mode)]
     return Verdict((*reasons, *others), None if others else until_ms)
 

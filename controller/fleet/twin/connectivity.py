@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from controller.fleet.connectivity.table import Measured
-from controller.fleet.facts import Facts, body_of, set_span, set_time
+from controller.fleet.facts import Facts, set_span, set_time
 from controller.fleet.twin.freshness import Freshness
+from federation.events.aspects import LINK_STATE
 from federation.events.codec import Write
-from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2, node_pb2
 
 _LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
@@ -65,7 +65,7 @@ def mode_now(
     """Returns the connectivity mode of a node; unspecified if its present mode is not known."""
     if freshness.unreachable_since_ms(domain) is not None:
         return connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
-    link = body_of(facts, Key(domain, subject, "link_state"))
+    link = LINK_STATE.read(facts, domain, subject)
     return link.mode if link is not None else connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
 
 
@@ -86,7 +86,7 @@ def fill_recorded_link(node: node_pb2.Node, winners: Mapping[str, Write]) -> Non
     if node.actual_state.HasField("link_quality"):
         node.connectivity.quality.CopyFrom(node.actual_state.link_quality)
         node.actual_state.ClearField("link_quality")
-    write = winners.get("link_state")
+    write = winners.get(LINK_STATE)
     if write is not None:
         node.connectivity.link.CopyFrom(write.body())
         _fill_updates(node.connectivity.sync_debt.backlog, node.desired_state, node.actual_state)

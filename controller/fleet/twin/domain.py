@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from controller.fleet.facts import (
     Facts,
     authority_in,
-    body_of,
     conflicted,
     digest_of,
     effective_time,
@@ -26,6 +25,7 @@ from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.fleet.twin.node_flags import LIVES_HERE, may_be
 from federation.errors import NotFound
+from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, GENESIS
 from federation.events.identifiers import Key
 from federation.events.merge import etag_of
 from federation.state.scan import Scan
@@ -34,8 +34,8 @@ from federation.writes.transfers import authority_key
 from souverix.v1 import domain_pb2
 
 #: Aspects of a domain. The etag covers those that clients write.
-ETAG_ASPECTS = ("domain_spec", "existence")
-DOMAIN_ASPECTS = (*ETAG_ASPECTS, "authority")
+ETAG_ASPECTS = (DOMAIN_SPEC, EXISTENCE)
+DOMAIN_ASPECTS = (*ETAG_ASPECTS, AUTHORITY)
 
 
 def domain_etag(facts: Facts, domain: str) -> str:
@@ -45,7 +45,7 @@ def domain_etag(facts: Facts, domain: str) -> str:
 
 def authority_etag(facts: Facts, domain: str) -> str:
     """Returns an etag that changes with each authority record of a domain. The record of the root is its genesis."""
-    for key in (authority_key(domain), Key(domain, f"domains/{domain}", "genesis")):
+    for key in (authority_key(domain), Key(domain, f"domains/{domain}", GENESIS)):
         winner = facts.winner(key)
         if winner is not None:
             return etag_of(facts.siblings(key), winner)
@@ -57,10 +57,10 @@ def is_known(facts: Facts, domain: str) -> bool:
     root domain never has one, and for other domains it may not have arrived yet.
     """
     if domain not in state_of(facts).authority.records:
-        key = Key(domain, f"domains/{domain}", "authority")
+        key = Key(domain, f"domains/{domain}", AUTHORITY)
         if facts.winner(key) is None:
             return False
-    existence = body_of(facts, Key(domain, f"domains/{domain}", "existence"))
+    existence = EXISTENCE.read(facts, domain, f"domains/{domain}")
     return existence is None or existence.exists
 
 
@@ -95,7 +95,7 @@ def live_subtree(facts: Facts, domain: str) -> list[str]:
 def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb2.Domain:
     """Returns a domain without the sums over its nodes."""
     table, subject = authority_in(facts), f"domains/{domain}"
-    record = body_of(facts, authority_key(domain)) or table.records.get(domain)
+    record = authority_key(domain).read(facts) or table.records.get(domain)
     resource = domain_pb2.Domain(
         name=subject,
         id=domain,
@@ -116,14 +116,14 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
     unreachable_since_ms = freshness.unreachable_since_ms(domain)
     if unreachable_since_ms is not None:
         set_time(resource.unreachable_since_time, unreachable_since_ms)
-    spec_key = Key(domain, subject, "domain_spec")
+    spec_key = Key(domain, subject, DOMAIN_SPEC)
     spec = facts.winner(spec_key)
     if spec is not None:
         resource.spec.CopyFrom(spec.body())
         resource.effective_conflict_strategy = strategy_of(resource.spec)
         resource.update_time.CopyFrom(effective_time(facts, spec_key, spec))
         resource.unconfirmed = is_unconfirmed(facts, domain, spec)
-    existence = body_of(facts, Key(domain, subject, "existence"))
+    existence = EXISTENCE.read(facts, domain, subject)
     if existence is not None and existence.HasField("time"):
         resource.create_time.CopyFrom(existence.time)
     return resource

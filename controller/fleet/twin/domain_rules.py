@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from controller.fleet.facts import Facts, authority_in, body_of
-from federation.events.identifiers import Key
+from controller.fleet.facts import Facts, authority_in
+from federation.events.aspects import DOMAIN_SPEC, EXISTENCE
 from souverix.v1 import domain_pb2
 
 
@@ -40,16 +40,16 @@ def path_to(facts: Facts, domain: str) -> Sequence[str]:
 
 
 def _demands_approval(facts: Facts, domain: str) -> bool:
-    spec = body_of(facts, Key(domain, f"domains/{domain}", "domain_spec"))
+    spec = DOMAIN_SPEC.read(facts, domain, f"domains/{domain}")
     if spec is None or not spec.requires_approval:
         return False
-    existence = body_of(facts, Key(domain, f"domains/{domain}", "existence"))
+    existence = EXISTENCE.read(facts, domain, f"domains/{domain}")
     return existence is None or bool(existence.exists)
 
 
 def _specs_upwards(facts: Facts, domain: str) -> Iterator[domain_pb2.DomainSpec]:
     """Yields the descriptions of a domain and of all domains above it."""
     for at in reversed(path_to(facts, domain)):
-        spec = body_of(facts, Key(at, f"domains/{at}", "domain_spec"))
+        spec = DOMAIN_SPEC.read(facts, at, f"domains/{at}")
         if spec is not None:
             yield spec

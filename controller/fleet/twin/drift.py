@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from controller.fleet.facts import Facts, body_of, effective_ms, set_span, set_time, timestamp
+from controller.fleet.facts import Facts, effective_ms, set_span, set_time, timestamp
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.configuration_drift import (
     DIFFERS_SEVERITY,
@@ -49,6 +49,7 @@ from controller.fleet.twin.value_limits import (
     within_until_ms,
 )
 from controller.fleet.twin.versions import component_of, version_difference
+from federation.events.aspects import ACTUAL_STATE, DRIFT_WAIVER
 from federation.events.identifiers import Key
 from souverix.v1 import drift_pb2, node_pb2
 
@@ -219,7 +220,7 @@ class DriftAnalyzer:
         if effective is None:
             effective = effective_state(facts, domain, subject, along, self._gate)
         policies = effective.policies
-        key = Key(domain, subject, "actual_state")
+        key = Key(domain, subject, ACTUAL_STATE)
         report = facts.winner(key)
         actual: node_pb2.ActualState | None = report.body() if report is not None else None
         report_ms = effective_ms(facts, key, report) if report is not None else None
@@ -254,7 +255,7 @@ class DriftAnalyzer:
         elif limits and actual is not None:
             outside, next_ms = self._values(limits, actual, policies)
             found.extend(outside)
-        waivers = Waivers(body_of(facts, Key(domain, subject, "drift_waiver")), self.now_ms)
+        waivers = Waivers(DRIFT_WAIVER.read(facts, domain, subject), self.now_ms)
         objects, waived = [], []
         for each in found:
             waiver = waivers.accepting(each.field, each.actual)

@@ -15,10 +15,11 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from controller.fleet.facts import Facts, body_of, exists, state_of
+from controller.fleet.facts import Facts, exists, state_of
 from controller.fleet.supply.admission_policy import AdmissionPolicy, main_component
 from controller.fleet.twin.configuration_drift import configuration_hash, spell_path
 from controller.fleet.twin.drift_waivers import COMPONENTS_FIELD, VERSION_FIELD
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, NODE_SPEC, POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
@@ -70,7 +71,7 @@ class PolicyAt(NamedTuple):
     @property
     def key(self) -> Key:
         """The key under which the policy is written."""
-        return Key(self.domain, f"policies/{self.policy}", "policy")
+        return Key(self.domain, f"policies/{self.policy}", POLICY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,9 +106,9 @@ def policies_of_node(
     the node has. Otherwise they are all policies whose tags the node has. `along` is the result of `policies_along` for
     the node's domain, if the caller already has it.
     """
-    spec = body_of(facts, Key(domain, subject, "node_spec"))
+    spec = NODE_SPEC.read(facts, domain, subject)
     tags = set(spec.tags) if spec is not None else set()
-    desired = body_of(facts, Key(domain, subject, "desired_state"))
+    desired = DESIRED_STATE.read(facts, domain, subject)
     bundle = desired.policy if desired is not None else ""
     found = list(along) if along is not None else policies_along(facts, domain)
     if bundle:
@@ -132,7 +133,7 @@ def effective_state(
     verdicts count until the artifact is verified again.
     """
     own: node_pb2.DesiredState = (
-        body_of(facts, Key(domain, subject, "desired_state")) or node_pb2.DesiredState()
+        DESIRED_STATE.read(facts, domain, subject) or node_pb2.DesiredState()
     )
     policies = policies_of_node(facts, domain, subject, along)
     held_back: dict[tuple[str, GovernedField], str] = {}
@@ -149,7 +150,7 @@ def effective_state(
 
 def declared_state(facts: Facts, domain: str, subject: str) -> node_pb2.DesiredState:
     """Returns the desired state that a node has once the admission policy admits all its versions."""
-    own = body_of(facts, Key(domain, subject, "desired_state")) or node_pb2.DesiredState()
+    own = DESIRED_STATE.read(facts, domain, subject) or node_pb2.DesiredState()
     return _join(policies_of_node(facts, domain, subject), own, subject).desired
 
 
@@ -176,8 +177,8 @@ def effective_state_of_all(along: Iterable[PolicyAt]) -> EffectiveState:
 def component_type_of(facts: Facts, domain: str, subject: str) -> str:
     """Returns the component to which a node's version belongs, as `main_component` does."""
     return main_component(
-        body_of(facts, Key(domain, subject, "node_spec")),
-        body_of(facts, Key(domain, subject, "actual_state")),
+        NODE_SPEC.read(facts, domain, subject),
+        ACTUAL_STATE.read(facts, domain, subject),
     )
 
 
@@ -215,7 +216,7 @@ def policies_of(facts: Facts, domain: str) -> list[tuple[str, Write, policy_pb2.
     state = state_of(facts)
     found = []
     for subject in state.subjects_of(domain, "policies"):
-        key = Key(domain, subject, "policy")
+        key = Key(domain, subject, POLICY)
         write = facts.winner(key)
         if write is not None and exists(facts, domain, subject):
             spec: policy_pb2.PolicySpec = write.body()

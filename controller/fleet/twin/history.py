@@ -12,6 +12,7 @@ from operator import itemgetter
 
 from controller.fleet.facts import domains_of
 from controller.fleet.twin.updates import is_installation
+from federation.events.aspects import ATTESTATION, LOCAL_EVENT
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.applied import Applied
@@ -50,9 +51,9 @@ class Histories:
         Such copies are skipped if the originals are known.
         """
         for key, write in applied.transitions:
-            if key.aspect == "attestation" and write.body().renewal:
+            if key.aspect == ATTESTATION and write.body().renewal:
                 continue
-            if key.aspect == "local_event" and not is_installation(write.body()):
+            if key.aspect == LOCAL_EVENT and not is_installation(write.body()):
                 continue
             if write.event().HasField("moved_from") and any(
                 held.aspect == key.aspect for _, held in self._all(key.subject)

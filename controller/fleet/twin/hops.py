@@ -12,12 +12,10 @@ from typing import Final, NamedTuple
 
 from controller.fleet.connectivity.peer_links import PeerLinkState
 from controller.fleet.facts import Facts, arrived_ms, effective_ms
+from federation.events.aspects import PEER_LINK
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
 from souverix.v1 import authority_pb2
-
-#: Aspect that holds the state of a link between controllers.
-PEER_LINK = "peer_link"
 
 #: Sync modes in which a link is always up.
 CONTINUOUS: Final = (authority_pb2.SYNC_MODE_UNSPECIFIED, authority_pb2.SYNC_MODE_CONTINUOUS)

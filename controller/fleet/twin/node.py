@@ -41,13 +41,30 @@ from controller.fleet.twin.connectivity import (
     reported_until_ms,
 )
 from controller.fleet.twin.freshness import Freshness
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    AGENT_KEY,
+    ATTESTATION,
+    DECLARED,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    DROPPED_REPORTS,
+    EXISTENCE,
+    INVENTORY,
+    LIFECYCLE,
+    NODE_SBOM,
+    NODE_SPEC,
+    PLACEMENT,
+    RETURN_INCIDENT,
+    TRUST_CHAIN,
+)
 from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import MAX_SPAN_SECONDS
 from federation.events.merge import Siblings
 from federation.state.state import State
 from federation.state.table import Aspects
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import aspect_pb2, facts_pb2
 from souverix.v1 import attestation_pb2, authority_pb2, node_pb2, supply_chain_pb2
 
 #: Score of a verification at the moment when it expires.
@@ -62,7 +79,7 @@ DROPS_MATTER_S = 86_400.0
 
 def fill_attestation(node: node_pb2.Node, winners: Mapping[str, Write], now_ms: int) -> None:
     """Fills `trust.runtime_attestation` and `trust.trust_score`. Both stay empty for a node that was never attested."""
-    written = winners.get("attestation")
+    written = winners.get(ATTESTATION)
     if written is None:
         return
     recorded: attestation_pb2.NodeAttestation = written.body()
@@ -120,7 +137,7 @@ def fill_supply_chain(node: node_pb2.Node, winners: Mapping[str, Write]) -> None
     """Fills `supply_chain` and `trust.sbom_lineage`, after the declared and the reported state of `node`."""
     if node.spec.HasField("hardware"):
         node.supply_chain.hardware.CopyFrom(node.spec.hardware)
-    written = winners.get("node_sbom")
+    written = winners.get(NODE_SBOM)
     if written is None:
         return
     lineage: facts_pb2.NodeSbom = written.body()
@@ -198,31 +215,40 @@ def _fill_software(node: node_pb2.Node, gate: AdmissionPolicy) -> None:
 
 
 #: Aspects that clients write. The etag covers these.
-WRITABLE_ASPECTS = (
-    "existence", "placement", "node_spec", "desired_state", "lifecycle", "drift_waiver",
-)  # fmt: skip
-
-#: Aspects that a controller may write in place of the master-of-record. Such writes are marked as unconfirmed.
-DECLARED_ASPECTS = ("node_spec", "desired_state", "drift_waiver")
-
-#: All aspects that `Node` is composed of.
-NODE_ASPECTS = (
-    *WRITABLE_ASPECTS, "actual_state", "link_state", "inventory", "agent_key", "return_incident",
-    "trust_chain", "node_sbom", "attestation", "attestation_baseline", "attestation_demand", "dropped_reports",
-)  # fmt: skip
-
-#: Aspects that are fields of `Node` as they are.
-_SHOWN_ASPECTS = (
-    "actual_state",
-    "inventory",
-    "lifecycle",
-    "agent_key",
-    "return_incident",
-    "dropped_reports",
+WRITABLE_ASPECTS: tuple[Aspect, ...] = (
+    EXISTENCE,
+    PLACEMENT,
+    NODE_SPEC,
+    DESIRED_STATE,
+    LIFECYCLE,
+    DRIFT_WAIVER,
 )
 
+#: Aspects that a controller may write in place of the master-of-record. Such writes are marked as unconfirmed.
+DECLARED_ASPECTS: tuple[Aspect, ...] = (NODE_SPEC, DESIRED_STATE, DRIFT_WAIVER)
+
 #: Aspects that only tell what happened. No read model and no watch depends on them, so they cost nothing there.
-HISTORY_ASPECTS = ("local_event",)
+HISTORY_ASPECTS = tuple(
+    aspect for aspect in DECLARED if aspect.options.history == aspect_pb2.HISTORY_ONLY
+)
+
+#: All aspects that `Node` is composed of. Those of the etag come first.
+NODE_ASPECTS = WRITABLE_ASPECTS + tuple(
+    aspect
+    for aspect in DECLARED
+    if aspect.options.owner == aspect_pb2.OWNER_NODE
+    and aspect not in (*WRITABLE_ASPECTS, *HISTORY_ASPECTS)
+)
+
+#: Aspects that are fields of `Node` as they are.
+_SHOWN_ASPECTS: tuple[Aspect, ...] = (
+    ACTUAL_STATE,
+    INVENTORY,
+    LIFECYCLE,
+    AGENT_KEY,
+    RETURN_INCIDENT,
+    DROPPED_REPORTS,
+)
 
 
 class NodeAt(NamedTuple):
@@ -279,8 +305,8 @@ def fill_written(
     node.etag = digest_of(facts, held[: len(WRITABLE_ASPECTS)])
     node.placement_epoch = at.home.epoch
     disputed = conflicted(facts, held)
-    if at.home.disputed and "placement" not in disputed:
-        disputed.append("placement")
+    if at.home.disputed and PLACEMENT not in disputed:
+        disputed.append(PLACEMENT)
     node.conflicted_aspects.extend(disputed)
     _fill_declared(node, winners)
     _fill_reported(node, winners)
@@ -301,18 +327,18 @@ def fill_present(
     fill_attestation(node, winners, freshness.now_ms)
     fill_present_link(node, freshness)
     _fill_last_contact(node, facts, winners, freshness)
-    fill_authority(node.authority, facts, node.domain, winners.get("desired_state"))
+    fill_authority(node.authority, facts, node.domain, winners.get(DESIRED_STATE))
 
 
 def _fill_last_contact(
     node: node_pb2.Node, facts: Facts, winners: Mapping[str, Write], freshness: Freshness
 ) -> None:
     """Brings what changes all the time from the last report to the last contact, because nodes do not report it."""
-    report = winners.get("actual_state")
+    report = winners.get(ACTUAL_STATE)
     if report is None:
         return
     runtime = node.actual_state.runtime
-    report_ms = effective_ms(facts, Key(node.domain, node.name, "actual_state"), report)
+    report_ms = effective_ms(facts, Key(node.domain, node.name, ACTUAL_STATE), report)
     until_ms = reported_until_ms(node, report_ms, freshness)
     if node.connectivity.HasField("last_seen_time"):
         runtime.last_heartbeat_time.CopyFrom(node.connectivity.last_seen_time)
@@ -334,7 +360,7 @@ def any_unconfirmed(facts: Facts, domain: str, winners: Mapping[str, Write]) -> 
 
 
 def _fill_declared(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
-    spec, declared = winners.get("node_spec"), winners.get("desired_state")
+    spec, declared = winners.get(NODE_SPEC), winners.get(DESIRED_STATE)
     if spec is not None:
         node.spec.CopyFrom(spec.body())
     if declared is not None:
@@ -342,7 +368,7 @@ def _fill_declared(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
         # An empty desired state declares nothing, so it is left out. An empty spec still describes the node.
         if desired.ByteSize():
             node.desired_state.CopyFrom(desired)
-    waived = winners.get("drift_waiver")
+    waived = winners.get(DRIFT_WAIVER)
     if waived is not None:
         node.drift_waivers.extend(waived.body().waivers)
 
@@ -352,10 +378,10 @@ def _fill_reported(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
         winner = winners.get(aspect)
         if winner is not None:
             getattr(node, aspect).CopyFrom(winner.body())
-    proved = winners.get("trust_chain")
+    proved = winners.get(TRUST_CHAIN)
     if proved is not None:
         node.trust.certificate_chain.extend(proved.body().certificates)
-    inventory, report = winners.get("inventory"), winners.get("actual_state")
+    inventory, report = winners.get(INVENTORY), winners.get(ACTUAL_STATE)
     if inventory is not None:
         node.observations.last_snapshot_ref = observation_id(inventory)
     if report is not None:
@@ -365,7 +391,7 @@ def _fill_reported(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
 def _fill_times(
     node: node_pb2.Node, facts: Facts, at: NodeAt, winners: Mapping[str, Write]
 ) -> None:
-    existence = winners.get("existence")
+    existence = winners.get(EXISTENCE)
     if existence is not None:
         body = existence.body()
         if body.HasField("time"):

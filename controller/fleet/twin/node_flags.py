@@ -5,6 +5,14 @@ the nodes that it needs.
 from __future__ import annotations
 
 from controller.fleet.lifecycle.evidence import is_at_rest
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    EXISTENCE,
+    INVENTORY,
+    LIFECYCLE,
+    LINK_STATE,
+    PLACEMENT,
+)
 from federation.state.state import State
 from federation.state.table import Aspects
 from souverix.v1 import lifecycle_pb2, node_pb2
@@ -29,7 +37,7 @@ MAY_MOVE = 16
 def mark_of(domain: str, aspects: Aspects) -> int:
     """Returns the flags of a subject. None of its aspects may have concurrent values."""
     mark = 0
-    placement, existence = aspects.get("placement"), aspects.get("existence")
+    placement, existence = aspects.get(PLACEMENT), aspects.get(EXISTENCE)
     if (
         placement
         and existence
@@ -37,16 +45,16 @@ def mark_of(domain: str, aspects: Aspects) -> int:
         and existence[0].body().exists
     ):
         mark |= LIVES_HERE
-    lifecycle, inventory = aspects.get("lifecycle"), aspects.get("inventory")
+    lifecycle, inventory = aspects.get(LIFECYCLE), aspects.get(INVENTORY)
     recorded = lifecycle[0].body() if lifecycle else lifecycle_pb2.LifecycleState()
     if recorded.HasField("expire_time"):
         mark |= EXPIRES
-    report = aspects.get("actual_state")
+    report = aspects.get(ACTUAL_STATE)
     if not is_at_rest(recorded, report[0].body() if report else node_pb2.ActualState()):
         mark |= MAY_MOVE
     if inventory and inventory[0].body().blobs:
         mark |= NAMES_VALUES
-    if "link_state" in aspects:
+    if LINK_STATE in aspects:
         mark |= HAS_LINK
     return mark
 

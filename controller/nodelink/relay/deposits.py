@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from controller.auth.client_identity import current_client
-from controller.fleet.facts import Home, body_of
+from controller.fleet.facts import Home
 from controller.nodelink.agent_keys import is_vouched, pinned_key
 from controller.nodelink.handshake import ConnectionRejected, check_names, find_home
 from controller.nodelink.incidents import is_held
@@ -30,7 +30,7 @@ from controller.replica.journal import Journal
 from controller.replica.owners import Owned
 from controller.replica.retrying_commits import commit, room_for_reports
 from federation.errors import InvalidWrite
-from federation.events.identifiers import Key
+from federation.events.aspects import LINK_STATE
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import reconnect_pb2
@@ -101,7 +101,7 @@ class Deposits:
             raise _NotTaken(
                 f"{deposit.node} is isolated: no report of it is taken until it is released"
             )
-        recorded = body_of(facts, Key(home.domain, f"nodes/{deposit.node}", "link_state"))
+        recorded = LINK_STATE.read(facts, home.domain, f"nodes/{deposit.node}")
         if deposit.node != relay and (recorded is None or recorded.relay != relay):
             raise _NotTaken(f"{deposit.node} did not come through relay {relay} last")
         return home

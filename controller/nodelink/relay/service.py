@@ -11,7 +11,6 @@ from datetime import timedelta
 from typing import Any
 
 from controller.auth.client_identity import check_client
-from controller.fleet.facts import body_of
 from controller.nodelink.handshake import (
     UNWELCOME_RETRY_S,
     ConnectionRejected,
@@ -25,7 +24,7 @@ from controller.nodelink.relay.deposits import Deposits
 from controller.nodelink.relay.stream import MAX_NODES_A_RELAY, RelayStream
 from controller.nodelink.reports import ProtocolBroken
 from controller.replica.journal import Journal
-from federation.events.identifiers import Key
+from federation.events.aspects import NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
@@ -125,7 +124,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         home = find_home(self._replica.state, self._replica.config.controller.id, hello.relay)
         if home is None:
             return
-        spec = body_of(self._replica.state, Key(home.domain, f"nodes/{hello.relay}", "node_spec"))
+        spec = NODE_SPEC.read(self._replica.state, home.domain, f"nodes/{hello.relay}")
         if spec is not None and spec.kind != node_pb2.NODE_KIND_RELAY:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_PROTOCOL_ERROR,

@@ -22,6 +22,7 @@ from controller.eventlog.disk import is_refusal
 from controller.fleet.twin.history import Transitions, newest
 from controller.fleet.twin.node_flags import mark_of
 from controller.readmodel.store.connections import Connections
+from federation.events.aspects import LINK_STATE
 from federation.events.codec import EventDecoder, Write
 from federation.state.table import Aspects
 from federation.storage.checkpoint import Parts
@@ -384,7 +385,7 @@ class StoreFile:
         contested = any(len(siblings) > 1 for siblings in aspects.values())
         pinned = contested or subject.partition("/")[0] not in COOLED_KINDS
         mark = 0 if pinned else mark_of(domain, aspects)
-        link = None if pinned else aspects.get("link_state")
+        link = None if pinned else aspects.get(LINK_STATE)
         raw_link = link[0].raw if link else None
         packed = self._writing.pack(data)
         return (self._domain(domain), subject, pinned, mark, raw_link, packed)

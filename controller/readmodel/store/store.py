@@ -14,7 +14,7 @@ import logging
 import sqlite3
 import time
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -27,6 +27,7 @@ from controller.readmodel.store.connections import StoreDamaged
 from controller.readmodel.store.file import COOLED_KINDS, Batch, Cut, Provenance, StoreFile
 from federation.errors import CorruptStore
 from federation.events.codec import ASPECTS, Write
+from federation.events.identifiers import Aspect
 from federation.state.applied import Applied
 from federation.state.state import State
 from federation.state.table import Aspects
@@ -422,5 +423,14 @@ async def _is_in_log(cut: Cut, hash_before: Callable[[int], Awaitable[bytes]]) -
         return False
 
 
+def meaning_of(aspects: Iterable[Aspect]) -> str:
+    """Returns a digest of how events are merged. Stores hold it, so the text that is hashed must stay as it is."""
+    rules = ", ".join(
+        f"({each!r}, AspectRule(lane={each.lane!r}, contested={each.contested}, backlog_kind={each.backlog_kind!r}))"
+        for each in sorted(aspects)
+    )
+    return hashlib.sha256(f"[{rules}]".encode()).hexdigest()[:16]
+
+
 #: Changes with the meaning of events: the log may hold aspects that an earlier release did not know.
-MEANING = hashlib.sha256(repr(sorted(ASPECTS.items())).encode()).hexdigest()[:16]
+MEANING = meaning_of(ASPECTS.values())

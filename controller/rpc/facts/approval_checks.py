@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.auth.roles import Role
-from controller.fleet.facts import Facts, body_of, exists, resource_name, state_of
+from controller.fleet.facts import Facts, exists, resource_name, state_of
 from controller.fleet.rollout.demands import Declaration, declaration_of
 from controller.fleet.supply.admission_policy import covers
 from controller.fleet.supply.admitted_content import names_software
@@ -25,7 +25,7 @@ from controller.readmodel.node_summary import summarise
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.rpc.facts.change import FactChange
 from federation.errors import WrongState
-from federation.events.identifiers import Key
+from federation.events.aspects import ARTIFACT, DESIRED_STATE, ROLLOUT_RUN
 from souverix.v1 import artifact_pb2, node_pb2, rollout_pb2
 
 _BY_ROLLOUT = "declare the version in a rollout, and have another person approve it"
@@ -43,9 +43,9 @@ def check_node(change: FactChange) -> None:
     demanding = _demanding(change, domain)
     if not demanding or change.new is None:
         return
-    if aspect == "desired_state":
+    if aspect == DESIRED_STATE:
         # Also a version that an enforced policy overrules at present.
-        held = body_of(change.before, change.key) or node_pb2.DesiredState()
+        held = change.key.read(change.before) or node_pb2.DesiredState()
         if added := releases_in(change.new) - releases_in(held):
             raise _refused(demanding, f"{subject} would get version {min(added).version}")
     if exists(change.before, domain, subject):
@@ -151,7 +151,7 @@ def _check_same_software(change: FactChange, target: str, demanding: str) -> Non
     had = releases_of(change.before, source, subject)
     if added := releases_of(change.after, target, subject) - had:
         raise _refused(demanding, f"{subject} would get version {min(added).version}")
-    own = body_of(change.after, Key(target, subject, "desired_state")) or node_pb2.DesiredState()
+    own = DESIRED_STATE.read(change.after, target, subject) or node_pb2.DesiredState()
     own_component = component_type_of(change.after, target, subject)
     now_ms = change.after.wall_ms
     for rollout in change.once(
@@ -179,7 +179,7 @@ def _approved_rollouts(facts: Facts, domain: str) -> Iterator[Declaration]:
 
 
 def _state_of_run(facts: Facts, owner: str, subject: str) -> int:
-    run = body_of(facts, Key(owner, subject, "rollout_run"))
+    run = ROLLOUT_RUN.read(facts, owner, subject)
     return run.state if run is not None else rollout_pb2.ROLLOUT_STATE_UNSPECIFIED
 
 
@@ -220,6 +220,6 @@ def _artifacts_ever(facts: Facts, domain: str) -> Iterator[artifact_pb2.Artifact
     """Yields the artifacts of a domain and above, also deleted ones."""
     for at in path_to(facts, domain):
         for subject in state_of(facts).subjects_of(at, "artifacts"):
-            spec = body_of(facts, Key(at, subject, "artifact"))
+            spec = ARTIFACT.read(facts, at, subject)
             if spec is not None:
                 yield spec

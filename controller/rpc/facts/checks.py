@@ -10,7 +10,7 @@ from controller.auth.roles import Role
 from controller.auth.scope import root_of
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.attestation.record import verified_ms
-from controller.fleet.facts import Facts, body_of, home_of, state_of
+from controller.fleet.facts import Facts, home_of, state_of
 from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, legal_from, stage_of
 from controller.fleet.twin.domain import check_domain, is_known, nodes_in
 from controller.fleet.twin.effective import versions_in
@@ -18,7 +18,7 @@ from controller.fleet.vertices import DOMAINS, NODES, ends_of
 from controller.replica.node_rules import POLICIES, VERSIONS, check_autonomy, required_node
 from controller.rpc.facts.change import FactChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
-from federation.events.identifiers import Key
+from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
 from souverix.v1 import domain_pb2, graph_pb2
 
 #: Stages from which no transition leads back into service.
@@ -117,7 +117,7 @@ def check_lifecycle(change: FactChange) -> None:
     if old.requires_attestation and not (
         change.new.requires_attestation or after in _OUT_OF_SERVICE
     ):
-        attested = body_of(change.after, Key(domain, subject, "attestation"))
+        attested = ATTESTATION.read(change.after, domain, subject)
         attested_ms = verified_ms(attested, change.after.wall_ms)
         if attested_ms is None or attested_ms <= old.last_transition_time.ToMilliseconds():
             change.require(Role.DOMAIN_ADMIN, domain, "ending a quarantine without an attestation")
@@ -202,7 +202,7 @@ def _check_ends(facts: Facts, domain: str, spec: graph_pb2.RelationshipSpec, see
 def _check_membership(facts: Facts, spec: graph_pb2.RelationshipSpec) -> None:
     if spec.type != graph_pb2.EDGE_TYPE_MEMBER:
         return
-    declared = body_of(facts, Key(spec.to_domain, f"domains/{spec.to_domain}", "domain_spec"))
+    declared = DOMAIN_SPEC.read(facts, spec.to_domain, f"domains/{spec.to_domain}")
     if declared is None or declared.kind != domain_pb2.DOMAIN_KIND_CLUSTER:
         raise InvalidWrite(
             f"domain {spec.to_domain} is no cluster; a membership leads to a domain of kind CLUSTER",

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from controller.auth.roles import Role
-from controller.fleet.facts import Facts, body_of
+from controller.fleet.facts import Facts
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.supply.admission_policy import AdmissionPolicy, covers
 from controller.fleet.twin.domain import live_subtree, nodes_in
@@ -30,7 +30,7 @@ from controller.fleet.twin.effective import (
 )
 from controller.readmodel.node_samples import samples_for
 from controller.rpc.facts.change import FactChange
-from federation.events.identifiers import Key
+from federation.events.aspects import DESIRED_STATE
 from federation.state.scan import Scan
 from souverix.v1 import command_pb2
 
@@ -155,8 +155,8 @@ def _check_undoing(change: FactChange, rollout: str) -> None:
     }
     facts = Scan(change.after.state)
     for domain, subject in _nodes_below(change) if guarded else ():
-        attempt = body_of(facts, attempt_key(domain, subject))
-        desired = body_of(facts, Key(domain, subject, "desired_state"))
+        attempt = attempt_key(domain, subject).read(facts)
+        desired = DESIRED_STATE.read(facts, domain, subject)
         if attempt is None or attempt.rollout != rollout or desired is None:
             continue
         if desired.policy in guarded and desired.policy != attempt.before.policy:
@@ -268,9 +268,7 @@ def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAt, own: str) -> 
 def _is_named_below(change: FactChange, policy: PolicyAt) -> bool:
     """Tells whether a node in the domain of the change, or below, names a policy's id in its desired state."""
     facts = Scan(change.after.state)
-    declared = (
-        body_of(facts, Key(*node, "desired_state")) for node in _samples_below(change, policy)
-    )
+    declared = (DESIRED_STATE.read(facts, *node) for node in _samples_below(change, policy))
     return any(each is not None and each.policy == policy.policy for each in declared)
 
 

@@ -10,6 +10,7 @@ from controller.replica.writes import audit_override
 from controller.rpc.facts.change import FactChange
 from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE, check_override
 from federation.errors import InvalidField, WrongState
+from federation.events.aspects import ROLLOUT_ORDER
 from souverix.internal.v1 import facts_pb2
 
 
@@ -39,7 +40,7 @@ def check_edit(change: FactChange) -> None:
     if old is not None and target_of(old) == target_of(new):
         order.action, order.reason = held.order.action, held.order.reason
         order.target_time.CopyFrom(held.order.target_time)
-    change.draft.write(domain, subject, "rollout_order", order)
+    change.draft.write(domain, subject, ROLLOUT_ORDER, order)
 
 
 def check_undo(change: FactChange) -> None:

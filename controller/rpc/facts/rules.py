@@ -15,12 +15,8 @@ from google.protobuf.message import Message
 from controller.auth.caller import Caller
 from controller.auth.methods import method_of
 from controller.auth.roles import Role
-from controller.fleet.facts import Facts, body_of, exists
+from controller.fleet.facts import Facts, exists
 from controller.replica.node_rules import (
-    OPERATE,
-    POLICIES,
-    POLICIES_AND_VERSIONS,
-    VERSIONS,
     Permissions,
     check_autonomy,
 )
@@ -35,118 +31,105 @@ from controller.rpc.facts import (
 )
 from controller.rpc.facts import checks as fact_checks
 from controller.rpc.facts.change import FactChange, FactsAtMark
-from federation.events.identifiers import Key
+from federation.events.aspects import (
+    ARTIFACT,
+    ATTESTATION_BASELINE,
+    COMMAND,
+    DECLARED,
+    DESIRED_STATE,
+    DOMAIN_SPEC,
+    EXISTENCE,
+    LIFECYCLE,
+    NODE_SPEC,
+    PLACEMENT,
+    POLICY,
+    RELATIONSHIP,
+    ROLE_BINDING,
+    ROLLOUT,
+    ROLLOUT_ORDER,
+    SUPPLY_POLICY,
+)
+from federation.events.identifiers import Aspect, Key
+from federation.rules.authority import Permission
 from federation.writes.proposal import Proposal
+from souverix.internal.v1 import aspect_pb2
+
+#: Raises a core error to refuse a change.
+Check = Callable[[FactChange], None]
 
 
 class FactRule(NamedTuple):
-    """The rule of one kind of fact."""
+    """The rule of one kind of fact: its option `write` in event.proto, and its checks."""
 
     #: The least role in the fact's domain. Checks may ask for more.
     role: Role
     #: What an autonomous controller needs to write it in place of the master-of-record. Checks may ask for more.
     permissions: Permissions
-    #: Each raises a core error to refuse a change.
-    checks: tuple[Callable[[FactChange], None], ...] = ()
+    checks: tuple[Check, ...] = ()
     #: The collection of the resources with which such a value is created and deleted. Empty: none.
     collection: str = ""
 
 
+#: The checks of the aspects that have some.
+CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
+    NODE_SPEC: (policy_checks.check_node_spec, approval_checks.check_node),
+    DESIRED_STATE: (
+        fact_checks.check_autonomy_for_desired_state,
+        supply_gate.check_desired_state,
+        policy_checks.check_desired_state,
+        approval_checks.check_node,
+    ),
+    PLACEMENT: (
+        fact_checks.check_move,
+        policy_checks.check_move,
+        freeze_checks.check_move,
+        approval_checks.check_move,
+    ),
+    LIFECYCLE: (fact_checks.check_lifecycle,),
+    ATTESTATION_BASELINE: (fact_checks.check_autonomy_for_baseline,),
+    COMMAND: (
+        supply_gate.check_command,
+        policy_checks.check_command,
+        approval_checks.check_command,
+        freeze_checks.check_command,
+    ),
+    RELATIONSHIP: (fact_checks.check_edge,),
+    ARTIFACT: (
+        fact_checks.check_measurements,
+        policy_checks.check_artifact,
+        policy_checks.check_supply_policy,
+        approval_checks.check_artifact,
+    ),
+    POLICY: (
+        fact_checks.check_autonomy_for_versions,
+        supply_gate.check_policy,
+        policy_checks.check_policy,
+        approval_checks.check_policy,
+        approval_checks.check_named_policy,
+    ),
+    ROLLOUT: (
+        supply_gate.check_rollout,
+        policy_checks.check_rollout,
+        rollout_checks.check_undo,
+        rollout_checks.check_edit,
+    ),
+    ROLLOUT_ORDER: (rollout_checks.check_order,),
+    DOMAIN_SPEC: (fact_checks.check_domain_existence,),
+    ROLE_BINDING: (fact_checks.check_binding,),
+    SUPPLY_POLICY: (policy_checks.check_supply_policy,),
+}
+
+
+def _rule_of(aspect: Aspect) -> FactRule:
+    declared = aspect.options.write
+    names = (aspect_pb2.Permission.Name(each) for each in declared.autonomy)
+    permissions = tuple(Permission[name.removeprefix("PERMISSION_")] for name in names)
+    return FactRule(Role(declared.role), permissions, CHECKS.get(aspect, ()), declared.collection)
+
+
 #: The rules by aspect. A change of `existence` is a change of the values of its collection.
 RULES: Final[dict[str, FactRule]] = {
-    "node_spec": FactRule(
-        Role.OPERATOR,
-        OPERATE,
-        (policy_checks.check_node_spec, approval_checks.check_node),
-        collection="nodes",
-    ),
-    "desired_state": FactRule(
-        Role.OPERATOR,
-        (),
-        (
-            fact_checks.check_autonomy_for_desired_state,
-            supply_gate.check_desired_state,
-            policy_checks.check_desired_state,
-            approval_checks.check_node,
-        ),
-        collection="nodes",
-    ),
-    "placement": FactRule(
-        Role.OPERATOR,
-        OPERATE,
-        (
-            fact_checks.check_move,
-            policy_checks.check_move,
-            freeze_checks.check_move,
-            approval_checks.check_move,
-        ),
-    ),
-    "lifecycle": FactRule(Role.OPERATOR, OPERATE, (fact_checks.check_lifecycle,)),
-    "drift_waiver": FactRule(Role.OPERATOR, POLICIES),
-    "attestation_baseline": FactRule(
-        Role.DOMAIN_ADMIN, (), (fact_checks.check_autonomy_for_baseline,)
-    ),
-    "command": FactRule(
-        Role.OPERATOR,
-        (),
-        (
-            supply_gate.check_command,
-            policy_checks.check_command,
-            approval_checks.check_command,
-            freeze_checks.check_command,
-        ),
-    ),
-    "relationship": FactRule(
-        Role.OPERATOR, OPERATE, (fact_checks.check_edge,), collection="relationships"
-    ),
-    "artifact": FactRule(
-        Role.OPERATOR,
-        VERSIONS,
-        (
-            fact_checks.check_measurements,
-            policy_checks.check_artifact,
-            policy_checks.check_supply_policy,
-            approval_checks.check_artifact,
-        ),
-        collection="artifacts",
-    ),
-    "policy": FactRule(
-        Role.DOMAIN_ADMIN,
-        POLICIES,
-        (
-            fact_checks.check_autonomy_for_versions,
-            supply_gate.check_policy,
-            policy_checks.check_policy,
-            approval_checks.check_policy,
-            approval_checks.check_named_policy,
-        ),
-        collection="policies",
-    ),
-    "rollout": FactRule(
-        Role.DOMAIN_ADMIN,
-        POLICIES_AND_VERSIONS,
-        (
-            supply_gate.check_rollout,
-            policy_checks.check_rollout,
-            rollout_checks.check_undo,
-            rollout_checks.check_edit,
-        ),
-        collection="rollouts",
-    ),
-    "rollout_order": FactRule(
-        Role.DOMAIN_ADMIN, POLICIES_AND_VERSIONS, (rollout_checks.check_order,)
-    ),
-    "domain_spec": FactRule(
-        Role.DOMAIN_ADMIN,
-        OPERATE,
-        (fact_checks.check_domain_existence,),
-        collection="domains",
-    ),
-    "role_binding": FactRule(
-        Role.DOMAIN_ADMIN, POLICIES, (fact_checks.check_binding,), collection="bindings"
-    ),
-    "supply_policy": FactRule(Role.DOMAIN_ADMIN, POLICIES, (policy_checks.check_supply_policy,)),
-    "attestation_policy": FactRule(Role.DOMAIN_ADMIN, POLICIES),
+    aspect: _rule_of(aspect) for aspect in DECLARED if aspect.options.HasField("write")
 }
 
 _VALUES_OF: Final = {
@@ -157,7 +140,7 @@ _VALUES_OF: Final = {
 
 def ruled_aspects(key: Key) -> list[str]:
     """Returns the aspects whose rules hold for a write of a key."""
-    if key.aspect == "existence":
+    if key.aspect == EXISTENCE:
         return _VALUES_OF.get(key.subject.partition("/")[0], [])
     return [key.aspect] if key.aspect in RULES else []
 
@@ -205,9 +188,9 @@ class RuleCheck:
 
     def _require(self, role: Role, key: Key, proposal: Proposal) -> None:
         domain = key.domain
-        if key.aspect == "domain_spec" and domain not in proposal.state.authority.records:
+        if key.aspect == DOMAIN_SPEC and domain not in proposal.state.authority.records:
             # A new domain has its place in the tree only once it is committed.
-            domain = body_of(proposal, key).parent
+            domain = key.read(proposal).parent
         if (role, domain) not in self._granted:
             action = f"{method_of(self._request)} (writing the {key.aspect} of {key.subject})"
             self._authorizer.require(role, action, self._caller, domain)
@@ -221,7 +204,7 @@ def _changed(proposal: Proposal, before: FactsAtMark) -> Iterator[Key]:
     arrivals = {
         (target, key.subject)
         for key in before.replaced
-        if key.aspect == "placement" and (target := body_of(proposal, key).domain) != key.domain
+        if key.aspect == PLACEMENT and (target := key.read(proposal).domain) != key.domain
     }
     for key in before.replaced:
         if key[:2] not in arrivals:
@@ -239,7 +222,7 @@ def _value(facts: Facts, key: Key, rule: FactRule) -> Any:
     if (
         rule.collection
         and not exists(facts, domain, subject)
-        and facts.siblings(Key(domain, subject, "existence"))
+        and facts.siblings(Key(domain, subject, EXISTENCE))
     ):
         return None
     return winner.body()

@@ -39,6 +39,7 @@ from controller.rpc.calls import RefusalAudit
 from controller.rpc.services import LocalCalls, Part, Services
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.links import Links, PeerView
+from federation.events.aspects import GENESIS
 from federation.events.identifiers import Key
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.root_succession import succeed
@@ -234,7 +235,7 @@ class Federation:
         """Starts the root's controller, with its bootstrap record."""
         root = await self._start("global-control", ROOT, "", open_log)
         genesis = genesis_of(self.root, root.name, root.signer)
-        await root.write(Key(ROOT, f"domains/{ROOT}", "genesis"), genesis, "user:test")
+        await root.write(Key(ROOT, f"domains/{ROOT}", GENESIS), genesis, "user:test")
         return root
 
     async def rotate_root(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from federation.events import aspects
+from federation.events.aspects import RUN_DECISION
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -13,7 +15,7 @@ from souverix.v1 import controller_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 ZONE = "edge-a1"
-POLICY = Key(ZONE, "policies/p1", "policy")
+POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
 
 
 class Tree:
@@ -111,6 +113,4 @@ def decide(
     )
     for name, value in changes.items():
         setattr(decision, name, value)
-    by.submit(
-        lambda p: p.write(run.stream.domain, "runs/x", "run_decision", decision, principal="x")
-    )
+    by.submit(lambda p: p.write(run.stream.domain, "runs/x", RUN_DECISION, decision, principal="x"))

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Generator, Iterable
 from typing import Any
 
+from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.sync import fork_search
@@ -217,11 +218,9 @@ def connected(
 def write_node(controller: MemoryController, domain: str, size: int = 1) -> None:
     """Makes a controller write the spec of a node, of about this size in bytes."""
     spec = node_pb2.NodeSpec(display_name="x" * size)
-    controller.submit(lambda p: p.write(domain, "nodes/n1", "node_spec", spec, principal="user:a"))
+    controller.submit(lambda p: p.write(domain, "nodes/n1", NODE_SPEC, spec, principal="user:a"))
 
 
 def versions(controller: MemoryController, domain: str) -> set[str]:
     """Returns the versions of a domain's policy at a controller, including concurrent ones."""
-    return {
-        w.body().version for w in controller.state.siblings(Key(domain, "policies/p1", "policy"))
-    }
+    return {w.body().version for w in controller.state.siblings(Key(domain, "policies/p1", POLICY))}

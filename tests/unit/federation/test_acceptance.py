@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import ADMISSION, AUTHORITY, CERTIFICATE_AUTHORITY
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, check_event, check_run
@@ -219,9 +220,7 @@ def test_grant_of_a_foreign_domain_takes_nothing_from_a_controller(
 def authority_run(
     writer: MemoryController, domain: str, record: authority_pb2.AuthorityRecord
 ) -> event_pb2.Run:
-    writer.submit(
-        lambda p: p.write(domain, f"domains/{domain}", "authority", record, principal="x")
-    )
+    writer.submit(lambda p: p.write(domain, f"domains/{domain}", AUTHORITY, record, principal="x"))
     return last_run(writer)
 
 
@@ -234,7 +233,7 @@ def test_controller_cannot_grant_itself(root: MemoryController, region: MemoryCo
 def authorities_run(writer: MemoryController, domain: str) -> event_pb2.Run:
     fact = facts_pb2.CertificateAuthority(domain=domain)
     writer.submit(
-        lambda p: p.write(domain, f"domains/{domain}", "certificate_authority", fact, principal="x")
+        lambda p: p.write(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="x")
     )
     return last_run(writer)
 
@@ -331,7 +330,7 @@ def admission_run(writer: MemoryController, domain: str, **fields: object) -> ev
     )
     for name, value in fields.items():
         setattr(record, name, value)
-    writer.submit(lambda p: p.write(domain, "admissions/x", "admission", record, principal="x"))
+    writer.submit(lambda p: p.write(domain, "admissions/x", ADMISSION, record, principal="x"))
     return last_run(writer)
 
 

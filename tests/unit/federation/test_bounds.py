@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from controller.pki.signing import Ed25519Signer
 from federation.errors import KeyNotInForce, NotFound, OutOfReach, WrongState
+from federation.events.aspects import POLICY, STREAM_SEALED
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -98,7 +99,7 @@ def test_what_rests_on_a_voided_fact_falls_with_it(tree: Tree) -> None:
     evil.write_policy("evil", "evil", subject="policies/p2")
     tree.region.receive_from(tree.zone)
     tree.region.receive_from(evil)
-    key = Key("evil", "policies/p2", "policy")
+    key = Key("evil", "policies/p2", POLICY)
     assert version(tree.region.state, key) == "evil"
 
     tree.region.expel(tree.zone.name, {})
@@ -161,7 +162,7 @@ def test_a_branch_that_the_controller_above_does_not_hold_has_no_effect(tree: Tr
     for run in (run for commit in tree.region.commits for run in commit.runs):
         observer.submit(partial(Proposal.receive, peer=tree.region.name, run=run))
 
-    assert version(observer.state, Key(ZONE, "policies/p9", "policy")) == ""
+    assert version(observer.state, Key(ZONE, "policies/p9", POLICY)) == ""
     assert observer.state.streams[stream].quarantine_reason == "CHAIN_CONTRADICTED"
     assert contents(observer.replayed()) == contents(observer.state)
 
@@ -196,7 +197,7 @@ def test_a_seal_from_below_is_refused(
     writer: MemoryController = getattr(tree, by)
     sealed = facts_pb2.StreamSealed(controller=whose, domain=domain, incarnation=1, reason="x")
     writer.submit(
-        lambda p: p.write(domain, f"controllers/{whose}", "stream_sealed", sealed, principal="x")
+        lambda p: p.write(domain, f"controllers/{whose}", STREAM_SEALED, sealed, principal="x")
     )
     tree.root.receive_from(writer)
     held = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]

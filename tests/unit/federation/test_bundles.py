@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from federation.errors import InvalidWrite
+from federation.events.aspects import NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.bundles import Follower, Selection, Standing, held_positions, positions
@@ -89,7 +90,7 @@ def test_the_next_bundle_leaves_out_what_the_last_one_back_acknowledged(
 
 def write_node(region: MemoryController, name: str) -> None:
     spec = node_pb2.NodeSpec(display_name=name)
-    region.submit(lambda p: p.write("region-a", "nodes/n1", "node_spec", spec, principal="user:a"))
+    region.submit(lambda p: p.write("region-a", "nodes/n1", NODE_SPEC, spec, principal="user:a"))
 
 
 def test_the_log_is_read_once_in_its_order(region: MemoryController) -> None:

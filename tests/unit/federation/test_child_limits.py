@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Lane
 from federation.sync.child_limits import DAY_MS, ChildBudget, Limited, Measure, limit_of
 from souverix.v1 import domain_pb2
@@ -85,7 +86,7 @@ def declare(controller: MemoryController, *limits: ChildLimit) -> None:
     domain = controller.identity.domain
     spec = domain_pb2.DomainSpec(child_limits=limits)
     controller.submit(
-        lambda p: p.write(domain, f"domains/{domain}", "domain_spec", spec, principal="user:a")
+        lambda p: p.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec, principal="user:a")
     )
 
 

@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from federation.errors import InvalidWrite
+from federation.events.aspects import POLICY
 from federation.events.causality import Context
 from federation.events.chain import REMOVED
 from federation.events.codec import (
@@ -94,7 +95,7 @@ def test_encoded_event_is_decoded_to_what_was_written(context: Context) -> None:
     raw = encode_event(
         STREAM.origin,
         "policies/p1",
-        "policy",
+        POLICY,
         body,
         stamp=7,
         context=context,
@@ -130,7 +131,7 @@ def test_event_names_its_own_origin_by_number_alone() -> None:
     raw = encode_event(
         STREAM.origin,
         "policies/p1",
-        "policy",
+        POLICY,
         policy_pb2.PolicySpec(),
         stamp=7,
         context=(Dot(STREAM.origin, 3),),

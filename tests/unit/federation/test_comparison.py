@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from federation.events.aspects import AUDIT, NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.comparison import POSITIONS_A_FRAME, Comparison
@@ -62,7 +63,7 @@ def test_same_numbers_of_another_history_are_no_equality() -> None:
 def test_audit_stands_in_positions_always_and_in_digests_never() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
-    root.submit(lambda p: p.write(ROOT, "audit/x", "audit", audit_pb2.AuditRecord(), principal="a"))
+    root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, audit_pb2.AuditRecord(), principal="a"))
     assert {s.lane for s in positions(compared(root, region))} == {Lane.AUDIT}
 
 
@@ -93,7 +94,7 @@ def test_many_domains_come_in_pages_the_last_of_which_says_so() -> None:
     def decide(proposal: Proposal) -> None:
         for number in range(count - 1):
             proposal.write(
-                f"domain-{number}", "nodes/n1", "node_spec", node_pb2.NodeSpec(), principal="a"
+                f"domain-{number}", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="a"
             )
 
     root.submit(decide)

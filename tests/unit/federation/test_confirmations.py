@@ -6,6 +6,8 @@ import itertools
 
 import pytest
 
+from federation.events import aspects
+from federation.events.aspects import CONFIRMATION
 from federation.events.identifiers import Key
 from federation.writes.due_records import confirmations_due
 from federation.writes.proposal import Proposal
@@ -13,7 +15,7 @@ from souverix.internal.v1 import facts_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
 ZONE = "edge-a1"
-POLICY = Key(ZONE, "policies/p1", "policy")
+POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
 
 
 @pytest.fixture
@@ -82,5 +84,5 @@ def test_confirmation_of_what_is_no_lane_says_nothing(
 ) -> None:
     _, zone = pair
     body = facts_pb2.Confirmation(controller="x", incarnation=1, lane=99, sequence=1)
-    zone.submit(lambda p: p.write(ZONE, "streams/x.1.99", "confirmation", body, principal="x"))
+    zone.submit(lambda p: p.write(ZONE, "streams/x.1.99", CONFIRMATION, body, principal="x"))
     assert not zone.state.confirmations.reached

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from federation.events.aspects import POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import Precedence, Weight, conflict_id_of
@@ -10,7 +11,7 @@ from federation.state.conflicts import (
     conflict_record,
 )
 
-KEY = Key("edge-a1", "policies/p1", "policy")
+KEY = Key("edge-a1", "policies/p1", POLICY)
 ORIGINS = {name: Origin(name, 1) for name in "abcr"}
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from federation.events import aspects
+from federation.events.aspects import DOMAIN_SPEC, NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane
 from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, keeper_of
 from federation.sync.bundles import Selection
@@ -13,7 +15,7 @@ from souverix.v1 import data_policy_pb2, domain_pb2, observation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import connected, exchange, write_node
 
-INVENTORY = Key("region-a", "nodes/n1", "inventory")
+INVENTORY = Key("region-a", "nodes/n1", aspects.INVENTORY)
 
 
 def keep(controller: MemoryController, *kinds: data_policy_pb2.DataKind) -> None:
@@ -21,7 +23,7 @@ def keep(controller: MemoryController, *kinds: data_policy_pb2.DataKind) -> None
     domain = controller.identity.domain
     spec = domain_pb2.DomainSpec(parent=ROOT, kept_data=kinds)
     controller.submit(
-        lambda p: p.write(domain, f"domains/{domain}", "domain_spec", spec, principal="user:a")
+        lambda p: p.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec, principal="user:a")
     )
 
 
@@ -72,8 +74,8 @@ def test_kept_observations_do_not_pass_the_link_and_everything_else_does(
     below.wake()
     exchange(below, above)
     assert firmware_at(root) == set()
-    assert root.state.winner(Key("region-a", "nodes/n1", "node_spec")) is not None
-    assert root.state.winner(Key("region-a", "policies/p1", "policy")) is not None
+    assert root.state.winner(Key("region-a", "nodes/n1", NODE_SPEC)) is not None
+    assert root.state.winner(Key("region-a", "policies/p1", POLICY)) is not None
     assert below.session.is_in_sync
     assert below.session.debt(region.now_ms).events == 0
 

@@ -10,6 +10,8 @@ import pytest
 
 import souverix.v1
 from controller.fleet.facts import exists as is_there
+from federation.events import aspects
+from federation.events.aspects import LIFECYCLE, ROLE_BINDING, ROLLOUT
 from federation.events.codec import ASPECTS, encode_event
 from federation.events.identifiers import Key
 from federation.state.deletions import VALUES
@@ -22,7 +24,7 @@ from souverix.v1 import domain_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
 ZONE = "edge-a1"
-EXISTENCE = Key(ZONE, "policies/p1", "existence")
+EXISTENCE = Key(ZONE, "policies/p1", aspects.EXISTENCE)
 
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
@@ -152,7 +154,7 @@ def write(controller: MemoryController, key: Key, body: Any, principal: str = "u
 def created(pair: Pair, key: Key) -> Key:
     """Creates a resource that both know, and returns the key of its existence."""
     root, zone = pair
-    existence = key._replace(aspect="existence")
+    existence = key._replace(aspect=aspects.EXISTENCE)
     write(zone, existence, facts_pb2.Existence(exists=True))
     change(zone, key)
     meet(root, zone)
@@ -171,8 +173,8 @@ def test_every_resource_that_can_be_deleted_is_tested() -> None:
     # A payload is a file of one replica, and nobody can change it.
     assert {m for m in methods if m.startswith("Delete")} == {*DELETABLE, "DeletePayload"}
     assert sorted(key.aspect for key in KEYS) == sorted(VALUES)
-    for _, aspects in DELETABLE.values():
-        assert len({ASPECTS[aspect].lane for aspect in aspects}) == 1
+    for _, values in DELETABLE.values():
+        assert len({ASPECTS[aspect].lane for aspect in values}) == 1
 
 
 @each_value
@@ -228,7 +230,7 @@ def test_a_deletion_of_an_earlier_release_does_not_become_a_conflict(
 
 def test_what_a_controller_makes_of_reports_does_not_bring_a_deleted_node_back(pair: Pair) -> None:
     root, zone = pair
-    key = Key(ZONE, "nodes/n", "lifecycle")
+    key = Key(ZONE, "nodes/n", LIFECYCLE)
     write(root, created(pair, key), facts_pb2.Existence(exists=False))
     change(zone, key, f"controller:{zone.name}")
     meet(root, zone)
@@ -240,7 +242,7 @@ def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion
 ) -> None:
     root, zone = pair
     zone.set_strategy(ZONE, LAST_WRITE_WINS)
-    key = Key(ZONE, "rollouts/r", "rollout")
+    key = Key(ZONE, "rollouts/r", ROLLOUT)
     existence = created(pair, key)
     record = transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")
     root.submit(lambda p: p.write(*authority_key(ZONE), record, principal="user:a"))
@@ -255,7 +257,7 @@ def test_a_later_change_by_a_former_master_does_not_undo_its_successors_deletion
 
 def test_a_revoked_binding_stays_revoked_after_a_transfer(pair: Pair) -> None:
     root, zone = pair
-    key = Key(ZONE, "bindings/b", "role_binding")
+    key = Key(ZONE, "bindings/b", ROLE_BINDING)
     existence = created(pair, key)
     write(zone, existence, facts_pb2.Existence(exists=False))
     record = transfer(root.state, root.name, ZONE, root.name, force=True, reason="it is lost")

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -40,7 +41,7 @@ def test_domain_declared_by_its_parent_takes_effect_at_child_and_ancestor() -> N
     root.receive_from(region)
 
     for controller in (root, zone):
-        winner = controller.state.winner(Key("edge-a1", "domains/edge-a1", "existence"))
+        winner = controller.state.winner(Key("edge-a1", "domains/edge-a1", EXISTENCE))
         assert winner is not None
         assert winner.body().exists
         assert controller.state.keys.knows("edge-a1-control", zone.signer.key_id)

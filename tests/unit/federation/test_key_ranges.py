@@ -8,6 +8,8 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from federation.errors import KeyNotInForce, WrongState
+from federation.events import aspects
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, KEY_SUCCESSION
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -19,7 +21,7 @@ from souverix.v1 import node_pb2, policy_pb2, stream_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 from tests.federation_store import contents
 
-POLICY = Key("region-a", "policies/p1", "policy")
+POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
 
 @pytest.fixture
@@ -109,7 +111,7 @@ def test_the_roots_key_changes_as_any_other(
     root.rotate_key()
     root.write_policy(ROOT, "v1")
     region.receive_from(root)
-    assert version(region, Key(ROOT, "policies/p1", "policy")) == "v1"
+    assert version(region, Key(ROOT, "policies/p1", aspects.POLICY)) == "v1"
 
 
 def test_events_under_a_key_that_is_not_known_yet_wait_for_its_succession(
@@ -117,7 +119,7 @@ def test_events_under_a_key_that_is_not_known_yet_wait_for_its_succession(
 ) -> None:
     region.rotate_key()
     body = node_pb2.ActualState(reported_version="v1")
-    region.submit(lambda p: p.write("region-a", "nodes/n1", "actual_state", body, principal="x"))
+    region.submit(lambda p: p.write("region-a", "nodes/n1", ACTUAL_STATE, body, principal="x"))
     [state_run] = own_runs(region, Lane.STATE)
     stream = stream_from_message(state_run.stream)
 
@@ -166,7 +168,7 @@ def test_what_an_old_key_sealed_above_its_end_is_undone_when_the_end_becomes_kno
         seal=seal(old, stream, 1, extend(chain_start(stream), [event])),
     )
     root.receive("a peer", forgery)
-    key = Key("region-a", "nodes/n1", "desired_state")
+    key = Key("region-a", "nodes/n1", DESIRED_STATE)
     assert root.state.winner(key) is not None
 
     region.rotate_key()
@@ -213,7 +215,7 @@ def test_a_succession_that_is_not_the_origins_own_has_no_effect(
         proposal.revert(before)
         for name, value in change.items():
             setattr(changed, name, value)
-        proposal.write("region-a", "controllers/x", "key_succession", changed, principal="x")
+        proposal.write("region-a", "controllers/x", KEY_SUCCESSION, changed, principal="x")
 
     region.submit(succeed)
     root.receive_from(region)

@@ -8,6 +8,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from hypothesis import given
 from hypothesis import strategies as st
 
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, POLICY
 from federation.events.causality import Context, covers
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Dot, Key, Origin
@@ -25,8 +26,8 @@ from federation.events.merge import (
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import policy_pb2
 
-KEY = Key("edge-a1", "policies/p1", "policy")
-OWN_KEY = Key("edge-a1", "nodes/n1", "actual_state")
+KEY = Key("edge-a1", "policies/p1", POLICY)
+OWN_KEY = Key("edge-a1", "nodes/n1", ACTUAL_STATE)
 A, B, C = (Origin(name, 1) for name in "abc")
 
 
@@ -181,7 +182,7 @@ def test_equal_values_are_no_conflict_until_another_one_stands_beside_them() -> 
 
 
 def test_what_was_created_twice_exists_and_is_no_conflict_but_created_and_deleted_is() -> None:
-    key = KEY._replace(aspect="existence")
+    key = KEY._replace(aspect=EXISTENCE)
     times = (Timestamp(seconds=1), Timestamp(seconds=2))
     one, other = (
         write(origin, 1, value=facts_pb2.Existence(exists=True, time=time))

@@ -6,6 +6,7 @@ import pytest
 
 from controller.fleet.attention.names import check_clash
 from controller.fleet.facts import Home, home_of
+from federation.events.aspects import KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.names import is_declined, is_stranded, lost_in
@@ -60,7 +61,7 @@ def declare_staging(controller: MemoryController, parent: str = "") -> None:
 def place(controller: MemoryController, **placement: object) -> None:
     domain = controller.identity.domain
     body = facts_pb2.Placement(**{"domain": domain, "epoch": 1, **placement})  # type: ignore[arg-type]
-    controller.submit(lambda p: p.write(domain, NODE, "placement", body, principal="user:a"))
+    controller.submit(lambda p: p.write(domain, NODE, PLACEMENT, body, principal="user:a"))
 
 
 def move(controller: MemoryController, old: str, new: str) -> None:
@@ -130,7 +131,7 @@ def test_an_id_that_both_ends_of_a_link_have_given_is_declined_in_both_direction
     sync(b, root)
     for end in (root, b):
         assert versions(end, "staging") == {f"of {end.name}"}
-        assert len(end.state.siblings(Key("staging", "nodes/n1", "node_spec"))) == 1
+        assert len(end.state.siblings(Key("staging", "nodes/n1", NODE_SPEC))) == 1
         own = end.identity.domain
         assert check_clash(end.state, own, "b", "domains/staging").conditions
 
@@ -170,7 +171,7 @@ def test_a_key_for_the_id_of_a_controller_above_is_declined(
     grant = facts_pb2.KeyGrant(
         controller=root.name, domain="zone", key_id=b.signer.key_id, public_key=b.signer.public_key
     )
-    b.submit(lambda p: p.write("zone", "controllers/x", "key_grant", grant, principal="user:a"))
+    b.submit(lambda p: p.write("zone", "controllers/x", KEY_GRANT, grant, principal="user:a"))
     sync(b, root)
     assert not root.state.keys.knows(root.name, b.signer.key_id)
 

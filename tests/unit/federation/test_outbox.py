@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from federation.events.aspects import NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.outbox import (
@@ -70,7 +71,7 @@ def frames(outbox: Outbox, under_way_bytes: int = 0) -> list[tuple[sync_pb2.Runs
 def write_node(controller: MemoryController, name: str = "n1", size: int = 1) -> None:
     spec = node_pb2.NodeSpec(display_name="x" * size)
     controller.submit(
-        lambda p: p.write("region-a", f"nodes/{name}", "node_spec", spec, principal="user:a")
+        lambda p: p.write("region-a", f"nodes/{name}", NODE_SPEC, spec, principal="user:a")
     )
 
 
@@ -157,7 +158,7 @@ def test_frame_names_no_more_runs_than_its_bound(region: MemoryController) -> No
     def decide(proposal: Proposal) -> None:
         for number in range(MAX_RUNS_A_FRAME + 1):
             proposal.write(
-                f"domain-{number}", "nodes/n1", "node_spec", node_pb2.NodeSpec(), principal="a"
+                f"domain-{number}", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="a"
             )
 
     region.submit(decide)
@@ -323,7 +324,7 @@ def test_only_wanted_streams_go_out(region: MemoryController) -> None:
 
 
 def test_peer_is_sent_only_what_it_lacks_even_within_a_run(region: MemoryController) -> None:
-    key = Key("region-a", "nodes/n1", "node_spec")
+    key = Key("region-a", "nodes/n1", NODE_SPEC)
     region.submit(
         lambda p: [p.write(*key, node_pb2.NodeSpec(), principal="user:a") for _ in range(5)]
     )

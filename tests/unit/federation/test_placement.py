@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from federation.errors import NotFound
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.events.merge import concurrent_writes
 from federation.writes.placement import (
@@ -55,7 +56,7 @@ def set_version(controller: MemoryController, version: str, domain: str = OLD) -
         lambda p: p.write(
             domain,
             NODE,
-            "desired_state",
+            DESIRED_STATE,
             node_pb2.DesiredState(target_version=version),
             principal="user:bob",
             request_id=f"set-{version}",
@@ -64,7 +65,7 @@ def set_version(controller: MemoryController, version: str, domain: str = OLD) -
 
 
 def versions(controller: MemoryController, domain: str) -> set[str]:
-    siblings = controller.state.siblings(Key(domain, NODE, "desired_state"))
+    siblings = controller.state.siblings(Key(domain, NODE, DESIRED_STATE))
     return {write.body().target_version for write in siblings}
 
 
@@ -89,7 +90,7 @@ def test_move_writes_the_next_epoch_into_both_domains() -> None:
 
     assert (placement.domain, placement.epoch, placement.moved_from_domain) == (NEW, 2, OLD)
     for domain in (OLD, NEW):
-        winner = fleet.root.state.winner(Key(domain, NODE, "placement"))
+        winner = fleet.root.state.winner(Key(domain, NODE, PLACEMENT))
         assert winner is not None
         assert winner.body() == placement
 
@@ -98,9 +99,9 @@ def test_moved_event_keeps_stamp_request_and_writer_and_names_no_old_number_in_i
     None
 ):
     fleet = Fleet()
-    before = fleet.root.state.winner(Key(OLD, NODE, "desired_state"))
+    before = fleet.root.state.winner(Key(OLD, NODE, DESIRED_STATE))
     fleet.move()
-    after = fleet.root.state.winner(Key(NEW, NODE, "desired_state"))
+    after = fleet.root.state.winner(Key(NEW, NODE, DESIRED_STATE))
     assert before is not None
     assert after is not None
 
@@ -130,7 +131,7 @@ def test_every_sibling_is_carried_over_beside_the_others() -> None:
     fleet.move()
 
     assert versions(fleet.root, NEW) == {"v2", "v3"}
-    key = Key(NEW, NODE, "desired_state")
+    key = Key(NEW, NODE, DESIRED_STATE)
     rivals = concurrent_writes(key, fleet.root.state.siblings(key), fleet.root.state.rank)
     assert len(rivals) == 2
 
@@ -143,7 +144,7 @@ def test_node_that_returns_supersedes_what_it_left_behind() -> None:
     fleet.root.submit(lambda p: move_node(p, NODE, NEW, OLD, principal="user:alice"))
 
     assert versions(fleet.root, OLD) == {"v9"}
-    winner = fleet.root.state.winner(Key(OLD, NODE, "placement"))
+    winner = fleet.root.state.winner(Key(OLD, NODE, PLACEMENT))
     assert winner is not None
     assert (winner.body().domain, winner.body().epoch) == (OLD, 3)
 
@@ -155,7 +156,7 @@ def test_move_takes_effect_in_both_zones() -> None:
     fleet.new.receive_from(fleet.root)
 
     assert versions(fleet.new, NEW) == {"v1"}
-    winner = fleet.old.state.winner(Key(OLD, NODE, "placement"))
+    winner = fleet.old.state.winner(Key(OLD, NODE, PLACEMENT))
     assert winner is not None
     assert winner.body().domain == NEW
     assert not any(s.quarantine_reason for s in fleet.new.state.streams.values())
@@ -212,14 +213,14 @@ def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
     fleet.move()
     fleet.old.submit(
         lambda p: p.write(
-            OLD, NODE, "existence", facts_pb2.Existence(exists=False), principal="user:bob"
+            OLD, NODE, EXISTENCE, facts_pb2.Existence(exists=False), principal="user:bob"
         )
     )
     fleet.root.receive_from(fleet.old)
 
     fleet.root.submit(lambda p: carry_late_writes(p, NODE))
 
-    winner = fleet.root.state.winner(Key(NEW, NODE, "existence"))
+    winner = fleet.root.state.winner(Key(NEW, NODE, EXISTENCE))
     assert winner is not None
     assert not winner.body().exists
 

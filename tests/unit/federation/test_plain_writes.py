@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from federation.events.aspects import ACTUAL_STATE, AUTHORITY
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Dot, Key, StreamId
 from federation.state.applied import Applied
@@ -100,7 +101,7 @@ def take_over(proposal: Proposal) -> None:
     record.term += 1
     record.since[-1] = record.term
     record.master_of_record = proposal.identity.controller
-    proposal.write(ZONE, f"domains/{ZONE}", "authority", record, principal="user:a")
+    proposal.write(ZONE, f"domains/{ZONE}", AUTHORITY, record, principal="user:a")
 
 
 def changes(applied: Applied) -> tuple[Any, ...]:
@@ -160,7 +161,7 @@ def test_any_history_gives_the_same_state_and_the_same_changes_on_both_paths(
 
 def test_a_key_that_a_run_changes_many_times_is_reported_once() -> None:
     root = root_controller()
-    key = Key(ROOT, "nodes/n1", "actual_state")
+    key = Key(ROOT, "nodes/n1", ACTUAL_STATE)
     bodies = [node_pb2.ActualState(reported_version=str(number)) for number in range(10)]
     writes = root.submit(lambda p: [p.write(*key, body, principal="node:n1") for body in bodies])
     assert root.last_applied is not None

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from federation.events import aspects
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.state import State
 from federation.writes.placement import carry_late_writes, move_node
@@ -20,7 +22,7 @@ from tests.federation_fixture import MemoryController, controller_below, root_co
 from tests.federation_store import MemoryStore
 
 ZONE, OTHER = "edge-a1", "edge-a2"
-POLICY = Key(ZONE, "policies/p1", "policy")
+POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
 NODE = "nodes/n1"
 
 
@@ -146,7 +148,7 @@ def set_version(place: MemoryController, domain: str, version: str, **claims: An
         lambda p: p.write(
             domain,
             NODE,
-            "desired_state",
+            DESIRED_STATE,
             node_pb2.DesiredState(target_version=version),
             principal="user:test",
             **claims,
@@ -166,8 +168,8 @@ def with_node(fleet: Fleet) -> Fleet:
     def create(proposal: Proposal) -> None:
         placement = facts_pb2.Placement(domain=ZONE, epoch=1)
         existence = facts_pb2.Existence(exists=True)
-        proposal.write(ZONE, NODE, "placement", placement, principal="user:test")
-        proposal.write(ZONE, NODE, "existence", existence, principal="user:test")
+        proposal.write(ZONE, NODE, PLACEMENT, placement, principal="user:test")
+        proposal.write(ZONE, NODE, EXISTENCE, existence, principal="user:test")
 
     fleet.zone.submit(create)
     fleet.sync()
@@ -176,7 +178,7 @@ def with_node(fleet: Fleet) -> Fleet:
 
 def version_at(place: MemoryController, domain: str) -> str:
     """The target version that counts."""
-    winner = place.state.winner(Key(domain, NODE, "desired_state"))
+    winner = place.state.winner(Key(domain, NODE, DESIRED_STATE))
     assert winner is not None
     return str(winner.body().target_version)
 
@@ -199,7 +201,7 @@ def test_who_wins_is_the_same_after_a_move(with_node: Fleet, transferred: bool) 
     fleet.sync()
     for place in (fleet.root, fleet.other):
         assert version_at(place, OTHER) == "the master's"
-        assert len(place.state.siblings(Key(OTHER, NODE, "desired_state"))) == 2
+        assert len(place.state.siblings(Key(OTHER, NODE, DESIRED_STATE))) == 2
 
 
 def test_write_that_came_late_to_a_moved_node_does_not_win_against_its_new_master(

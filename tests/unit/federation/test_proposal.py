@@ -3,6 +3,8 @@ from __future__ import annotations
 import pytest
 
 from federation.errors import InvalidWrite
+from federation.events import aspects
+from federation.events.aspects import ACTUAL_STATE, AUTHORITY, NODE_SPEC
 from federation.events.causality import EMPTY
 from federation.events.chain import MAX_OWN_RUN_BYTES
 from federation.events.clock import MAX_AHEAD_MS, HybridClock, stamp_of, wall_ms_of
@@ -14,7 +16,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
-POLICY = Key("region-a", "policies/p1", "policy")
+POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 P1_DIGEST = b"8 bytes."
 
 
@@ -70,7 +72,7 @@ def test_write_has_seen_all_that_stands_and_the_drafts_before_it(region: MemoryC
 
 def test_streams_of_one_commit_are_numbered_each_by_itself(region: MemoryController) -> None:
     proposal = proposal_of(region)
-    node = Key("region-a", "nodes/n1", "node_spec")
+    node = Key("region-a", "nodes/n1", NODE_SPEC)
     dots = [
         put(proposal, POLICY, policy()),
         put(proposal, node, node_pb2.NodeSpec()),
@@ -84,7 +86,7 @@ def test_event_carries_term_principal_request_and_report(region: MemoryControlle
     write = proposal.write(
         "region-a",
         "nodes/n1",
-        "actual_state",
+        ACTUAL_STATE,
         node_pb2.ActualState(),
         principal="node:n1",
         request_id="r1",
@@ -148,7 +150,7 @@ def test_request_is_found_again_in_the_same_commit_and_after_it(region: MemoryCo
 def test_reverting_drops_every_draft_since_the_mark_in_every_stream(
     region: MemoryController,
 ) -> None:
-    node = Key("region-a", "nodes/n1", "node_spec")
+    node = Key("region-a", "nodes/n1", NODE_SPEC)
     proposal = proposal_of(region)
     start = proposal.mark()
     kept = proposal.write(*POLICY, policy("kept"), principal="user:a", request_id="r0")
@@ -174,7 +176,7 @@ def test_reverting_a_later_draft_of_a_request_does_not_forget_the_request(
     proposal = proposal_of(region)
     put(proposal, POLICY, policy(), "r1")
     mark = proposal.mark()
-    put(proposal, Key("region-a", "policies/p2", "policy"), policy(), "r1")
+    put(proposal, Key("region-a", "policies/p2", aspects.POLICY), policy(), "r1")
     proposal.revert(mark)
     assert proposal.earlier_request("user:a", "r1") == P1_DIGEST
 
@@ -220,7 +222,7 @@ def test_reverting_a_grant_lets_the_proposal_take_more(root: MemoryController) -
     proposal = proposal_of(root)
     mark = proposal.mark()
     record = authority_pb2.AuthorityRecord(domain="region-b", parent=ROOT)
-    put(proposal, Key("region-b", "domains/region-b", "authority"), record)
+    put(proposal, Key("region-b", "domains/region-b", AUTHORITY), record)
     assert proposal.full
     proposal.revert(mark)
     assert not proposal.full
@@ -242,7 +244,7 @@ def test_size_is_estimated_from_above_for_small_events_of_many_streams(
 ) -> None:
     proposal = proposal_of(region)
     for number in range(50):
-        put(proposal, Key(f"domain-{number}", "policies/p1", "policy"), policy(""))
+        put(proposal, Key(f"domain-{number}", "policies/p1", aspects.POLICY), policy(""))
     built = proposal.build(bytes(16), "replica-1", 2**60)
     assert len(built.data) <= proposal.size + 100
 
@@ -324,7 +326,7 @@ def test_a_write_made_a_day_ahead_wins_nothing_once_the_clock_is_right(
 ) -> None:
     """Also for the root, above which nobody is."""
     for fast, other in ((region, root), (root, region)):
-        key = Key("region-a", f"policies/{fast.name}", "policy")
+        key = Key("region-a", f"policies/{fast.name}", aspects.POLICY)
         fast.now_ms += DAY_MS
         fast.write_policy("region-a", "fast", subject=key.subject)
         fast.now_ms -= DAY_MS - 1_000

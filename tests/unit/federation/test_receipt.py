@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from federation.errors import InvalidWrite
+from federation.events import aspects
 from federation.events.chain import chain_start, extend, seal
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.writes.proposal import Proposal
@@ -13,7 +14,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
-POLICY = Key("region-a", "policies/p1", "policy")
+POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
 
 @pytest.fixture

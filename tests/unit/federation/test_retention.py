@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.chain import REMOVED
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
@@ -27,7 +28,7 @@ def report(controller: MemoryController, version: str, node: str = "n1") -> Writ
     state = node_pb2.ActualState(reported_version=version)
     domain = controller.identity.domain
     return controller.submit(
-        lambda p: p.write(domain, f"nodes/{node}", "actual_state", state, principal="node:n1")
+        lambda p: p.write(domain, f"nodes/{node}", ACTUAL_STATE, state, principal="node:n1")
     )
 
 

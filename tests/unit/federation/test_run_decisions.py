@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from federation.events.aspects import DESIRED_STATE
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.writes.receipt import Receipt
@@ -20,7 +21,7 @@ from tests.unit.federation.sealed_tree import (
     taken,
 )
 
-DESIRED = Key(ZONE, "nodes/n1", "desired_state")
+DESIRED = Key(ZONE, "nodes/n1", DESIRED_STATE)
 
 
 def test_an_accepted_run_takes_effect_everywhere_though_its_key_had_ended(tree: Tree) -> None:

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from federation.events.aspects import POLICY
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
@@ -135,5 +136,5 @@ def test_a_key_that_came_after_the_examination_counts(
     assert not findings.seal_is_good
     other.receive_from(root)
     assert receipt(other, run, findings) is Receipt.TAKEN
-    winner = other.state.winner(Key("region-a", "policies/p1", "policy"))
+    winner = other.state.winner(Key("region-a", "policies/p1", POLICY))
     assert winner is not None

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from federation.events.aspects import AUDIT
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.handshake import hello_of
 from federation.sync.phases import ALLOWED, TRANSITIONS, Phase, Step
@@ -19,7 +20,7 @@ from tests.unit.federation.session_wire import connected, exchange, opened, vers
 def audit(controller: MemoryController, domain: str) -> None:
     controller.submit(
         lambda p: p.write(
-            domain, f"audit/{controller.name}", "audit", audit_pb2.AuditRecord(), principal="user:a"
+            domain, f"audit/{controller.name}", AUDIT, audit_pb2.AuditRecord(), principal="user:a"
         )
     )
 

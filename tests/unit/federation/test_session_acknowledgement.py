@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.credit import MAX_CREDIT_BYTES
 from federation.sync.handshake import CREDIT_BYTES
@@ -112,7 +113,7 @@ def write_inventory(controller: MemoryController, domain: str, digest: str) -> S
         blobs=[observation_pb2.BlobRef(name="packages", digest=digest)]
     )
     controller.submit(
-        lambda p: p.write(domain, "nodes/n1", "inventory", inventory, principal="node:n1")
+        lambda p: p.write(domain, "nodes/n1", INVENTORY, inventory, principal="node:n1")
     )
     return StreamId(domain, controller.identity.origin, Lane.TELEMETRY)
 

@@ -8,6 +8,7 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from federation.errors import PeerError
+from federation.events.aspects import POLICY
 from federation.events.codec import BODY_TAGS, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.fork_search import (
@@ -320,7 +321,7 @@ def test_a_write_in_the_commit_of_a_truncation_hides_nothing(
 
     def write_and_truncate(proposal: Proposal) -> None:
         body = policy_pb2.PolicySpec(version="x1")
-        proposal.write("region-a", "policies/p1", "policy", body, principal="user:test")
+        proposal.write("region-a", "policies/p1", POLICY, body, principal="user:test")
         truncate(proposal, found.here, root.name, found.adopted_offset)
 
     region.submit(write_and_truncate)

@@ -5,6 +5,8 @@ from functools import partial
 import pytest
 
 from federation.errors import CorruptLog
+from federation.events import aspects
+from federation.events.aspects import AUTHORITY, NODE_SPEC
 from federation.events.clock import stamp_of
 from federation.events.identifiers import Dot, Identity, Key, Lane, Origin, StreamId
 from federation.rules.evidence import MAX_EVIDENCE_A_STREAM
@@ -21,7 +23,7 @@ from tests.federation_fixture import (
     root_controller,
 )
 
-POLICY = Key("region-a", "policies/p1", "policy")
+POLICY = Key("region-a", "policies/p1", aspects.POLICY)
 
 
 @pytest.fixture
@@ -121,7 +123,7 @@ def test_stream_waits_for_the_facts_it_rests_on_and_then_takes_effect_by_itself(
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     zone.write_policy("edge-a1", "v1")
     stranger = MemoryController("observer", ROOT, root.root_signer)
-    key = Key("edge-a1", "policies/p1", "policy")
+    key = Key("edge-a1", "policies/p1", aspects.POLICY)
 
     for run in runs_of(zone)[-1:]:
         stranger.receive("edge-a1-control", run)
@@ -189,7 +191,7 @@ def test_run_stops_at_the_event_that_must_wait_and_goes_on_from_there(
     renewed.term = 2
     region.write_policy("region-a", "v1")
     root.submit(
-        lambda p: p.write("region-a", "domains/region-a", "authority", renewed, principal="x")
+        lambda p: p.write("region-a", "domains/region-a", AUTHORITY, renewed, principal="x")
     )
     region.receive_from(root)
     region.write_policy("region-a", "v2")
@@ -229,7 +231,7 @@ def test_quarantine_of_a_stream_leaves_the_others_alone(
     bad = root.state.streams[StreamId(ROOT, region.identity.origin, Lane.CONTROL)]
     assert (bad.quarantine_reason, bad.received, bad.applied) == ("OUT_OF_REACH", 1, 0)
     assert len(bad.waiting) == 1
-    assert root.state.winner(Key(ROOT, "policies/p1", "policy")) is None
+    assert root.state.winner(Key(ROOT, "policies/p1", aspects.POLICY)) is None
     assert root.state.winner(POLICY) is not None
 
 
@@ -295,7 +297,7 @@ def test_commits_with_control_runs_are_found_by_offset(region: MemoryController)
     before = list(region.state.control_offsets)
     region.submit(
         lambda p: p.write(
-            "region-a", "nodes/n1", "node_spec", node_pb2.NodeSpec(), principal="user:a"
+            "region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a"
         )
     )
     region.write_policy("region-a", "v1")
@@ -305,7 +307,7 @@ def test_commits_with_control_runs_are_found_by_offset(region: MemoryController)
 def test_admission_decides_anew_who_wins(root: MemoryController, region: MemoryController) -> None:
     """Two unconfirmed writers; the clock of one is a day ahead, and its parent says so."""
     zone = controller_below(region, "edge-a1-control", "edge-a1")
-    key = Key("edge-a1", "policies/p1", "policy")
+    key = Key("edge-a1", "policies/p1", aspects.POLICY)
     zone.now_ms += 24 * 3_600_000
     zone.write_policy("edge-a1", "from the future")
     region.now_ms += 60_000
@@ -339,9 +341,7 @@ def test_late_write_of_a_superseded_master_is_told_and_an_early_one_is_not(
     forced.master_of_record, forced.term = root.name, 2
     del forced.since[:]
     forced.since.extend([1, 2])
-    root.submit(
-        lambda p: p.write("region-a", "domains/region-a", "authority", forced, principal="x")
-    )
+    root.submit(lambda p: p.write("region-a", "domains/region-a", AUTHORITY, forced, principal="x"))
     region.now_ms += 2000
     region.write_policy("region-a", "late")
     late = runs_of(region)[-1]

@@ -6,6 +6,7 @@ import itertools
 
 import pytest
 
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.state.conflicts import conflict_values, win_reason_of
 from federation.writes.placement import carry_late_writes, move_node
@@ -18,7 +19,7 @@ LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 MASTER_WINS = domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
 
 REGION, ZONE, OTHER, NODE = "region-a", "edge-a1", "edge-a2", "nodes/n1"
-DESIRED = Key(ZONE, NODE, "desired_state")
+DESIRED = Key(ZONE, NODE, DESIRED_STATE)
 
 
 class Fleet:
@@ -31,7 +32,7 @@ class Fleet:
         self.other = controller_below(self.region, "other", OTHER)
         self.all = (self.root, self.region, self.zone, self.other)
         placement = facts_pb2.Placement(domain=ZONE, epoch=1)
-        self.zone.submit(lambda p: p.write(ZONE, NODE, "placement", placement, principal="user:a"))
+        self.zone.submit(lambda p: p.write(ZONE, NODE, PLACEMENT, placement, principal="user:a"))
         self.sync()
 
     def sync(self) -> None:
@@ -172,7 +173,7 @@ def test_a_late_write_in_the_old_domain_is_demoted(fleet: Fleet) -> None:
 
 def test_authority_records_and_reports_are_not_marked(fleet: Fleet) -> None:
     fleet.transfer(ZONE)
-    key, report = DESIRED._replace(aspect="actual_state"), node_pb2.ActualState()
+    key, report = DESIRED._replace(aspect=ACTUAL_STATE), node_pb2.ActualState()
     fleet.region.submit(lambda p: p.write(*key, report, principal="node:n1"))
     for unmarked in (key, authority_key(ZONE)):
         [write] = fleet.region.state.siblings(unmarked)

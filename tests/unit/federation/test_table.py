@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from federation.errors import CorruptStore
+from federation.events.aspects import LIFECYCLE, NODE_SPEC, POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Origin
 from federation.state.scan import Scan
@@ -13,7 +14,7 @@ from tests.federation_fixture import MemoryController, root_controller
 
 ZONE = "edge-a1"
 NODE = "nodes/n1"
-SPEC = Key(ZONE, NODE, "node_spec")
+SPEC = Key(ZONE, NODE, NODE_SPEC)
 
 
 def write(number: int, aspect: str = "node_spec") -> Write:
@@ -77,7 +78,7 @@ def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
     assert table.mark(ZONE, NODE) == 5
 
     assert table.siblings(SPEC) == (write(1),)
-    assert table.siblings(SPEC._replace(aspect="lifecycle")) == (write(2, "lifecycle"),)
+    assert table.siblings(SPEC._replace(aspect=LIFECYCLE)) == (write(2, "lifecycle"),)
     assert shelf.loads == 1
 
 
@@ -147,7 +148,7 @@ def test_scan_reads_cold_subjects_once_each_and_hot_ones_as_they_are() -> None:
     root: MemoryController = root_controller()
     root.write_policy("global", "v1")
     root.write_policy("global", "v2", subject="policies/p2")
-    key = Key("global", "policies/p1", "policy")
+    key = Key("global", "policies/p1", POLICY)
     shelf = Shelf()
     root.state.table.attach(shelf)
     shelf.held["global", "policies/p1"] = dict(root.state.table.glance("global", "policies/p1"))
@@ -159,7 +160,7 @@ def test_scan_reads_cold_subjects_once_each_and_hot_ones_as_they_are() -> None:
         assert winner is not None
         assert winner.body().version == "v1"
     assert scan.siblings(key) == (winner,)
-    assert scan.winner(key._replace(aspect="node_spec")) is None
+    assert scan.winner(key._replace(aspect=NODE_SPEC)) is None
     hot = scan.winner(key._replace(subject="policies/p2"))
     assert hot is not None
     assert hot.body().version == "v2"

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from controller.auth.roles import Role
+from federation.events.aspects import EXISTENCE, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
@@ -36,7 +37,7 @@ class CutOffZone:
 
     async def declare(self, key: Key, body: Any) -> None:
         """Creates a resource at the root, and lets the zone know."""
-        await self.top.write(key._replace(aspect="existence"), EXISTS)
+        await self.top.write(key._replace(aspect=EXISTENCE), EXISTS)
         await self.top.write(key, body)
         await self.here.receive_from(self.top)
 
@@ -75,7 +76,7 @@ async def cut_off_zone(
             (ROOT, Role.OPERATOR, (ROOT_OPERATOR,)),
             (ROOT, Role.FLEET_ADMIN, (FLEET_ADMIN,)),
         ):
-            key = Key(domain, f"bindings/{role.label}", "role_binding")
+            key = Key(domain, f"bindings/{role.label}", ROLE_BINDING)
             await zone.declare(key, binding(role, *(each.principal for each in members)))
         top.replica.authorizer.enforced = here.replica.authorizer.enforced = True
         yield zone

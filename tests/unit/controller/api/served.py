@@ -71,6 +71,7 @@ from controller.rpc.services import Part, Services
 from controller.scheduling.tasks import end
 from controller.sync.links import PeerView
 from controller.sync.payload_rights import PayloadRights
+from federation.events.aspects import GENESIS
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
@@ -264,7 +265,7 @@ async def root_served(
     ) as controller:
         await controller.replica.journal().submit(
             lambda proposal: proposal.write(
-                ROOT, f"domains/{ROOT}", "genesis", genesis, principal="controller:global-control"
+                ROOT, f"domains/{ROOT}", GENESIS, genesis, principal="controller:global-control"
             )
         )
         yield controller

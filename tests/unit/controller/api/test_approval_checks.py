@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from federation.errors import WrongState
+from federation.events.aspects import DESIRED_STATE, DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import (
     artifact_pb2,
@@ -110,10 +111,10 @@ async def test_no_write_of_a_node_gives_it_another_version(served: Served) -> No
 async def test_no_version_comes_back_from_a_conflict(tmp_path: Path) -> None:
     async with cut_off_zone(tmp_path) as zone:
         demand = domain_pb2.DomainSpec(requires_approval=True)
-        await zone.top.write(Key("global", "domains/global", "domain_spec"), demand)
+        await zone.top.write(Key("global", "domains/global", DOMAIN_SPEC), demand)
         values: list[tuple[Key, Any]] = [
-            (Key(ZONE, "nodes/n1", "desired_state"), node_pb2.DesiredState),
-            (Key(ZONE, "policies/p1", "policy"), policy_pb2.PolicySpec),
+            (Key(ZONE, "nodes/n1", DESIRED_STATE), node_pb2.DesiredState),
+            (Key(ZONE, "policies/p1", POLICY), policy_pb2.PolicySpec),
         ]
         for key, message in values:
             await zone.declare(key, message())

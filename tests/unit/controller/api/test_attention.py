@@ -16,6 +16,7 @@ from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.paging import encode_token, query_digest
 from controller.sync.links import PeerView
+from federation.events.aspects import ATTENTION_MARK, PEER_LINK
 from federation.events.identifiers import Key
 from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
@@ -234,7 +235,7 @@ async def test_a_mark_is_taken_back_when_its_cause_has_ended(root: Served) -> No
     item = await the_item(root)
     await root.stub.MarkAttentionItem(acknowledging(item))
     await report(root, "n1", "actual_state", node_pb2.ActualState(reported_version="2.0.0"))
-    key = Key(ROOT, item.name, "attention_mark")
+    key = Key(ROOT, item.name, ATTENTION_MARK)
 
     def taken_back() -> bool:
         held = root.replica.state.winner(key)
@@ -360,7 +361,7 @@ async def test_a_controller_that_cannot_be_reached_is_an_item_of_who_misses_it(
         last_heard_time=now,
         time=now,
     )
-    key = Key("edge-a1", "controllers/edge-a1-control", "peer_link")
+    key = Key("edge-a1", "controllers/edge-a1-control", PEER_LINK)
     await root.replica.journal().submit(lambda p: p.write(*key, down, principal="controller:x"))
     (item,) = await items(root)
     assert item.kind == attention_pb2.ATTENTION_KIND_CONTROLLER_CUT_OFF

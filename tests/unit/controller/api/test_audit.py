@@ -14,6 +14,7 @@ from controller.eventlog.encoding import decode_head, encode_commit, encode_head
 from controller.eventlog.port import hash_after
 from controller.replica.writes import write_audit
 from federation.errors import InvalidWrite
+from federation.events.aspects import POLICY
 from federation.events.chain import chain_start, extend
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
@@ -259,7 +260,7 @@ async def test_an_intact_log_is_verified_with_every_seal_of_every_lane(
     for number in range(5):
         await audit(zone, number, "edge-zone-a1")
         await zone.write(
-            Key("edge-zone-a1", "policies/p", "policy"), policy_pb2.PolicySpec(version=str(number))
+            Key("edge-zone-a1", "policies/p", POLICY), policy_pb2.PolicySpec(version=str(number))
         )
     await top.receive_from(zone)
     steps = await verified(top, all_lanes=True)

@@ -13,6 +13,7 @@ import pytest
 
 from controller.replica.blobs import ChunkMissing
 from controller.replica.owners import Owned
+from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
@@ -50,7 +51,7 @@ async def top(tmp_path: Path) -> AsyncIterator[Place]:
 async def name_document(place: Place, domain: str, node: str) -> None:
     blob = observation_pb2.BlobRef(name="sbom", digest=DIGEST, size_bytes=len(DOCUMENT))
     inventory = observation_pb2.Inventory(blobs=[blob])
-    await record(place, Key(domain, f"nodes/{node}", "inventory"), inventory)
+    await record(place, Key(domain, f"nodes/{node}", INVENTORY), inventory)
 
 
 async def download(place: Place, caller: Any, digest: str = DIGEST) -> bytes:

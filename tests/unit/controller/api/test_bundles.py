@@ -22,6 +22,7 @@ from controller.sync.bundle.importing import PROPOSALS_UNDER_WAY, PROPOSED_BYTES
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
 from controller.sync.links import Links
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Lane
 from souverix.internal.v1 import bundle_pb2
 from souverix.payloads.files import PayloadStore
@@ -74,7 +75,7 @@ async def written_for(root: LiveController, zone: LiveController) -> bytes:
         subjects = [f"policies/p{commit}-{number}" for number in range(POLICIES_A_COMMIT)]
         await root.submit(
             lambda p, names=subjects: [  # type: ignore[misc]
-                p.write(ROOT, name, "policy", spec, principal="user:alice") for name in names
+                p.write(ROOT, name, POLICY, spec, principal="user:alice") for name in names
             ]
         )
     child = ChildSection(zone.name, zone.domain, zone.signer.public_key.hex())

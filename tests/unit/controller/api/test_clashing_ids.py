@@ -9,6 +9,15 @@ from typing import Any
 import pytest
 
 from controller.fleet.facts import exists
+from federation.events.aspects import (
+    ATTESTATION_DEMAND,
+    COMMAND,
+    LIFECYCLE,
+    PLACEMENT,
+    POLICY,
+    RELATIONSHIP,
+    ROLE_BINDING,
+)
 from federation.events.identifiers import Key
 from federation.state.names import lost_in
 from souverix.v1 import (
@@ -53,7 +62,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         top, other, ours = tree.add("global"), tree.add(OTHER, "global"), tree.add(OURS, "global")
         await start_enforcing(tree)
         await create_node(other, OTHER, "gw-1")
-        await arrived(top, Key(OTHER, GATEWAY, "placement"))
+        await arrived(top, Key(OTHER, GATEWAY, PLACEMENT))
         await bind_alice(ours)
         spec: Any = {"tags": ["pci"], "component_type": "gateway"}
         await ours.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="gw-1", spec=spec), **ALICE)
@@ -86,12 +95,12 @@ async def enforce(top: Place, domain: str) -> None:
 async def test_an_edge_at_the_loser_is_no_edge_of_the_owner(tree: Tree) -> None:
     top, ours = tree["global"], tree[OURS]
     isolated = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
-    await record(top, Key(OTHER, GATEWAY, "lifecycle"), isolated)
+    await record(top, Key(OTHER, GATEWAY, LIFECYCLE), isolated)
     await create_node(ours, OURS, "own")
     spec: Any = {"type": "EDGE_TYPE_MEDIA", "from_node": "own", "to_node": "gw-1"}
     request = graph_pb2.CreateRelationshipRequest(domain=OURS, relationship_id="r", spec=spec)
     name = (await ours.stub.CreateRelationship(request, **ALICE)).relationship.name
-    await arrived(top, Key(OURS, "relationships/r", "relationship"))
+    await arrived(top, Key(OURS, "relationships/r", RELATIONSHIP))
 
     shown = await top.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=name), **ALICE)
     assert shown.relationship.health.state == graph_pb2.EDGE_HEALTH_STATE_UNKNOWN
@@ -105,8 +114,8 @@ async def test_forwarded_writes_mean_the_node_of_the_zone(tree: Tree) -> None:
     top, ours = tree["global"], tree[OURS]
     await hand_to_root(tree)
     await ours.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=GATEWAY), **ALICE)
-    assert top.replica.state.winner(Key(OURS, GATEWAY, "attestation_demand"))
-    assert not top.replica.state.winner(Key(OTHER, GATEWAY, "attestation_demand"))
+    assert top.replica.state.winner(Key(OURS, GATEWAY, ATTESTATION_DEMAND))
+    assert not top.replica.state.winner(Key(OTHER, GATEWAY, ATTESTATION_DEMAND))
 
 
 async def test_a_forwarded_batch_means_the_nodes_of_the_zone(tree: Tree) -> None:
@@ -130,7 +139,7 @@ async def test_the_loser_is_not_moved_out_of_an_enforced_policy(tree: Tree) -> N
     await enforce(ours, "strict")
     for domain in ("inner", "free"):
         await bind(ours, domain, options_pb2.ROLE_OPERATOR, "user:bob")
-        await arrived(top, Key(domain, "bindings/b", "role_binding"))
+        await arrived(top, Key(domain, "bindings/b", ROLE_BINDING))
 
     move = node_pb2.MoveNodeRequest(name=GATEWAY, domain="free")
     _, _, message = await refusal(ours.stub.MoveNode(move, **BOB))
@@ -156,7 +165,7 @@ async def test_a_request_id_that_was_used_elsewhere_shows_nothing_of_that_reques
         domain=OTHER, policy_id="canary", spec={"version": "v"}, request_id="nightly"
     )
     await tree[OTHER].stub.CreatePolicy(request, **ALICE)
-    await arrived(top, Key(OTHER, "policies/canary", "policy"))
+    await arrived(top, Key(OTHER, "policies/canary", POLICY))
     request.domain, request.policy_id = OURS, "own"
     await hand_to_root(tree)
     _, info, message = await refusal(tree[OURS].stub.CreatePolicy(request, **ALICE))
@@ -175,7 +184,7 @@ async def test_a_command_shows_nothing_of_a_foreign_one_with_its_id(tree: Tree) 
             targets={"nodes": [node]}, action={"ping": {"payload": node}}, request_id="nightly"
         )
         name = (await place.stub.IssueCommand(request, **ALICE)).command.name
-        await arrived(top, Key(place.domain, name, "command"))
+        await arrived(top, Key(place.domain, name, COMMAND))
     revocation = access_pb2.DeleteRoleBindingRequest(name=f"domains/{OTHER}/bindings/b")
     await top.stub.DeleteRoleBinding(revocation, **ADMIN)
     await until(lambda: not exists(top.replica.state, OTHER, "bindings/b"), "the revocation")

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.clock import stamp_of
 from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, domain_pb2, policy_pb2
@@ -63,7 +64,7 @@ async def test_an_update_that_names_no_strategy_keeps_it(pair: Pair) -> None:
 
 async def test_a_domain_of_an_earlier_release_keeps_master_wins(pair: Pair) -> None:
     spec = domain_pb2.DomainSpec(parent=pair.top.domain)
-    await pair.zone.write(Key(ZONE, f"domains/{ZONE}", "domain_spec"), spec)
+    await pair.zone.write(Key(ZONE, f"domains/{ZONE}", DOMAIN_SPEC), spec)
     changed = await update(pair.zone, display_name="Zone")
     assert changed.effective_conflict_strategy == MASTER_WINS
     assert (await disagree(pair)).values[0].controller == pair.zone.name

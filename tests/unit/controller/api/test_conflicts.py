@@ -13,6 +13,8 @@ from google.protobuf import json_format
 from controller.errors.exceptions import ServiceError
 from controller.fleet.facts import timestamp
 from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFound, WrongState
+from federation.events import aspects
+from federation.events.aspects import DESIRED_STATE, PLACEMENT
 from federation.events.clock import stamp_of
 from federation.events.identifiers import Key
 from federation.events.merge import etag_of
@@ -27,7 +29,7 @@ from tests.unit.controller.live_controllers import (
 from tools.lab.waiting import until
 
 OPEN = conflict_pb2.CONFLICT_STATE_OPEN
-POLICY = Key("edge-zone-a1", "policies/base", "policy")
+POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
 
 
 class Pair:
@@ -175,7 +177,7 @@ async def test_bad_restorations_are_refused_with_the_reason(pair: Pair) -> None:
 
 
 async def test_a_restored_placement_takes_the_next_epoch(pair: Pair) -> None:
-    key = Key("edge-zone-a1", "nodes/n1", "placement")
+    key = Key("edge-zone-a1", "nodes/n1", PLACEMENT)
     conflict = await pair.disagree(
         key,
         facts_pb2.Placement(domain="edge-zone-a1", epoch=4),
@@ -190,7 +192,7 @@ async def test_a_restored_placement_takes_the_next_epoch(pair: Pair) -> None:
 async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pair) -> None:
     names = []
     for number in range(5):
-        key = Key("edge-zone-a1", f"policies/p{number}", "policy")
+        key = Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY)
         names.append((await pair.disagree(key)).name)
     await pair.zone.federation.restore_conflict_value(
         restore(await pair.get(pair.zone, names[3]), pair.top.name), as_caller()
@@ -217,7 +219,7 @@ async def test_a_page_of_blobs_ends_before_it_is_too_large_for_a_message(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(3):
-        await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", "policy"))
+        await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
     monkeypatch.setattr("controller.rpc.paging.MAX_PAGE_BYTES", 1)
     found, token, pages = set(), "", 0
     while pages == 0 or token:
@@ -234,7 +236,7 @@ async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: Pai
     async with aclosing(pair.zone.federation.watch_conflicts(request, as_caller())) as watch:
         assert (await anext(watch)).changed == first
         token = (await anext(watch)).resume_token
-        second = await pair.disagree(Key("edge-zone-a1", "policies/other", "policy"))
+        second = await pair.disagree(Key("edge-zone-a1", "policies/other", aspects.POLICY))
         assert (await anext(watch)).changed == second
         await pair.zone.federation.restore_conflict_value(
             restore(first, pair.top.name), as_caller()
@@ -271,7 +273,7 @@ async def test_desired_state_is_restored_under_autonomy_only_with_the_right_to_d
             federation,
             authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True),
         )
-        key = Key("edge-zone-a1", "nodes/n1", "desired_state")
+        key = Key("edge-zone-a1", "nodes/n1", DESIRED_STATE)
         conflict = await pair.disagree(
             key,
             node_pb2.DesiredState(target_version="2.0"),
@@ -299,7 +301,7 @@ async def test_conflicts_of_the_past_are_those_that_were_listed_then(pair: Pair)
 
     times, before = [], []
     for number in range(2):
-        await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", "policy"))
+        await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
         await asyncio.sleep(0.01)
         times.append(timestamp(time.time_ns() // 1_000_000))
         before.append(await listed())

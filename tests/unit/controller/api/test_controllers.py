@@ -10,6 +10,7 @@ from google.protobuf import duration_pb2
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.links import PeerView
 from federation.errors import InvalidWrite, WrongState
+from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.identifiers import Key
 from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
@@ -60,10 +61,10 @@ async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshne
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
     for node in ("n1", "n2"):
         at = f"nodes/{node}"
-        await zone.write(Key("edge-zone-a1", at, "existence"), facts_pb2.Existence(exists=True))
+        await zone.write(Key("edge-zone-a1", at, EXISTENCE), facts_pb2.Existence(exists=True))
         placement = facts_pb2.Placement(domain="edge-zone-a1", epoch=1)
-        await zone.write(Key("edge-zone-a1", at, "placement"), placement)
-    gone = Key("edge-zone-a1", "nodes/n2", "existence")
+        await zone.write(Key("edge-zone-a1", at, PLACEMENT), placement)
+    gone = Key("edge-zone-a1", "nodes/n2", EXISTENCE)
     await zone.write(gone, facts_pb2.Existence(exists=False))
     await region.receive_from(zone)
     await top.receive_from(region)
@@ -83,7 +84,7 @@ async def test_streams_tell_what_is_held_what_is_in_effect_and_why_the_rest_wait
 ) -> None:
     region = await federation.start_below(top, "region-a-control", "region-a")
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
-    await zone.write(Key("edge-zone-a1", "nodes/n1", "existence"), facts_pb2.Existence(exists=True))
+    await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
     for commit in await zone.replica.read_commits(0, 1 << 20):
         for run in commit.runs:
             if run.stream.controller == zone.name:
@@ -144,7 +145,7 @@ async def test_a_peer_without_a_link_is_behind_by_what_its_bundles_acknowledged(
     federation: Federation, top: LiveController
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
-    await zone.write(Key("edge-zone-a1", "nodes/n1", "existence"), facts_pb2.Existence(exists=True))
+    await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
     Ledger(zone.directory / "bundles").exported(top.name, 5_000)
     zone.wires.views = [view(phase=Phase.CLOSED, debt=None)]
     reply = await zone.federation.list_peers(controller_pb2.ListPeersRequest(), as_caller())

@@ -15,6 +15,15 @@ from controller.features.nodes.writes import NodeWrites
 from controller.fleet.lifecycle.stages import Stage
 from controller.rpc.facts.rules import RULES, ruled_aspects
 from federation.errors import AuthorityError, InvalidWrite, NotVerified, WrongState
+from federation.events.aspects import (
+    DESIRED_STATE,
+    EXISTENCE,
+    LIFECYCLE,
+    PLACEMENT,
+    RELATIONSHIP,
+    ROLE_BINDING,
+    SUPPLY_POLICY,
+)
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
@@ -67,7 +76,7 @@ def stage(entered: Stage, **fields: Any) -> lifecycle_pb2.LifecycleState:
 def test_every_kind_of_fact_that_can_conflict_has_a_rule() -> None:
     contested = {aspect for aspect, rule in ASPECTS.items() if rule.contested}
     assert contested - set(RULES) == {"authority", "existence"}
-    assert ruled_aspects(Key(ZONE, NODE, "existence")) == ["node_spec", "desired_state"]
+    assert ruled_aspects(Key(ZONE, NODE, EXISTENCE)) == ["node_spec", "desired_state"]
 
 
 OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
@@ -134,7 +143,7 @@ async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(
     zone: CutOffZone,
 ) -> None:
     subject, loser, winner = OF_ADMINS["role_binding"]
-    request = await zone.lose(Key(ZONE, subject, "role_binding"), loser, winner)
+    request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
     await zone.top.receive_from(zone.here)
     zone.top.wires.up.add(zone.here.name)
     with pytest.raises(Exception, match="needs the role domain-admin"):
@@ -144,17 +153,17 @@ async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(
 async def test_a_deleted_binding_comes_back_only_by_somebody_who_may_give_it(
     zone: CutOffZone,
 ) -> None:
-    key = Key(ZONE, "bindings/b", "role_binding")
+    key = Key(ZONE, "bindings/b", ROLE_BINDING)
     await zone.declare(key, binding(Role.DOMAIN_ADMIN, OPERATOR.principal))
-    request = await zone.lose(key._replace(aspect="existence"), EXISTS, GONE)
+    request = await zone.lose(key._replace(aspect=EXISTENCE), EXISTS, GONE)
     with pytest.raises(AccessDenied, match="domain-admin"):
         await restore(zone, request, OPERATOR)
     await restore(zone, request, ADMIN)
-    assert zone.value(key._replace(aspect="existence")).exists
+    assert zone.value(key._replace(aspect=EXISTENCE)).exists
 
 
 async def test_nobody_restores_a_fleet_admin_below_the_root(zone: CutOffZone) -> None:
-    key = Key(ZONE, "bindings/b", "role_binding")
+    key = Key(ZONE, "bindings/b", ROLE_BINDING)
     higher = binding(Role.FLEET_ADMIN, ADMIN.principal)
     request = await zone.lose(key, higher, binding(Role.VIEWER, ADMIN.principal))
     with pytest.raises(InvalidWrite, match="root domain only"):
@@ -162,7 +171,7 @@ async def test_nobody_restores_a_fleet_admin_below_the_root(zone: CutOffZone) ->
 
 
 async def test_an_operator_does_not_take_a_decommissioning_back(zone: CutOffZone) -> None:
-    key = Key(ZONE, NODE, "lifecycle")
+    key = Key(ZONE, NODE, LIFECYCLE)
     request = await zone.lose(key, stage(Stage.ACTIVE), stage(Stage.DECOMMISSIONING_EMERGENCY))
     with pytest.raises(AccessDenied, match="taking a decommissioning back"):
         await restore(zone, request, OPERATOR)
@@ -173,7 +182,7 @@ async def test_an_operator_does_not_take_a_decommissioning_back(zone: CutOffZone
 async def test_a_restored_deletion_of_a_domain_needs_its_parents_admin_and_no_nodes(
     zone: CutOffZone,
 ) -> None:
-    request = await zone.lose(Key(ZONE, DOMAIN, "existence"), GONE, EXISTS)
+    request = await zone.lose(Key(ZONE, DOMAIN, EXISTENCE), GONE, EXISTS)
     with pytest.raises(AccessDenied, match="over domain global"):
         await restore(zone, request, ADMIN)
     with pytest.raises(WrongState, match="nodes still live"):
@@ -181,7 +190,7 @@ async def test_a_restored_deletion_of_a_domain_needs_its_parents_admin_and_no_no
 
 
 async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
-    key = Key(ZONE, "relationships/e", "relationship")
+    key = Key(ZONE, "relationships/e", RELATIONSHIP)
     outside = graph_pb2.RelationshipSpec(from_node="n1", to_domain=ROOT)
     request = await zone.lose(
         key, outside, graph_pb2.RelationshipSpec(from_node="n1", to_domain=ZONE)
@@ -208,14 +217,14 @@ async def test_a_restored_version_passes_the_supply_gate(
 ) -> None:
     request = await zone.lose(Key(ZONE, subject, aspect), loser, winner)
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    await zone.here.write(Key(ZONE, DOMAIN, "supply_policy"), closed)
+    await zone.here.write(Key(ZONE, DOMAIN, SUPPLY_POLICY), closed)
     with pytest.raises(NotVerified):
         await restore(zone, request, ADMIN)
 
 
 async def test_a_restored_placement_needs_the_role_where_it_leads(zone: CutOffZone) -> None:
     here, above = (facts_pb2.Placement(domain=each, epoch=1) for each in (ZONE, ROOT))
-    request = await zone.lose(Key(ZONE, NODE, "placement"), above, here)
+    request = await zone.lose(Key(ZONE, NODE, PLACEMENT), above, here)
     with pytest.raises(AccessDenied, match="role operator"):
         await restore(zone, request, ADMIN)
 
@@ -224,12 +233,12 @@ async def test_a_restored_placement_needs_the_role_where_it_leads(zone: CutOffZo
 async def test_a_conflict_that_a_node_left_behind_is_no_way_to_change_it(
     zone: CutOffZone, target: str
 ) -> None:
-    key = Key(ZONE, NODE, "desired_state")
+    key = Key(ZONE, NODE, DESIRED_STATE)
     request = await zone.lose(
         key, node_pb2.DesiredState(target_version="6"), node_pb2.DesiredState()
     )
     await zone.top.receive_from(zone.here)
-    await zone.top.write(Key(ZONE, NODE, "placement"), facts_pb2.Placement(domain=target, epoch=2))
+    await zone.top.write(Key(ZONE, NODE, PLACEMENT), facts_pb2.Placement(domain=target, epoch=2))
     await zone.here.receive_from(zone.top)
     with pytest.raises(AccessDenied, match="has left"):
         await restore(zone, request, ADMIN)
@@ -239,7 +248,7 @@ async def test_a_binding_is_restored_under_autonomy_only_with_the_permission_for
     zone: CutOffZone,
 ) -> None:
     subject, loser, winner = OF_ADMINS["role_binding"]
-    request = await zone.lose(Key(ZONE, subject, "role_binding"), loser, winner)
+    request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
     taken = domain_pb2.TransferAuthorityRequest(
         domain=ZONE, to_controller=zone.top.name, force=True, reason="drill"
     )

@@ -12,9 +12,10 @@ import pytest
 from controller.errors.exceptions import AccessDenied
 from controller.features.rollouts.api import RolloutMethods
 from controller.fleet.command.desired_state import DesiredStates
-from controller.fleet.facts import body_of, timestamp
+from controller.fleet.facts import timestamp
 from controller.fleet.rollout.demands import declaration_of
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE, COMMAND, DOMAIN_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
@@ -59,7 +60,7 @@ async def restart(served: Served, by: Any) -> str:
         targets={"nodes": ["n1"]}, action={"restart": {}}, override_constraints="it hangs"
     )
     name = (await served.stub.IssueCommand(request, **by)).command.name
-    return str(body_of(served.replica.state, Key("zone", name, "command")).override_domain)
+    return str(COMMAND.require(served.replica.state, "zone", name).override_domain)
 
 
 async def test_a_freeze_yields_only_to_a_role_in_its_domain(served: Served) -> None:
@@ -115,7 +116,7 @@ async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(served: Served)
 async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path) -> None:
     async with cut_off_zone(tmp_path) as zone:
         frozen = domain_pb2.DomainSpec(freezes=[{"end_time": timestamp(2**41)}])
-        await zone.declare(Key(ROOT, f"domains/{ROOT}", "domain_spec"), frozen)
+        await zone.declare(Key(ROOT, f"domains/{ROOT}", DOMAIN_SPEC), frozen)
         zone.top.wires.up.add(zone.here.name)
         above = RolloutMethods(zone.top.replica)
         creation = rollout_pb2.CreateRolloutRequest(
@@ -138,7 +139,7 @@ async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(served: Serve
 
     await add_node(served, "n2", desired_state={"constraints": {"min_battery_pct": 30}})
     empty = node_pb2.ActualState(runtime={"battery_pct": 5})
-    await write(served, Key("zone", "nodes/n2", "actual_state"), empty)
+    await write(served, Key("zone", "nodes/n2", ACTUAL_STATE), empty)
     assert await ready_and_held("apply_desired_state") == (1, 1)
     assert await ready_and_held("restart") == (2, 0)
     await freeze(served, "region")

@@ -11,6 +11,7 @@ import grpc
 import pytest
 
 from controller.fleet.facts import timestamp
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, graph_pb2, lifecycle_pb2, node_pb2
@@ -35,7 +36,7 @@ async def link(served: Served, node: str, domain: str, mode: str, relay: str = "
     state = connectivity_pb2.LinkState(mode=f"CONNECTIVITY_MODE_{mode}", relay=relay)
     state.since.FromMilliseconds(1_700_000_000_000)
     await served.replica.journal().submit(
-        lambda p: p.write(domain, f"nodes/{node}", "link_state", state, principal="controller:x")
+        lambda p: p.write(domain, f"nodes/{node}", LINK_STATE, state, principal="controller:x")
     )
 
 
@@ -184,7 +185,7 @@ async def test_a_nodes_own_report_and_its_isolation_count(root: Served) -> None:
     async def report(value: int) -> None:
         actual = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=value))  # type: ignore[arg-type]
         await root.replica.journal().submit(
-            lambda p: p.write("zone-1", "nodes/n1", "actual_state", actual, principal="x:y")
+            lambda p: p.write("zone-1", "nodes/n1", ACTUAL_STATE, actual, principal="x:y")
         )
 
     await report(node_pb2.RUNTIME_HEALTH_DEGRADED)
@@ -195,7 +196,7 @@ async def test_a_nodes_own_report_and_its_isolation_count(root: Served) -> None:
     assert (await health(root, edge)).state == OK
     quarantined = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
     await root.replica.journal().submit(
-        lambda p: p.write("zone-1", "nodes/n2", "lifecycle", quarantined, principal="user:a")
+        lambda p: p.write("zone-1", "nodes/n2", LIFECYCLE, quarantined, principal="user:a")
     )
     isolated = await health(root, edge)
     assert (isolated.state, isolated.reason) == (DOWN, "nodes/n2 is QUARANTINED")
@@ -318,7 +319,7 @@ async def test_what_lies_beyond_a_broken_link_is_unreachable_since(tmp_path: Pat
             ):
                 p.write(ROOT, "nodes/far", aspect, body, principal="user:a")
             live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
-            p.write(ROOT, "nodes/far", "link_state", live, principal="user:a")
+            p.write(ROOT, "nodes/far", LINK_STATE, live, principal="user:a")
 
         top.submit(write)
         controller_below(top, "edge-b1-control", "edge-b1")

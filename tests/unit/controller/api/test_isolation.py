@@ -20,6 +20,7 @@ from controller.features.nodes.history import LISTED_ASPECTS
 from controller.fleet.facts import timestamp
 from controller.rpc.paging import encode_token, query_digest
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import (
     artifact_pb2,
@@ -58,7 +59,7 @@ async def top(tmp_path: Path) -> AsyncIterator[Place]:
 
 async def set_health(top: Place, health: node_pb2.RuntimeHealth) -> None:
     report = node_pb2.ActualState(runtime={"health": health})
-    await record(top, Key(THEIRS, "nodes/foreign", "actual_state"), report)
+    await record(top, Key(THEIRS, "nodes/foreign", ACTUAL_STATE), report)
 
 
 async def foreign_item(top: Place) -> str:
@@ -187,7 +188,7 @@ async def test_a_refusal_that_hides_a_domain_is_audited_there(top: Place) -> Non
 
 @pytest.mark.parametrize("domain", [THEIRS, OURS])
 async def test_a_page_token_leads_to_events_of_no_other_node(top: Place, domain: str) -> None:
-    other = Key(domain, "nodes/other", "desired_state")
+    other = Key(domain, "nodes/other", DESIRED_STATE)
     await record(top, other, node_pb2.DesiredState(target_version="secret"))
     (write,) = top.replica.state.siblings(other)
     place = [0, LISTED_ASPECTS.index(other.aspect), 1, write.origin.incarnation, write.sequence]
@@ -198,7 +199,7 @@ async def test_a_page_token_leads_to_events_of_no_other_node(top: Place, domain:
 
 
 async def test_the_past_of_a_moved_node_stays_with_its_former_domain(top: Place) -> None:
-    key = Key(THEIRS, "nodes/foreign", "desired_state")
+    key = Key(THEIRS, "nodes/foreign", DESIRED_STATE)
     await record(top, key, node_pb2.DesiredState(target_version="secret"))
     then_ms = wall_clock_ms()
     await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")

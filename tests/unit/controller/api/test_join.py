@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from controller.features.enrollment.attempts import Attempts
-from controller.fleet.facts import body_of
+from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
 from souverix.node.errors import JoiningRefused
@@ -82,8 +82,8 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
     now = datetime.now(UTC)
     authority = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
     ahead = authority.issue(key.public_key(), Kind.NODE, "edge-7", now + timedelta(days=6))
-    at = Key(DOMAIN, "enrollments/edge-7", "enrollment")
-    record = body_of(zone.replica.state, at)
+    at = Key(DOMAIN, "enrollments/edge-7", ENROLLMENT)
+    record = at.read(zone.replica.state)
     record.certificate = to_der(ahead)
     await zone.replica.journal().submit(lambda p: p.write(*at, record, principal="user:test"))
 

@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.state import State
 from federation.writes.domains import DomainDeclaration, declare_domain
@@ -66,7 +67,7 @@ async def test_late_write_of_a_cut_off_zone_is_carried_over_once_and_audited(
         )
         zone.submit(
             lambda p: p.write(
-                "edge-a1", NODE, "node_spec", node_pb2.NodeSpec(region="late"), principal="user:bob"
+                "edge-a1", NODE, NODE_SPEC, node_pb2.NodeSpec(region="late"), principal="user:bob"
             )
         )
 
@@ -74,10 +75,10 @@ async def test_late_write_of_a_cut_off_zone_is_carried_over_once_and_audited(
             await hand_over(zone, root)
             async with asyncio.timeout(DEADLINE_S):
                 async for applied in changes.commits():
-                    if any(key == Key(ROOT, NODE, "node_spec") for key in applied.keys):
+                    if any(key == Key(ROOT, NODE, NODE_SPEC) for key in applied.keys):
                         break
 
-        [carried] = root.replica.state.siblings(Key(ROOT, NODE, "node_spec"))
+        [carried] = root.replica.state.siblings(Key(ROOT, NODE, NODE_SPEC))
         assert carried.body().region == "late"
         assert carried.principal == "user:bob"
         actions = [item.write.body().action for item in root.replica.state.audits]

@@ -14,6 +14,7 @@ from controller.replica.writes import (
     WriteContext,
     item_request_id,
 )
+from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, node_pb2
@@ -68,8 +69,8 @@ async def test_items_succeed_and_fail_each_for_itself(root: Served) -> None:
     assert reply.results[1].status.reason == "ETAG_MISMATCH"
     assert reply.results[4].status.metadata["field"] == "name"
     state = root.replica.state
-    assert state.winner(Key("global", "nodes/n1", "desired_state")) is None
-    winner = state.winner(Key("global", "nodes/n2", "desired_state"))
+    assert state.winner(Key("global", "nodes/n1", DESIRED_STATE)) is None
+    winner = state.winner(Key("global", "nodes/n2", DESIRED_STATE))
     assert winner is not None
     assert winner.body().target_version == "v1"
 
@@ -239,7 +240,7 @@ async def test_decision_that_runs_again_tells_of_its_last_run_only(
         def decide(draft: WriteContext) -> None:
             mark = draft.proposal.mark()
             gone = facts_pb2.Existence(exists=False)
-            draft.write(call.domain, "nodes/n0", "existence", gone)
+            draft.write(call.domain, "nodes/n0", EXISTENCE, gone)
             call.decide(draft)
             draft.proposal.revert(mark)
             call.decide(draft)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+from federation.events.aspects import LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, node_pb2
@@ -27,7 +28,7 @@ def write_node(proposal: Proposal, domain: str) -> None:
 
 def write_link(proposal: Proposal, domain: str, mode: int, reason: str = "") -> None:
     link = connectivity_pb2.LinkState(mode=mode, reason=reason)  # type: ignore[arg-type]
-    proposal.write(domain, "nodes/n1", "link_state", link, principal="controller:x")
+    proposal.write(domain, "nodes/n1", LINK_STATE, link, principal="controller:x")
 
 
 async def test_the_ledger_holds_every_transition_also_those_of_one_commit(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
 from tests.unit.controller.api.served import Served, refusal
 
@@ -38,7 +39,7 @@ async def report(root: Served, node_id: str, domain: str = "global", **actual: A
         body.configuration.update(config)
     await root.replica.journal().submit(
         lambda p: p.write(
-            domain, f"nodes/{node_id}", "actual_state", body, principal=f"node:{node_id}"
+            domain, f"nodes/{node_id}", ACTUAL_STATE, body, principal=f"node:{node_id}"
         )
     )
 

@@ -7,6 +7,7 @@ from typing import Any
 import grpc
 import pytest
 
+from federation.events.aspects import DESIRED_STATE
 from federation.writes.proposal import Proposal
 from souverix.cli.commands.fleet.drift import field_rows
 from souverix.v1 import (
@@ -150,7 +151,7 @@ async def test_of_a_losing_value_the_one_reason_is_told(
         for version, claims in (("lost", loser), ("won", winner)):
             desired = node_pb2.DesiredState(target_version=version)
             proposal.write(
-                "global", NODE, "desired_state", desired, principal="user:a", context=(), **claims
+                "global", NODE, DESIRED_STATE, desired, principal="user:a", context=(), **claims
             )
 
     await upgraded.replica.journal().submit(decide)

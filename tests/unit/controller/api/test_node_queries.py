@@ -4,6 +4,7 @@ import asyncio
 
 import grpc
 
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
 from tests.unit.controller.api.served import Served, refusal
 from tools.lab.waiting import DEADLINE_S
@@ -25,7 +26,7 @@ async def register(root: Served, *ids: str, tags: list[str] | None = None) -> No
 async def report(root: Served, node: str, version: str) -> None:
     body = node_pb2.ActualState(reported_version=version)
     await root.replica.journal().submit(
-        lambda p: p.write("global", f"nodes/{node}", "actual_state", body, principal=f"node:{node}")
+        lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal=f"node:{node}")
     )
 
 
@@ -151,7 +152,7 @@ async def test_deleted_nodes_are_gone_and_modes_are_found(root: Served) -> None:
     for node in ("a", "b"):
         await root.replica.journal().submit(
             lambda p, node=node: p.write(  # type: ignore[misc]
-                "global", f"nodes/{node}", "link_state", link, principal="controller:x"
+                "global", f"nodes/{node}", LINK_STATE, link, principal="controller:x"
             )
         )
     assert ids(await listed(root, filter="mode = AUTONOMOUS")) == ["a", "b"]

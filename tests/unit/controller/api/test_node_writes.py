@@ -8,6 +8,7 @@ import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
@@ -413,7 +414,7 @@ async def test_conflicting_values_are_named_in_the_node(tmp_path: Path) -> None:
             lambda p: p.write(
                 "edge-a1",
                 "nodes/n1",
-                "node_spec",
+                NODE_SPEC,
                 node_pb2.NodeSpec(region="south"),
                 principal="user:x",
             )
@@ -423,4 +424,4 @@ async def test_conflicting_values_are_named_in_the_node(tmp_path: Path) -> None:
         node = (await zone.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
 
         assert list(node.conflicted_aspects) == ["node_spec"]
-        assert len(zone.replica.state.siblings(Key("edge-a1", "nodes/n1", "node_spec"))) == 2
+        assert len(zone.replica.state.siblings(Key("edge-a1", "nodes/n1", NODE_SPEC))) == 2

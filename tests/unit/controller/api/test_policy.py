@@ -7,6 +7,7 @@ from typing import Any
 import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from federation.events.aspects import POLICY
 from souverix.v1 import advice_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.api.served import Served, hand_over, refusal, report, zone_served
 from tools.lab.waiting import DEADLINE_S
@@ -266,7 +267,7 @@ async def test_concurrent_values_are_counted_and_change_the_etag(tmp_path: Path)
             lambda p: p.write(
                 "edge-a1",
                 "policies/p1",
-                "policy",
+                POLICY,
                 policy_pb2.PolicySpec(version="above"),
                 principal="user:x",
             )

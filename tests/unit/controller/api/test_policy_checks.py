@@ -23,6 +23,15 @@ from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.effective import policies_of_node
 from controller.rpc.facts import policy_checks
 from controller.rpc.resources import ResourceMethods
+from federation.events.aspects import (
+    ARTIFACT,
+    ARTIFACT_VERDICT,
+    EXISTENCE,
+    NODE_SPEC,
+    POLICY,
+    ROLE_BINDING,
+    SUPPLY_POLICY,
+)
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
@@ -57,9 +66,9 @@ async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
         pin = policy_pb2.PolicySpec(
             enforced=True, tags=["pci"], target_version="pinned", configuration={"mode": "strict"}
         )
-        await zone.declare(Key(ROOT, "policies/pin", "policy"), pin)
+        await zone.declare(Key(ROOT, "policies/pin", POLICY), pin)
         core = policy_pb2.PolicySpec(tags=["core"], configuration={"token": "of-the-root"})
-        await zone.declare(Key(ROOT, "policies/core", "policy"), core)
+        await zone.declare(Key(ROOT, "policies/core", POLICY), core)
         await create(zone, FLEET_ADMIN, "n1", spec=PINNED)
         yield zone
 
@@ -155,7 +164,7 @@ async def test_a_batch_refuses_only_the_item_that_leaves(zone: CutOffZone) -> No
     batch = node_pb2.BatchUpdateNodesRequest(items=items)
     reply = await NodeBatches(zone.here.replica).batch_update_nodes(batch, READER)
     assert [each.status.reason for each in reply.results] == ["ACCESS_DENIED", ""]
-    tags = [zone.value(Key(ZONE, node, "node_spec")).tags for node in (NODE, "nodes/n2")]
+    tags = [zone.value(Key(ZONE, node, NODE_SPEC)).tags for node in (NODE, "nodes/n2")]
     assert tags == [["pci"], ["mine"]]
 
 
@@ -188,7 +197,7 @@ async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZ
 
 async def test_an_enforced_policy_of_higher_priority_is_no_way_out(zone: CutOffZone) -> None:
     lab = policy_pb2.PolicySpec(enforced=True, tags=["lab"], priority=1, target_version="lab")
-    await zone.declare(Key(ROOT, "policies/lab", "policy"), lab)
+    await zone.declare(Key(ROOT, "policies/lab", POLICY), lab)
     with pytest.raises(AccessDenied, match=LEAVING):
         await update(zone, READER, "spec.tags", spec={"tags": ["pci", "lab"]})
 
@@ -201,14 +210,14 @@ async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there
     await move(zone, OPERATOR, "rack")
     mover = Caller("user:mover", "")
     for key, body in (
-        (Key("rack", "bindings/b", "role_binding"), binding(Role.OPERATOR, mover.principal)),
-        (Key("yard", "bindings/b", "role_binding"), binding(Role.OPERATOR, mover.principal)),
+        (Key("rack", "bindings/b", ROLE_BINDING), binding(Role.OPERATOR, mover.principal)),
+        (Key("yard", "bindings/b", ROLE_BINDING), binding(Role.OPERATOR, mover.principal)),
         (
-            Key("hall", "policies/pin", "policy"),
+            Key("hall", "policies/pin", POLICY),
             policy_pb2.PolicySpec(enforced=True, constraints={}),
         ),
     ):
-        await zone.here.write(key._replace(aspect="existence"), EXISTS)
+        await zone.here.write(key._replace(aspect=EXISTENCE), EXISTS)
         await zone.here.write(key, body)
     with pytest.raises(AccessDenied, match="enforced domains/hall/policies/pin"):
         await move(zone, mover, "yard")
@@ -220,7 +229,7 @@ async def test_a_subdomain_whose_gate_holds_the_enforced_version_back_is_no_way_
 ) -> None:
     await subdomain(zone, "hall")
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
-    await zone.here.write(Key("hall", "domains/hall", "supply_policy"), closed)
+    await zone.here.write(Key("hall", "domains/hall", SUPPLY_POLICY), closed)
     with pytest.raises(AccessDenied, match=LEAVING):
         await move(zone, ADMIN, "hall")
 
@@ -251,7 +260,7 @@ async def test_a_rollout_or_a_namesake_is_no_way_to_read_a_policy(zone: CutOffZo
 
 async def test_the_zone_goes_on_with_what_leaves_the_policies_as_they_are(zone: CutOffZone) -> None:
     everywhere = policy_pb2.PolicySpec(enforced=True, constraints={"min_battery_pct": 10})
-    await zone.declare(Key(ROOT, "policies/all", "policy"), everywhere)
+    await zone.declare(Key(ROOT, "policies/all", POLICY), everywhere)
     await update(zone, OPERATOR, "spec.tags", spec={"tags": ["pci", "mine"]})
     await update(zone, OPERATOR, "desired_state", desired_state={"components": {"agent": MINE}})
     await command(zone, OPERATOR, document={"mode": "strict"}, components={"agent": MINE})
@@ -292,7 +301,7 @@ async def gate(zone: CutOffZone, caller: Caller, **spec: Any) -> None:
 async def test_a_zone_does_not_choose_the_content_of_an_enforced_version(zone: CutOffZone) -> None:
     with pytest.raises(AccessDenied, match=LEAVING):
         await offer(zone, ADMIN, "first", content("6"))
-    await zone.declare(Key(ROOT, "artifacts/pinned", "artifact"), content("1"))
+    await zone.declare(Key(ROOT, "artifacts/pinned", ARTIFACT), content("1"))
     with pytest.raises(AccessDenied, match=LEAVING):
         await offer(zone, ADMIN, "second", content("6"))
     await offer(zone, OPERATOR, "copy", content("1"))
@@ -311,7 +320,7 @@ async def test_a_zone_does_not_hold_an_enforced_version_back(zone: CutOffZone) -
         spec_digest=spec_digest(content("1")),
         trust_digest=trust_digest(effective_policy(zone.here.state, ZONE)),
     )
-    await zone.here.write(Key(ZONE, "artifacts/pinned", "artifact_verdict"), verdict)
+    await zone.here.write(Key(ZONE, "artifacts/pinned", ARTIFACT_VERDICT), verdict)
     await gate(zone, ADMIN, enforcement=closed)
     deletion = artifact_pb2.DeleteArtifactRequest(name=f"domains/{ZONE}/artifacts/pinned")
     with pytest.raises(AccessDenied, match=LEAVING):

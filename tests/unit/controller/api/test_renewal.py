@@ -18,6 +18,7 @@ from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.renewal import RenewalService
 from controller.pki import own_renewal
 from controller.rpc.calls import refusal_in
+from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.agent.v1 import renewal_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.node.link import renewing
@@ -221,7 +222,7 @@ async def test_nobody_of_a_domain_below_is_issued_a_certificate_of_this_one(
     )
     await zone.replica.journal().submit(
         lambda p: p.write(
-            "region-a", "domains/region-a", "certificate_authority", known, principal="user:test"
+            "region-a", "domains/region-a", CERTIFICATE_AUTHORITY, known, principal="user:test"
         )
     )
     key = new_tls_key()

@@ -16,6 +16,7 @@ from controller.fleet.facts import timestamp
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.orders import approved, declared, next_revision
 from federation.errors import WrongState
+from federation.events.aspects import EXISTENCE, ROLLOUT, ROLLOUT_ORDER
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -43,8 +44,8 @@ from tests.unit.controller.api.two_people import (
 )
 from tools.lab.waiting import until
 
-SPEC = Key("zone", "rollouts/r1", "rollout")
-ORDER = SPEC._replace(aspect="rollout_order")
+SPEC = Key("zone", "rollouts/r1", ROLLOUT)
+ORDER = SPEC._replace(aspect=ROLLOUT_ORDER)
 DENIED, REFUSED = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.FAILED_PRECONDITION
 
 
@@ -183,7 +184,7 @@ async def test_an_upgrade_stops_no_rollout_that_got_the_need_after_its_start(
 ) -> None:
     spec = rollout_pb2.RolloutSpec(target=V2, node_filter="id = n1")
     await write(served, SPEC, spec)
-    await write(served, SPEC._replace(aspect="existence"), facts_pb2.Existence(exists=True))
+    await write(served, SPEC._replace(aspect=EXISTENCE), facts_pb2.Existence(exists=True))
     await write(served, ORDER, facts_pb2.RolloutOrder(target_principal="user:alice"))
     await until(lambda: version_of(served, "n1") == "2.0")
     await write(served, SPEC, rollout_pb2.RolloutSpec(target=V2, needs_approval=True))

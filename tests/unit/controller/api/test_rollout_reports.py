@@ -10,7 +10,6 @@ import grpc
 import pytest
 
 from controller.features.rollouts.run import Run
-from controller.fleet.facts import body_of
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal
@@ -76,7 +75,7 @@ async def test_an_explanation_leaves_out_a_deleted_domain(controller: Served) ->
     await controller.stub.CreateDomain(lab)
     await start(controller, target=V2)
     part = Run("lab", ROOT, "rollouts/r1").key_in("lab")
-    await until(lambda: body_of(controller.replica.state, part) is not None)
+    await until(lambda: part.read(controller.replica.state) is not None)
     assert await explained() == [ROOT, "lab"]
     deletion = domain_pb2.DeleteDomainRequest(name="domains/lab")
     await controller.stub.DeleteDomain(deletion)

@@ -16,6 +16,7 @@ from federation.errors import (
     OutOfReach,
     WrongState,
 )
+from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 from federation.events.chain import chain_start, extend, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -67,7 +68,7 @@ async def test_a_seal_names_all_that_is_in_effect_and_the_next_key_is_for_the_ne
     body = node_pb2.NodeSpec(display_name="x")
     for number in range(3):
         await tree.zone.submit(
-            lambda p, n=number: p.write(ZONE, f"nodes/n{n}", "node_spec", body, principal="x")  # type: ignore[misc]
+            lambda p, n=number: p.write(ZONE, f"nodes/n{n}", NODE_SPEC, body, principal="x")  # type: ignore[misc]
         )
     await tree.region.receive_from(tree.zone)
     fresh = Ed25519Signer.generate()
@@ -76,7 +77,7 @@ async def test_a_seal_names_all_that_is_in_effect_and_the_next_key_is_for_the_ne
         sealing(public_key=fresh.public_key), as_caller()
     )
 
-    key = Key(ZONE, f"controllers/{ZONE_CONTROL}", "stream_sealed")
+    key = Key(ZONE, f"controllers/{ZONE_CONTROL}", STREAM_SEALED)
     sealed = tree.region.state.winner(key).body()  # type: ignore[union-attr]
     [end] = sealed.streams
     assert (end.domain, end.lane, end.last_sequence) == (ZONE, int(Lane.STATE), 3)

@@ -18,6 +18,7 @@ from controller.features.supply.envelopes import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import Verification
+from federation.events.aspects import SUPPLY_POLICY
 from souverix.v1 import artifact_pb2, authority_pb2
 from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
 from tests.unit.controller.api.supplied import (
@@ -362,7 +363,7 @@ async def test_zone_that_has_only_the_regions_summary_verifies_by_it(
         )
         parent.submit(
             lambda p: p.write(
-                "global", "domains/global", "supply_policy", believed, principal="user:test"
+                "global", "domains/global", SUPPLY_POLICY, believed, principal="user:test"
             )
         )
         await hand_over(parent, zone)

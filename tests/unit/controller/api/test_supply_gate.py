@@ -12,9 +12,9 @@ import pytest
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
-from tools.lab.waiting import DEADLINE_S
 
 from controller.fleet.supply.trust import effective_policy, trust_digest
+from federation.events.aspects import ACTUAL_STATE, INVENTORY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     artifact_pb2,
@@ -39,6 +39,7 @@ from tests.unit.controller.fleet.supply.signers import (
     spec,
     trusted,
 )
+from tools.lab.waiting import DEADLINE_S
 
 
 def wanting(version: str) -> node_pb2.DesiredState:
@@ -268,7 +269,7 @@ async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
 async def run_version(root: Served, node: str, version: str) -> None:
     body = node_pb2.ActualState(reported_version=version)
     await root.replica.journal().submit(
-        lambda p: p.write("global", f"nodes/{node}", "actual_state", body, principal="node:n")
+        lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal="node:n")
     )
 
 
@@ -339,7 +340,7 @@ async def test_firmware_is_shown_with_the_chain_that_vouches_for_it(root: Served
     )
     seen = observation_pb2.Inventory(firmware_version="2.1.3")
     await root.replica.journal().submit(
-        lambda p: p.write("global", "nodes/n1", "inventory", seen, principal="node:n1")
+        lambda p: p.write("global", "nodes/n1", INVENTORY, seen, principal="node:n1")
     )
 
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node

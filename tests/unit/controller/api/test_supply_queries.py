@@ -9,6 +9,7 @@ from typing import Any
 
 import grpc
 
+from federation.events.aspects import INVENTORY
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
 from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.fleet.supply.signers import NOW_MS
@@ -33,9 +34,7 @@ async def report(
         )
         await root.stub.CreateNode(request)
     await root.replica.journal().submit(
-        lambda p: p.write(
-            "global", f"nodes/{node}", "inventory", inventory, principal=f"node:{node}"
-        )
+        lambda p: p.write("global", f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}")
     )
     return digest
 
@@ -128,7 +127,7 @@ async def test_wrong_chunks_of_a_digest_do_not_spoil_it_for_others(root: Served)
     value = inventory.blobs.add(name="sbom", digest=digest, size_bytes=len(other))
     value.chunks.add(digest=other_digest, size_bytes=len(other))
     await root.replica.journal().submit(
-        lambda p: p.write("global", "nodes/liar", "inventory", inventory, principal="node:liar")
+        lambda p: p.write("global", "nodes/liar", INVENTORY, inventory, principal="node:liar")
     )
     await settled(root, lambda r: r.counts.unknown_invalid_sbom == 1)
     await report(root, "honest", good)

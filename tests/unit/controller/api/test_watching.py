@@ -9,6 +9,7 @@ import pytest
 from controller.errors.exceptions import ServiceError, SlowWatcher
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
 from controller.rpc.watching import Step, Watch, settled_offset
+from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from souverix.v1 import node_pb2
@@ -31,10 +32,10 @@ class Specs:
         return [key.subject for key in applied.keys if key.aspect == "node_spec"]
 
     def keys(self, item: str) -> Iterable[Key]:
-        return [Key("global", item, "node_spec")]
+        return [Key("global", item, NODE_SPEC)]
 
     def show(self, item: str) -> str | None:
-        winner = self._state.winner(Key("global", item, "node_spec"))
+        winner = self._state.winner(Key("global", item, NODE_SPEC))
         region = winner.body().region if winner is not None else "hidden"
         return None if region == "hidden" else region
 
@@ -42,7 +43,7 @@ class Specs:
 def put(controller: MemoryController, changes: Changes, node: str, region: str) -> None:
     spec = node_pb2.NodeSpec(region=region)
     controller.submit(
-        lambda p: p.write("global", f"nodes/{node}", "node_spec", spec, principal="user:a")
+        lambda p: p.write("global", f"nodes/{node}", NODE_SPEC, spec, principal="user:a")
     )
     assert controller.last_applied is not None
     changes.publish(controller.last_applied)
@@ -143,9 +144,7 @@ def test_settled_offset_stands_before_what_waits_for_a_key() -> None:
     region = controller_below(root, "region-a-control", "region-a")
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     zone.submit(
-        lambda p: p.write(
-            "edge-a1", "nodes/n1", "node_spec", node_pb2.NodeSpec(), principal="user:a"
-        )
+        lambda p: p.write("edge-a1", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="user:a")
     )
 
     root.receive(zone.name, zone.commits[-1].runs[0])

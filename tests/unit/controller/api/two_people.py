@@ -10,8 +10,8 @@ from typing import Any
 
 from controller.config.sections import AccessSection
 from controller.features.rollouts.reconciler import RolloutReconciler
-from controller.fleet.facts import body_of
 from controller.scheduling.tasks import end
+from federation.events.aspects import DESIRED_STATE, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
@@ -73,7 +73,7 @@ async def add_node(served: Served, node: str, domain: str = "zone", **fields: An
     request = node_pb2.CreateNodeRequest(domain=domain, node_id=node, **fields)
     await served.stub.CreateNode(request, **ADMIN)
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
-    await write(served, Key(domain, f"nodes/{node}", "link_state"), live)
+    await write(served, Key(domain, f"nodes/{node}", LINK_STATE), live)
     await served.replica.nodes.caught_up()
 
 
@@ -130,5 +130,5 @@ async def until_shown(served: Served, holds: Any, name: str = NAME) -> rollout_p
 
 def version_of(served: Served, node: str, domain: str = "zone") -> str:
     """Returns the version in a node's own desired state."""
-    desired = body_of(served.replica.state, Key(domain, f"nodes/{node}", "desired_state"))
+    desired = DESIRED_STATE.read(served.replica.state, domain, f"nodes/{node}")
     return desired.target_version if desired is not None else ""

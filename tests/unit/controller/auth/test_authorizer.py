@@ -14,6 +14,7 @@ from controller.auth.roles import BINDABLE, Role
 from controller.auth.scope import Place, updated
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import timestamp
+from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -34,7 +35,7 @@ class Federation:
         self.root.declare(REGION, ROOT)
         self.root.declare(OTHER, ROOT)
         self.root.declare(ZONE, REGION, zone)
-        self.write(ZONE, "nodes/n1", "placement", facts_pb2.Placement(domain=ZONE, epoch=1))
+        self.write(ZONE, "nodes/n1", PLACEMENT, facts_pb2.Placement(domain=ZONE, epoch=1))
         self.authorizer = Authorizer(self.root.state, ROOT, ["user:configured"], enforced=True)
 
     def write(self, domain: str, subject: str, aspect: str, body: Any) -> None:
@@ -45,8 +46,8 @@ class Federation:
         spec.role = role.value  # type: ignore[assignment]
         name = f"bindings/{role.label}-{member.partition(':')[2]}"
         existence = facts_pb2.Existence(exists=exists, time=timestamp(1))
-        self.write(domain, name, "existence", existence)
-        self.write(domain, name, "role_binding", spec)
+        self.write(domain, name, EXISTENCE, existence)
+        self.write(domain, name, ROLE_BINDING, spec)
         self.authorizer = Authorizer(self.root.state, ROOT, ["user:configured"], enforced=True)
 
 

@@ -19,6 +19,7 @@ from controller.auth.client_identity import (
     serving,
 )
 from controller.rpc.calls import caller_of
+from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.authority import Authority
 from souverix.trust.certificates import to_der
@@ -75,7 +76,7 @@ class Region:
         )
         writer.submit(
             lambda p: p.write(
-                domain, f"domains/{domain}", "certificate_authority", fact, principal="user:test"
+                domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="user:test"
             )
         )
         if writer.last_applied is not None:

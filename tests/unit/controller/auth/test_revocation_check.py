@@ -14,7 +14,8 @@ from controller.auth.active_calls import ClientRefused
 from controller.auth.revocation_check import RevocationCheck
 from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations
-from controller.fleet.revocation.targets import ASPECT, subject_of
+from controller.fleet.revocation.targets import subject_of
+from federation.events.aspects import REVOCATION
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
@@ -53,7 +54,7 @@ class Watched:
         writer = by or self.region.controller
         writer.submit(
             lambda p: p.write(
-                domain, subject_of(spec.certificates), ASPECT, spec, principal="user:admin"
+                domain, subject_of(spec.certificates), REVOCATION, spec, principal="user:admin"
             )
         )
         if writer is not self.region.controller:

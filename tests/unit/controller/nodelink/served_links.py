@@ -34,6 +34,7 @@ from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.rpc.calls import CallInterceptor, RefusalAudit
 from controller.rpc.services import Services
+from federation.events.aspects import CERTIFICATE_AUTHORITY, GENESIS
 from federation.events.identifiers import Key
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
@@ -131,7 +132,7 @@ class Served:
         fact = facts_pb2.CertificateAuthority(domain=domain, certificates=[known])
         await self.submit(
             lambda proposal: proposal.write(
-                domain, f"domains/{domain}", "certificate_authority", fact, principal="user:test"
+                domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="user:test"
             )
         )
 
@@ -255,7 +256,7 @@ class Directory:
             genesis = genesis_of(self.root_signer, CONTROLLER, self.signer)
             await controller.submit(
                 lambda proposal: proposal.write(
-                    ROOT, f"domains/{ROOT}", "genesis", genesis, principal="controller:test"
+                    ROOT, f"domains/{ROOT}", GENESIS, genesis, principal="controller:test"
                 )
             )
 

@@ -14,6 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 from controller.fleet.attestation.challenges import Challenges
 from controller.nodelink import attestation
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import ATTESTATION
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import Speaker, extended, statement_message
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
@@ -317,7 +318,7 @@ async def test_a_verification_runs_out(served: Served) -> None:
     later.expire_time.CopyFrom(later.last_verified_time)
     await served.submit(
         lambda proposal: proposal.write(
-            ROOT, "nodes/n1", "attestation", later, principal="controller:test"
+            ROOT, "nodes/n1", ATTESTATION, later, principal="controller:test"
         )
     )
     await until(lambda: state_of(served) == EXPIRED)

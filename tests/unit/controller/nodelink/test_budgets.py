@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from controller.nodelink import report_events
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from federation.writes.placement import move_node
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
@@ -86,7 +87,7 @@ async def was_last_heard(served: Served, ago_ms: int) -> None:
         lambda p: p.write(
             ROOT,
             "nodes/n1",
-            "actual_state",
+            ACTUAL_STATE,
             body,
             principal="node:n1",
             report=("s0", 1, p.wall_ms - ago_ms),
@@ -123,7 +124,7 @@ async def test_invalid_values_do_not_reach_the_log(
     state.report_time.seconds = 10**12
     state.configuration.update({"level": math.nan, "port": 1})
     await send(served, [Report(sequence=1, actual_state=state)])
-    write = served.replica.state.winner(Key(ROOT, "nodes/n1", "actual_state"))
+    write = served.replica.state.winner(Key(ROOT, "nodes/n1", ACTUAL_STATE))
     assert write is not None
     stored = write.event().actual_state
     assert (stored.reported_version, stored.HasField("report_time")) == ("1", False)

@@ -10,6 +10,7 @@ from controller.fleet.command import deliverer
 from controller.fleet.command.decommission_steps import command_for
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import COMMAND, DOMAIN_SPEC
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
@@ -42,8 +43,8 @@ async def test_each_action_that_changes_a_node_waits_for_a_freeze(
     )
 
     def declare(proposal: Proposal) -> None:
-        proposal.write(ROOT, f"domains/{ROOT}", "domain_spec", spec, principal="user:alice")
-        proposal.write(ROOT, "commands/local", "command", local, principal="user:bob")
+        proposal.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice")
+        proposal.write(ROOT, "commands/local", COMMAND, local, principal="user:bob")
 
     await served.submit(declare)
     agent = ScriptedAgent(served)
@@ -59,7 +60,7 @@ async def test_each_action_that_changes_a_node_waits_for_a_freeze(
 async def set_root(served: Served, **fields: Any) -> None:
     spec = domain_pb2.DomainSpec(**fields)
     await served.submit(
-        lambda p: p.write(ROOT, f"domains/{ROOT}", "domain_spec", spec, principal="user:alice")
+        lambda p: p.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice")
     )
 
 
@@ -84,7 +85,7 @@ async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
     moved = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED
     step = command_for("n1", moved, 0, "global-control", wall_clock_ms())
     subject = f"commands/{step.command_id}"
-    await served.submit(lambda p: p.write(ROOT, subject, "command", step, principal="user:alice"))
+    await served.submit(lambda p: p.write(ROOT, subject, COMMAND, step, principal="user:alice"))
     ping = await issue(served, "n1")
     assert (await agent.hear("command")).command.command_id == ping.id
     assert served.body(ROOT, f"{subject}/n1", "delivery").reason == "NODE_MUST_NOT_CHANGE"

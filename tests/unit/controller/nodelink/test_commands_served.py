@@ -14,6 +14,7 @@ from controller.fleet.command.delivery import Target
 from controller.fleet.command.issuing import MAX_ACTION_BYTES
 from controller.fleet.command.messages import NOT_HEARD_OF, delivery_key
 from controller.fleet.facts import timestamp
+from federation.events.aspects import DOMAIN_SPEC, LIFECYCLE, SUPPLY_POLICY
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2
@@ -125,7 +126,7 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(serv
     spec = domain_pb2.DomainSpec(freezes=[freeze])
 
     def declare(proposal: Proposal) -> None:
-        proposal.write(ROOT, f"domains/{ROOT}", "domain_spec", spec, principal="user:alice")
+        proposal.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice")
 
     await served.submit(declare)
     agent = ScriptedAgent(served)
@@ -418,7 +419,7 @@ async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Served
     await agent.greet()
     quarantined = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
     await served.submit(
-        lambda p: p.write(ROOT, "nodes/n1", "lifecycle", quarantined, principal="user:test")
+        lambda p: p.write(ROOT, "nodes/n1", LIFECYCLE, quarantined, principal="user:test")
     )
     apply = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document=Struct()))
     refused = await issue(served, "n1", action=apply)
@@ -437,7 +438,7 @@ async def test_a_command_that_waited_is_not_sent_through_a_gate_that_has_closed(
     waiting = await issue(served, "n2", action=command_pb2.Action(apply_config=apply))
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
     await served.submit(
-        lambda p: p.write(ROOT, f"domains/{ROOT}", "supply_policy", closed, principal="user:test")
+        lambda p: p.write(ROOT, f"domains/{ROOT}", SUPPLY_POLICY, closed, principal="user:test")
     )
     agent = ScriptedAgent(served, "n2")
     await agent.greet()
@@ -459,7 +460,7 @@ async def test_a_dry_run_tells_which_nodes_of_a_filter_would_get_the_command(
 
     def decide(proposal: Proposal) -> None:
         for node, body in (("n3", quarantined), ("n1", maintained)):
-            proposal.write(ROOT, f"nodes/{node}", "lifecycle", body, principal="user:test")
+            proposal.write(ROOT, f"nodes/{node}", LIFECYCLE, body, principal="user:test")
 
     await served.submit(decide)
     await until(lambda: served.body(ROOT, "nodes/n1", "link_state") is not None)

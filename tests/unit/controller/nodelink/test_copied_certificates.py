@@ -10,6 +10,7 @@ import pytest
 
 from controller.nodelink import duplicate_agents
 from controller.nodelink.duplicate_agents import DuplicateAgents
+from federation.events.aspects import LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import fingerprint
@@ -108,7 +109,7 @@ async def live_in_the_zone(served: Served, run: str = "true") -> None:
     state = connectivity_pb2.LinkState(mode=LIVE, run=run)
 
     def decide(proposal: Proposal) -> None:
-        proposal.write(ZONE, "nodes/n1", "link_state", state, principal="user:test")
+        proposal.write(ZONE, "nodes/n1", LINK_STATE, state, principal="user:test")
 
     await served.submit(decide)
 

@@ -8,6 +8,7 @@ from typing import Any
 from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import Transition
 from controller.fleet.lifecycle.transitions import Asked, transit
+from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -46,7 +47,7 @@ async def write(controller: Served, subject: str, domain: str = ROOT, **aspects:
 
 
 async def move(controller: Served, transition: Transition, **details: Any) -> None:
-    key = Key(ROOT, "nodes/n1", "lifecycle")
+    key = Key(ROOT, "nodes/n1", LIFECYCLE)
 
     def decide(proposal: Proposal) -> None:
         winner = proposal.winner(key)

@@ -10,6 +10,7 @@ import pytest
 from controller.nodelink.handshake import ConnectionRejected, Enrollment
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.token_bucket import TokenBucket
+from federation.events.aspects import GENESIS
 from federation.state.state import State
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -27,7 +28,7 @@ def test_nodes_enroll_after_a_start_from_the_store() -> None:
         lambda p: p.write(
             ROOT,
             f"domains/{ROOT}",
-            "genesis",
+            GENESIS,
             genesis_of(root, "global-control", known.signer),
             principal="user:root",
         )

@@ -11,6 +11,7 @@ import pytest
 from controller.eventlog.sqlite_log import SqliteMastershipLease
 from controller.nodelink.connectivity import COMMITS_BURST, COMMITS_PER_S
 from controller.nodelink.link import MAX_OUTBOX_FRAMES
+from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
@@ -186,7 +187,7 @@ async def test_a_deleted_node_is_not_welcome_and_its_link_ends(served: Served) -
 
     def delete(proposal: Proposal) -> None:
         gone = facts_pb2.Existence(exists=False)
-        proposal.write(ROOT, "nodes/n1", "existence", gone, principal="user:test")
+        proposal.write(ROOT, "nodes/n1", EXISTENCE, gone, principal="user:test")
 
     await served.submit(delete)
     end = await agent.hear("goodbye")
@@ -203,7 +204,7 @@ async def test_a_node_that_is_moved_is_sent_on(served: Served) -> None:
     def move(proposal: Proposal) -> None:
         moved = facts_pb2.Placement(domain="edge-a1", epoch=2)
         for domain in (ROOT, "edge-a1"):
-            proposal.write(domain, "nodes/n1", "placement", moved, principal="user:test")
+            proposal.write(domain, "nodes/n1", PLACEMENT, moved, principal="user:test")
 
     await served.submit(move)
     end = await agent.hear("goodbye")

@@ -12,6 +12,7 @@ from controller.nodelink.relay.stream import (
     MAX_NODES_A_RELAY,
     RelayStream,
 )
+from federation.events.aspects import NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
@@ -208,7 +209,7 @@ async def test_a_node_that_is_no_relay_carries_none(served: Served) -> None:
         lambda proposal: proposal.write(
             ROOT,
             "nodes/n1",
-            "node_spec",
+            NODE_SPEC,
             node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE),
             principal="user:test",
         )

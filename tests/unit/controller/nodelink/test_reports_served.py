@@ -17,6 +17,7 @@ from controller.nodelink.reports import (
     chunks_of,
 )
 from controller.replica.blobs import StoreFull
+from federation.events.aspects import INVENTORY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
@@ -127,9 +128,7 @@ async def test_what_was_committed_after_the_handshake_was_read_is_not_written_tw
 
     def late_commit(proposal: Any) -> None:
         body = observation_pb2.Inventory(hostname="from the old link")
-        proposal.write(
-            ROOT, "nodes/n1", "inventory", body, principal="node:n1", report=("s1", 1, 0)
-        )
+        proposal.write(ROOT, "nodes/n1", INVENTORY, body, principal="node:n1", report=("s1", 1, 0))
 
     await served.submit(late_commit)
     written = reports_written(served)

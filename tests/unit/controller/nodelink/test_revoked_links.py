@@ -10,7 +10,8 @@ from typing import Any
 import grpc
 import pytest
 
-from controller.fleet.revocation.targets import ASPECT, subject_of
+from controller.fleet.revocation.targets import subject_of
+from federation.events.aspects import REVOCATION
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
@@ -42,7 +43,7 @@ class Guarded:
         spec.certificates.identity.issued_before.FromDatetime(before.replace(microsecond=0))
         subject = subject_of(spec.certificates)
         await self.served.submit(
-            lambda p: p.write(ROOT, subject, ASPECT, spec, principal="user:admin")
+            lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin")
         )
 
     def agent(self, node: str, shown: Credentials) -> ScriptedAgent:

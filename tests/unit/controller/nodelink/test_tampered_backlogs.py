@@ -13,11 +13,10 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from controller.fleet.facts import body_of
 from controller.fleet.lifecycle.stages import Transition
 from controller.fleet.lifecycle.transitions import Asked, transit
+from federation.events.aspects import LIFECYCLE
 from federation.events.chain import key_id_of
-from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import chain_next, chain_start
@@ -252,10 +251,10 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
     assert (await again.hear()).isolated.reason == "BACKLOG_REFUSED"
 
     def release(proposal: Proposal) -> None:
-        held = body_of(proposal, Key(ROOT, "nodes/n1", "lifecycle"))
+        held = LIFECYCLE.read(proposal, ROOT, "nodes/n1")
         asked = Asked(Transition.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin")
         entered = transit(held, asked, proposal.wall_ms)
-        proposal.write(ROOT, "nodes/n1", "lifecycle", entered, principal="user:admin")
+        proposal.write(ROOT, "nodes/n1", LIFECYCLE, entered, principal="user:admin")
 
     await served.submit(release)
     assert (await again.hear("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_RELEASED

@@ -11,6 +11,7 @@ import pytest
 
 from controller.auth.active_calls import ClientRefused
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import AGENT_KEY, REVOCATION
 from federation.events.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import fingerprint
@@ -248,7 +249,7 @@ async def test_what_a_relay_kept_is_taken_when_a_vouched_key_has_signed_it(
     # As if the key had been pinned in clear, and the node had not come by TLS since.
     first_use = reconnect_pb2.AgentKey(public_key=key_of("n1").public_key)
     await served.submit(
-        lambda p: p.write(ROOT, "nodes/n1", "agent_key", first_use, principal="user:test")
+        lambda p: p.write(ROOT, "nodes/n1", AGENT_KEY, first_use, principal="user:test")
     )
     await relay.say(deposit=deposit("v1"))
     assert "no certificate has vouched" in (await relay.hear_kind("deposit")).problem
@@ -265,7 +266,7 @@ async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_re
     spec.certificates.identity.issued_before.FromDatetime(datetime.now(UTC) + timedelta(seconds=2))
     await served.submit(
         lambda p: p.write(
-            ROOT, "revocations/identity-node-n1", "revocation", spec, principal="user:admin"
+            ROOT, "revocations/identity-node-n1", REVOCATION, spec, principal="user:admin"
         )
     )
     await relay.say(deposit=deposit("v1"))
@@ -292,7 +293,7 @@ async def test_what_a_relay_kept_is_held_to_all_certificates_that_its_node_has_h
         spec.revoke_time.GetCurrentTime()
         subject = f"revocations/sha256-{spec.certificates.fingerprint}"
         await served.submit(
-            lambda p: p.write(ROOT, subject, "revocation", spec, principal="user:admin")
+            lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin")
         )
 
     later = served.leaf(Kind.NODE, "n1", renewed_from=own.leaf)

@@ -11,6 +11,7 @@ from controller.auth.client_identity import CertificateAuthentication
 from controller.config.sections import AuthoritySection
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
+from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.authority import Authority, renewal_time
 from souverix.trust.certificates import dns_names_of, ip_addresses_of, to_der
@@ -58,7 +59,7 @@ class Region:
         )
         self.root.submit(
             lambda p: p.write(
-                REGION, f"domains/{REGION}", "certificate_authority", fact, principal="user:test"
+                REGION, f"domains/{REGION}", CERTIFICATE_AUTHORITY, fact, principal="user:test"
             )
         )
         self._controller.receive_from(self.root)

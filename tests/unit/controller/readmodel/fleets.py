@@ -13,6 +13,7 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.effective import effective_state
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node
+from federation.events.aspects import EXISTENCE, POLICY
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2
@@ -179,8 +180,8 @@ class RandomFleet:
 
         def decide(proposal: Any) -> None:
             there = facts_pb2.Existence(exists=chance.random() < 0.9)
-            proposal.write(domain, subject, "existence", there, principal="user:a")
-            proposal.write(domain, subject, "policy", spec, principal="user:a")
+            proposal.write(domain, subject, EXISTENCE, there, principal="user:a")
+            proposal.write(domain, subject, POLICY, spec, principal="user:a")
 
         self.controller.submit(decide)
 

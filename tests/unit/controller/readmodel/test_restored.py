@@ -25,6 +25,7 @@ from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary, pack, unpack
 from controller.readmodel.store import store
 from controller.readmodel.store.store import Store
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Lane, Origin
 from federation.state.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -191,7 +192,7 @@ async def test_policy_that_came_while_nothing_ran_has_nodes_compared_again(
     await stored(path, fleet)
     spec = policy_pb2.PolicySpec(version="v9", target_version="9.9.9", enforced=True)
     fleet.controller.submit(
-        lambda p: p.write(ROOT, "policies/base", "policy", spec, principal="user:a")
+        lambda p: p.write(ROOT, "policies/base", POLICY, spec, principal="user:a")
     )
     life = Life(path, fleet.controller)
     await life.begin()

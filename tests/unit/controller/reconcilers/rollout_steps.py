@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from controller.features.rollouts.reconciler import RolloutReconciler
-from controller.fleet.facts import body_of, timestamp
+from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State, attempt_key
-from federation.events.identifiers import Key
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
@@ -59,7 +59,7 @@ def report(
     if update is not None:
         component = state.components.add(name="gateway")
         component.updates.add(version="2.0", state=update, start_time=state.report_time)
-    proposal.write(ROOT, f"nodes/{node}", "actual_state", state, principal=f"node:{node}")
+    proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}")
 
 
 def link(proposal: Proposal, node: str, *, is_live: bool = True) -> None:
@@ -68,7 +68,7 @@ def link(proposal: Proposal, node: str, *, is_live: bool = True) -> None:
         connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS,
     )
     state = connectivity_pb2.LinkState(mode=live if is_live else away)
-    proposal.write(ROOT, f"nodes/{node}", "link_state", state, principal="controller:test")
+    proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
 
 
 async def add_nodes(controller: Served, *nodes: str, is_live: bool = True) -> None:
@@ -99,12 +99,12 @@ def updating(controller: Served) -> list[str]:
     """The nodes that have version 2.0 as their desired state."""
     state = controller.replica.state
     nodes = sorted(state.subjects_of(ROOT, "nodes"))
-    desired = {node: body_of(state, Key(ROOT, node, "desired_state")) for node in nodes}
+    desired = {node: DESIRED_STATE.read(state, ROOT, node) for node in nodes}
     return [n.removeprefix("nodes/") for n, d in desired.items() if d and d.target_version == "2.0"]
 
 
 def attempt(controller: Served, node: str) -> State | None:
-    held = body_of(controller.replica.state, attempt_key(ROOT, f"nodes/{node}"))
+    held = attempt_key(ROOT, f"nodes/{node}").read(controller.replica.state)
     return State(held.state) if held is not None else None
 
 

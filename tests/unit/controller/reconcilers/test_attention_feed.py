@@ -20,6 +20,15 @@ from controller.fleet.attention.conditions import UNDATED, Cause, Kind, item_id
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from federation.errors import InvalidWrite, NotFound
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ATTENTION_MARK,
+    DELIVERY,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    LINK_STATE,
+    RETURN_INCIDENT,
+)
 from federation.events.identifiers import Key
 from federation.writes.domains import DomainDeclaration, declare_domain
 from souverix.internal.v1 import facts_pb2
@@ -99,39 +108,39 @@ async def troubled(root: Served) -> None:
         "forged",
         "stuck",
     )
-    await write(root, "nodes/away", "link_state", link(5))
-    await write(root, "nodes/alone", "link_state", link(4))
-    await write(root, "nodes/back", "link_state", link(6, 3600))
+    await write(root, "nodes/away", LINK_STATE, link(5))
+    await write(root, "nodes/alone", LINK_STATE, link(4))
+    await write(root, "nodes/back", LINK_STATE, link(6, 3600))
     for number in range(8):
-        await write(root, "nodes/flaps", "link_state", link(1 + number % 2, 100 - number))
+        await write(root, "nodes/flaps", LINK_STATE, link(1 + number % 2, 100 - number))
     hot = node_pb2.ActualState(reported_version="1.0.0")
     hot.runtime.health = node_pb2.RUNTIME_HEALTH_DEGRADED
-    await write(root, "nodes/hot", "actual_state", hot)
+    await write(root, "nodes/hot", ACTUAL_STATE, hot)
     stuck = node_pb2.ActualState(reported_version="1.0.0")
     stuck.components.add(name="gateway").updates.add(state=node_pb2.UPDATE_STATE_STUCK)
-    await write(root, "nodes/stuck", "actual_state", stuck)
+    await write(root, "nodes/stuck", ACTUAL_STATE, stuck)
     fast = node_pb2.ActualState(reported_version="1.0.0")
     fast.report_time.CopyFrom(timestamp(_now_ms() + 3_600_000))
-    await write(root, "nodes/fast", "actual_state", fast)
+    await write(root, "nodes/fast", ACTUAL_STATE, fast)
     incident = reconnect_pb2.ReturnIncident(
         kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1"
     )
     incident.time.CopyFrom(timestamp(_now_ms() - 60_000))
-    await write(root, "nodes/forged", "return_incident", incident)
+    await write(root, "nodes/forged", RETURN_INCIDENT, incident)
     for node in ("old", "waived"):
         desired = node_pb2.DesiredState(target_version="2.0.0")
-        await write(root, f"nodes/{node}", "desired_state", desired)
+        await write(root, f"nodes/{node}", DESIRED_STATE, desired)
         await write(
-            root, f"nodes/{node}", "actual_state", node_pb2.ActualState(reported_version="1.0.0")
+            root, f"nodes/{node}", ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0.0")
         )
     waiver = drift_pb2.DriftWaiver(field="target_version", reason="no parts", any_value=True)
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 3_600_000))
-    await write(root, "nodes/waived", "drift_waiver", facts_pb2.DriftWaivers(waivers=[waiver]))
+    await write(root, "nodes/waived", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))
     delivery = command_pb2.Delivery(
         command_id="c1", node="old", state=command_pb2.DELIVERY_STATE_FAILED
     )
     delivery.update_time.CopyFrom(timestamp(_now_ms()))
-    await write(root, "commands/c1/old", "delivery", delivery)
+    await write(root, "commands/c1/old", DELIVERY, delivery)
 
 
 async def test_made_anew_from_the_log_the_queue_is_what_it_was(root: Served) -> None:
@@ -165,7 +174,7 @@ async def test_a_policy_reaches_nodes_that_nobody_touched(root: Served) -> None:
     await create(root, "n1", "n2")
     for node in ("n1", "n2"):
         await write(
-            root, f"nodes/{node}", "actual_state", node_pb2.ActualState(reported_version="1.0.0")
+            root, f"nodes/{node}", ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0.0")
         )
     async with fed(root) as feed:
         assert kinds_of(feed) == {}
@@ -187,12 +196,12 @@ async def test_a_policy_reaches_nodes_that_nobody_touched(root: Served) -> None:
 async def test_time_brings_items_and_ends_them(root: Served) -> None:
     await create(root, "n1")
     desired = node_pb2.DesiredState(target_version="2.0.0")
-    await write(root, "nodes/n1", "desired_state", desired)
-    await write(root, "nodes/n1", "actual_state", node_pb2.ActualState(reported_version="1.0.0"))
+    await write(root, "nodes/n1", DESIRED_STATE, desired)
+    await write(root, "nodes/n1", ACTUAL_STATE, node_pb2.ActualState(reported_version="1.0.0"))
     waiver = drift_pb2.DriftWaiver(field="target_version", reason="no parts", any_value=True)
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 1000))
     async with fed(root) as feed:
-        await write(root, "nodes/n1", "drift_waiver", facts_pb2.DriftWaivers(waivers=[waiver]))
+        await write(root, "nodes/n1", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))
         await until(lambda: kinds_of(feed) == {"nodes/n1": {Kind.WAIVER_EXPIRING}})
         await until(lambda: kinds_of(feed) == {"nodes/n1": {Kind.NODE_DRIFT}})
 
@@ -237,7 +246,7 @@ async def test_a_mark_that_another_controller_passes_on_is_written_as_it_saw_the
         assert reply.item.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED
         assert reply.item.mark.occurrence_time.ToMilliseconds() == 5000
         assert reply.item.cause == "reports wait"
-        held = root.replica.state.winner(Key(ZONE, request.name, "attention_mark"))
+        held = root.replica.state.winner(Key(ZONE, request.name, ATTENTION_MARK))
         assert held is not None
         assert held.principal == "user:alice"
         with pytest.raises(NotFound):

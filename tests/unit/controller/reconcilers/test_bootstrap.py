@@ -13,6 +13,7 @@ import pytest
 from controller.app import running
 from controller.config.file import load_config
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key, Lane
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.v1 import audit_pb2, authority_pb2, domain_pb2
@@ -144,11 +145,11 @@ async def test_a_child_is_declared_as_it_is_configured(tmp_path: Path) -> None:
         assert record.sync.mode == authority_pb2.SYNC_MODE_PERIODIC
         assert record.sync.frequency.ToMilliseconds() == 1500
         assert record.sync.batch_size == 50
-        spec = state.winner(Key("zone", "domains/zone", "domain_spec"))
+        spec = state.winner(Key("zone", "domains/zone", DOMAIN_SPEC))
         assert spec is not None
         assert spec.body().kind == domain_pb2.DOMAIN_KIND_AIR_GAP_ISLAND
         assert spec.body().display_name == "The island"
         assert spec.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_MASTER_WINS
-        of_root = state.winner(Key("global", "domains/global", "domain_spec"))
+        of_root = state.winner(Key("global", "domains/global", DOMAIN_SPEC))
         assert of_root is not None
         assert of_root.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS

@@ -11,6 +11,8 @@ import pytest
 from controller.features.lifecycle import decommissioning
 from controller.features.lifecycle.decommissioning import DecommissionReconciler
 from controller.fleet.lifecycle.stages import Stage, Transition
+from federation.events import aspects
+from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -22,7 +24,7 @@ from tests.unit.controller.api.served import Served, root_served
 from tests.unit.controller.reconcilers.test_lifecycle import create, move, stage, submit
 from tools.lab.waiting import until
 
-LIFECYCLE = Key(ROOT, "nodes/n1", "lifecycle")
+LIFECYCLE = Key(ROOT, "nodes/n1", aspects.LIFECYCLE)
 MOVED = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED
 EXPORTED = lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED
 
@@ -44,7 +46,7 @@ async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
 
 def commands(controller: Served) -> list[facts_pb2.CommandFact]:
     state = controller.replica.state
-    keys = (Key(ROOT, subject, "command") for subject in state.subjects_of(ROOT, "commands"))
+    keys = (Key(ROOT, subject, COMMAND) for subject in state.subjects_of(ROOT, "commands"))
     found = [write for key in keys if (write := state.winner(key))]
     return [write.body() for write in sorted(found, key=lambda write: write.stamp)]
 
@@ -53,7 +55,7 @@ async def answer(controller: Served, number: int, state: str, **output: str) -> 
     """Has the node answer its command of this number, once the controller has recorded that it is to be delivered."""
     await until(lambda: len(commands(controller)) == number)
     command_id = commands(controller)[-1].command_id
-    key = Key(ROOT, f"commands/{command_id}/n1", "delivery")
+    key = Key(ROOT, f"commands/{command_id}/n1", DELIVERY)
     await until(lambda: controller.replica.state.winner(key) is not None)
     delivery = command_pb2.Delivery(
         command_id=command_id, node="n1", state=f"DELIVERY_STATE_{state}"
@@ -73,7 +75,8 @@ async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Served)
     assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
     await until(lambda: stage(controller) is Stage.RETIRED)
     reasons = [
-        write.body().reason for write in controller.replica.histories.of("nodes/n1", "lifecycle")
+        write.body().reason
+        for write in controller.replica.histories.of("nodes/n1", aspects.LIFECYCLE)
     ]
     assert any("digest sha256:12" in reason for reason in reasons)
     audited = [item.write.body() for item in controller.replica.state.audits]

@@ -13,6 +13,7 @@ from controller.features.attention.sources import FactSources
 from controller.fleet.attention.conditions import Condition, Kind
 from controller.fleet.attention.controllers import DROPS_SHOWN_FOR_MS
 from controller.fleet.attention.rules import Limits
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.dropped_events import MAX_NAMED
 from federation.state.state import State
@@ -39,7 +40,7 @@ async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> 
     async with federation_in(tmp_path) as federation:
         top = await federation.start_root()
         zone = await federation.start_below(top, "zone", ZONE)
-        await zone.write(Key(ZONE, "policies/between", "policy"), policy_pb2.PolicySpec())
+        await zone.write(Key(ZONE, "policies/between", POLICY), policy_pb2.PolicySpec())
         await top.receive_from(zone)
         with contextlib.suppress(JournalError):  # The replica must replay its log.
             await top.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))

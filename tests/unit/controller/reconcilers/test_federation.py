@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from federation.events import aspects
 from federation.events.clock import stamp_of
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2
@@ -18,7 +19,7 @@ from tests.unit.controller.live_controllers import (
 )
 from tools.lab.waiting import until
 
-POLICY = Key("edge-zone-a1", "policies/base", "policy")
+POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
 
 
 @pytest.fixture
@@ -83,7 +84,7 @@ async def test_what_a_predecessor_left_unaudited_is_audited_after_a_restart_and_
     await until(lambda: top.audited("superseded.write"), "the audit")
     await top.stop()
     await top.start()
-    conflict_free = Key("edge-zone-a1", "policies/other", "policy")
+    conflict_free = Key("edge-zone-a1", "policies/other", aspects.POLICY)
     await top.write(conflict_free, policy_pb2.PolicySpec())
     assert sum(r.suppressed_count for r in top.audited("superseded.write")) == 1
 

@@ -18,6 +18,7 @@ from controller.errors.exceptions import JournalClosed
 from controller.features.lifecycle.reconciler import LifecycleReconciler
 from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -77,12 +78,12 @@ def create(proposal: Proposal, node: str) -> None:
 
 def link(proposal: Proposal, node: str, mode: Any = LIVE) -> None:
     state = connectivity_pb2.LinkState(mode=mode, reason="first_contact")
-    proposal.write(ROOT, f"nodes/{node}", "link_state", state, principal="controller:test")
+    proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
 
 
 def report(proposal: Proposal, node: str, health: Any = OK) -> None:
     state = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=health))
-    proposal.write(ROOT, f"nodes/{node}", "actual_state", state, principal=f"node:{node}")
+    proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}")
 
 
 def appear(proposal: Proposal, node: str, health: Any = OK) -> None:
@@ -92,7 +93,7 @@ def appear(proposal: Proposal, node: str, health: Any = OK) -> None:
 
 
 def move(proposal: Proposal, node: str, transition: Transition, **brought: Any) -> None:
-    key = Key(ROOT, f"nodes/{node}", "lifecycle")
+    key = Key(ROOT, f"nodes/{node}", LIFECYCLE)
     winner = proposal.winner(key)
     asked = Asked(transition, "by hand", decided_by="user:alice", **brought)
     entered = transit(winner.body() if winner else None, asked, proposal.wall_ms)
@@ -100,12 +101,12 @@ def move(proposal: Proposal, node: str, transition: Transition, **brought: Any) 
 
 
 def stage(controller: Served, node: str = "n1") -> Stage:
-    winner = controller.replica.state.winner(Key(ROOT, f"nodes/{node}", "lifecycle"))
+    winner = controller.replica.state.winner(Key(ROOT, f"nodes/{node}", LIFECYCLE))
     return stage_of(winner.body() if winner is not None else None)
 
 
 def went(controller: Served, node: str = "n1") -> list[Stage]:
-    writes = controller.replica.histories.of(f"nodes/{node}", "lifecycle")
+    writes = controller.replica.histories.of(f"nodes/{node}", LIFECYCLE)
     return [stage_of(write.body()) for write in writes]
 
 
@@ -130,7 +131,7 @@ async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
         assert stage(controller) is Stage.ENROLLED
         await submit(controller, lambda p: report(p, "n1"))
         await until(lambda: stage(controller) is Stage.ACTIVE)
-    last = controller.replica.histories.of("nodes/n1", "lifecycle")[-1]
+    last = controller.replica.histories.of("nodes/n1", LIFECYCLE)[-1]
     assert last.principal == last.body().decided_by == "controller:global-control"
     assert last.body().reason == "its agent reports: health OK"
 

@@ -11,7 +11,7 @@ import pytest
 
 from controller.eventlog.port import Mastership
 from controller.features.domains.outage_recorder import MIN_OUTAGE_MS, OutageRecorder, outage_key
-from controller.fleet.facts import body_of, timestamp
+from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import end
 from souverix.internal.v1 import facts_pb2
@@ -45,9 +45,9 @@ async def begin_after(root: Served, outage_ms: int) -> None:
 
 async def test_an_outage_is_recorded_and_a_change_of_masters_is_not(root: Served) -> None:
     await begin_after(root, MIN_OUTAGE_MS - 1_000)
-    assert body_of(root.replica.state, KEY) is None
+    assert KEY.read(root.replica.state) is None
     await begin_after(root, 2 * MIN_OUTAGE_MS)
-    outage = body_of(root.replica.state, KEY)
+    outage = KEY.read(root.replica.state)
     lasted_ms = outage.end_time.ToMilliseconds() - outage.start_time.ToMilliseconds()
     assert lasted_ms == 2 * MIN_OUTAGE_MS
 

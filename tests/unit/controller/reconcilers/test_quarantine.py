@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 
 from controller.features.lifecycle.quarantine import QuarantineReconciler
-from controller.fleet.facts import body_of
 from controller.fleet.lifecycle.stages import Stage, Transition
-from federation.events.identifiers import Key
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT
@@ -45,7 +44,7 @@ async def rule(controller: Served, **rules: Any) -> None:
     spec = domain_pb2.DomainSpec(quarantine=domain_pb2.QuarantineRules(**rules))
 
     def decide(proposal: Proposal) -> None:
-        proposal.write(ROOT, f"domains/{ROOT}", "domain_spec", spec, principal="user:alice")
+        proposal.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice")
 
     await submit(controller, decide)
 
@@ -61,9 +60,9 @@ def serve(proposal: Proposal, node: str, health: Any = node_pb2.RUNTIME_HEALTH_O
 def drift(proposal: Proposal, node: str) -> None:
     """Makes a node run an older major release than desired: a score of 5."""
     desired = node_pb2.DesiredState(target_version="2.0.0")
-    proposal.write(ROOT, f"nodes/{node}", "desired_state", desired, principal="user:alice")
+    proposal.write(ROOT, f"nodes/{node}", DESIRED_STATE, desired, principal="user:alice")
     actual = node_pb2.ActualState(reported_version="1.0.0")
-    proposal.write(ROOT, f"nodes/{node}", "actual_state", actual, principal=f"node:{node}")
+    proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, actual, principal=f"node:{node}")
 
 
 async def test_a_node_that_stays_failed_is_quarantined(controller: Served) -> None:
@@ -71,8 +70,8 @@ async def test_a_node_that_stays_failed_is_quarantined(controller: Served) -> No
     await rule(controller, failed_after=SOON)
     await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
     assert stage(controller, "n2") is Stage.ACTIVE
-    entered: lifecycle_pb2.LifecycleState = body_of(
-        controller.replica.state, Key(ROOT, "nodes/n1", "lifecycle")
+    entered: lifecycle_pb2.LifecycleState = LIFECYCLE.require(
+        controller.replica.state, ROOT, "nodes/n1"
     )
     assert entered.reason == "health FAILED for 0.1 s"
     assert entered.exit_condition == "its health is OK"

@@ -12,6 +12,7 @@ import pytest
 
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
@@ -48,7 +49,7 @@ class Copier(Reconciler[str]):
         return (s for s in self.state.subjects_of(ROOT, "policies") if s.startswith("policies/p"))
 
     def note(self, applied: Applied) -> None:
-        for key in applied.of("policy"):
+        for key in applied.of(POLICY):
             if key.subject.startswith("policies/p"):
                 self.queue.add(key.subject)
 
@@ -65,7 +66,7 @@ class Copier(Reconciler[str]):
 
 
 def _copy_of(subject: str, number: int) -> Key:
-    return Key(ROOT, f"{subject.replace('/', '/copy-')}-{number}", "policy")
+    return Key(ROOT, f"{subject.replace('/', '/copy-')}-{number}", POLICY)
 
 
 @contextlib.asynccontextmanager
@@ -85,7 +86,7 @@ async def write(controller: Served, *ids: str) -> list[str]:
 
     def decide(proposal: Proposal) -> None:
         for subject in subjects:
-            proposal.write(ROOT, subject, "policy", policy_pb2.PolicySpec(), principal="user:test")
+            proposal.write(ROOT, subject, POLICY, policy_pb2.PolicySpec(), principal="user:test")
 
     await controller.replica.journal().submit(decide)
     return subjects

@@ -12,6 +12,7 @@ import pytest
 
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
+from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
@@ -43,14 +44,14 @@ def deliveries(controller: Served) -> list[tuple[str, str]]:
     state = controller.replica.state
     found = []
     for subject in state.subjects_of(ROOT, "commands"):
-        write = state.winner(Key(ROOT, subject, "command"))
+        write = state.winner(Key(ROOT, subject, COMMAND))
         if write is not None:
             found += [(write.stamp, write.body().command_id, node) for node in write.body().nodes]
     return [(command, node) for _, command, node in sorted(found)]
 
 
 def deliver(proposal: Proposal, answer: command_pb2.Delivery) -> None:
-    key = Key(ROOT, f"commands/{answer.command_id}/{answer.node}", "delivery")
+    key = Key(ROOT, f"commands/{answer.command_id}/{answer.node}", DELIVERY)
     proposal.write(*key, answer, principal="controller:test")
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import (
     domain_pb2,
@@ -90,8 +91,8 @@ async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
     def declare(proposal: Proposal) -> None:
         for node, constraints in (("closed", short), ("low", charged)):
             own = node_pb2.DesiredState(constraints=constraints)
-            proposal.write(ROOT, f"nodes/{node}", "desired_state", own, principal="user:alice")
-        proposal.write(ROOT, "nodes/low", "actual_state", weak, principal="node:low")
+            proposal.write(ROOT, f"nodes/{node}", DESIRED_STATE, own, principal="user:alice")
+        proposal.write(ROOT, "nodes/low", ACTUAL_STATE, weak, principal="node:low")
 
     await submit(controller, declare)
     await start(controller, target=V2)

@@ -16,8 +16,8 @@ from controller.features.attention.sources import check_rollout
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.run import Run
 from controller.fleet.attention.conditions import Kind
-from controller.fleet.facts import body_of
 from controller.fleet.rollout.attempts import State, attempt_key
+from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -81,9 +81,9 @@ async def test_a_draft_that_has_waited_writes_nothing_after_a_transfer(tmp_path:
         assert callable(draft)
         with patch.object(served.replica.state.authority, "is_decided_by", return_value=False):
             await served.replica.journal().submit(draft)
-        assert body_of(served.replica.state, run.key_in(ROOT)) is None
+        assert run.key_in(ROOT).read(served.replica.state) is None
         await served.replica.journal().submit(draft)
-        assert body_of(served.replica.state, run.key_in(ROOT)) is not None
+        assert run.key_in(ROOT).read(served.replica.state) is not None
 
 
 async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Served) -> None:
@@ -136,7 +136,7 @@ async def test_a_failed_update_stops_the_rollout_until_there_is_a_better_target(
         rollout_pb2.UpdateRolloutRequest(rollout=rollout_pb2.Rollout(name=NAME, spec=spec))
     )
     await until(lambda: attempt(controller, first) is State.UPDATING)
-    desired = body_of(controller.replica.state, Key(ROOT, f"nodes/{first}", "desired_state"))
+    desired = DESIRED_STATE.require(controller.replica.state, ROOT, f"nodes/{first}")
     assert desired.target_version == "2.1"
 
 
@@ -195,10 +195,10 @@ async def test_of_several_rollouts_a_late_node_gets_only_the_newest_target(
     await update(controller, "n1")
     await add_nodes(controller, "late")
     await update(controller, "late")
-    events = controller.replica.state.winner(Key(ROOT, "nodes/late", "desired_state"))
+    events = controller.replica.state.winner(Key(ROOT, "nodes/late", DESIRED_STATE))
     assert events is not None
     assert events.principal == f"domains/{ROOT}/rollouts/r2"
-    held = body_of(controller.replica.state, attempt_key(ROOT, "nodes/late"))
+    held = attempt_key(ROOT, "nodes/late").read(controller.replica.state)
     assert held.before == node_pb2.DesiredState(), "it should not have got the older target first"
 
 
@@ -243,7 +243,7 @@ async def test_a_rollout_with_the_id_of_a_deleted_one_begins_at_the_beginning(
 async def test_a_rollout_is_undone_by_another_one(controller: Served) -> None:
     await add_nodes(controller, "n1", "n2")
     old = node_pb2.DesiredState(target_version="1.0")
-    key = Key(ROOT, "nodes/n1", "desired_state")
+    key = Key(ROOT, "nodes/n1", DESIRED_STATE)
 
     def declare(proposal: Proposal) -> None:
         proposal.write(*key, old, principal="user:alice")
@@ -255,7 +255,7 @@ async def test_a_rollout_is_undone_by_another_one(controller: Served) -> None:
     await start(controller, "back", undoes=NAME)
     await until(lambda: not updating(controller))
     for node in ("nodes/n1", "nodes/n2"):
-        assert body_of(controller.replica.state, Key(ROOT, node, "desired_state")) == old
+        assert DESIRED_STATE.read(controller.replica.state, ROOT, node) == old
     for node in ("n1", "n2"):
         await submit(controller, partial(report, node=node, version="1.0"))
     name = f"domains/{ROOT}/rollouts/back"
@@ -270,7 +270,7 @@ async def test_a_deleted_node_takes_no_place(controller: Served) -> None:
     gone = facts_pb2.Existence(exists=False)
 
     def delete(proposal: Proposal) -> None:
-        proposal.write(ROOT, f"nodes/{first}", "existence", gone, principal="user:alice")
+        proposal.write(ROOT, f"nodes/{first}", EXISTENCE, gone, principal="user:alice")
 
     await submit(controller, delete)
     await until(lambda: len(updating(controller)) == 2)
@@ -294,7 +294,7 @@ async def test_a_node_that_has_the_target_already_does_not_wait_for_its_next_rep
 ) -> None:
     await add_nodes(controller, "n1")
     await submit(controller, partial(report, node="n1", version="2.0"))
-    key = Key(ROOT, "nodes/n1", "desired_state")
+    key = Key(ROOT, "nodes/n1", DESIRED_STATE)
 
     def declare(proposal: Proposal) -> None:
         proposal.write(*key, V2, principal="user:alice")
@@ -319,7 +319,7 @@ async def test_a_policy_that_decides_otherwise_makes_the_update_fail(controller:
     await controller.stub.CreatePolicy(request)
     await start(controller, target=V2)
     await until(lambda: attempt(controller, "n1") is State.FAILED)
-    held = body_of(controller.replica.state, attempt_key(ROOT, "nodes/n1"))
+    held = attempt_key(ROOT, "nodes/n1").read(controller.replica.state)
     assert held.reason == f"domains/{ROOT}/policies/held decides target_version"
 
 
@@ -330,7 +330,7 @@ async def test_what_a_person_declares_for_a_node_during_its_update_stays(
     await start(controller, target=V2, max_unavailable=1)
     await until(lambda: bool(updating(controller)))
     (first,) = updating(controller)
-    key = Key(ROOT, f"nodes/{first}", "desired_state")
+    key = Key(ROOT, f"nodes/{first}", DESIRED_STATE)
     own = node_pb2.DesiredState(target_version="3.0")
 
     def declare(proposal: Proposal) -> None:
@@ -339,7 +339,7 @@ async def test_what_a_person_declares_for_a_node_during_its_update_stays(
     await submit(controller, declare)
     await submit(controller, partial(report, node=first, version="3.0"))
     await until(lambda: attempt(controller, first) is State.FAILED)
-    assert body_of(controller.replica.state, key) == own
+    assert key.read(controller.replica.state) == own
     await until(lambda: bool(updating(controller)))
 
 

@@ -18,6 +18,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica import compaction
 from controller.replica.compaction import Compaction
 from controller.replica.replica import Replica
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.v1 import policy_pb2
 from tests.unit.controller.replica.test_replica import NoLinks
@@ -57,7 +58,7 @@ class Compacting:
         for _ in range(count):
             body = policy_pb2.PolicySpec(version=os.urandom(1024).hex())
             await self.replica.journal().submit(
-                lambda p, body=body: p.write("zone", "policies/p", "policy", body, principal="u")  # type: ignore[misc]
+                lambda p, body=body: p.write("zone", "policies/p", POLICY, body, principal="u")  # type: ignore[misc]
             )
 
     async def stored(self) -> None:
@@ -215,6 +216,6 @@ async def test_a_restart_without_the_read_model_replays_the_archive(
     try:
         await asyncio.wait_for(again.replica.replayed(), DEADLINE_S)
         assert again.replica.state.next_offset >= end
-        assert again.replica.state.winner(Key("zone", "policies/p", "policy")) is not None
+        assert again.replica.state.winner(Key("zone", "policies/p", POLICY)) is not None
     finally:
         await again.stop()

@@ -32,6 +32,7 @@ from controller.replica.journal import (
     RebuildRequired,
 )
 from federation.errors import AlreadyExists, CorruptLog, EtagMismatch
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Identity, Key
 from federation.state.state import Applied, State
 from federation.writes.proposal import Proposal
@@ -45,7 +46,7 @@ ROOT_KEY = bytes(32)
 
 
 def policy_key(number: int) -> Key:
-    return Key("edge-a1", f"policies/p{number}", "policy")
+    return Key("edge-a1", f"policies/p{number}", POLICY)
 
 
 class Bench:

@@ -15,6 +15,8 @@ from controller.config.file import load_config
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
 from controller.replica.replica import Replica
+from federation.events import aspects
+from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.rules.bounds import KnownInvalidations
 from federation.state.state import State
@@ -30,7 +32,7 @@ from tools.lab.waiting import until
 
 ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
 ZONE = "edge-a1"
-POLICY = Key(ZONE, "policies/p1", "policy")
+POLICY = Key(ZONE, "policies/p1", aspects.POLICY)
 
 
 @pytest.fixture
@@ -54,7 +56,7 @@ def declare(proposal: Proposal, zone: MemoryController) -> None:
 
 def seal(proposal: Proposal, zone: MemoryController) -> str:
     sealed = seal_of(proposal.state, zone.name, ZONE, {}, "taken over")
-    proposal.write(ZONE, f"controllers/{zone.name}", "stream_sealed", sealed, principal="x")
+    proposal.write(ZONE, f"controllers/{zone.name}", STREAM_SEALED, sealed, principal="x")
     return "sealed"
 
 

@@ -20,6 +20,7 @@ from controller.eventlog.witness import Witness, WitnessFile
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2
@@ -97,12 +98,12 @@ class Running:
         """Writes a policy; returns the number of its event."""
         body = policy_pb2.PolicySpec(version=version)
         committed = await self.replica.journal().submit(
-            lambda p: p.write("edge-a1", "policies/p1", "policy", body, principal="user:a")
+            lambda p: p.write("edge-a1", "policies/p1", POLICY, body, principal="user:a")
         )
         return committed.value.sequence
 
     def version(self) -> str | None:
-        held = self.replica.state.winner(Key("edge-a1", "policies/p1", "policy"))
+        held = self.replica.state.winner(Key("edge-a1", "policies/p1", POLICY))
         return str(held.body().version) if held is not None else None
 
 
@@ -309,7 +310,7 @@ async def test_duty_that_fails_with_its_journal_does_not_end_the_replica(make: M
         if len(runs) == 1:
             await journal.submit(
                 lambda p: p.write(
-                    "edge-a1", "policies/p1", "policy", policy_pb2.PolicySpec(), principal="a"
+                    "edge-a1", "policies/p1", POLICY, policy_pb2.PolicySpec(), principal="a"
                 )
             )
         await asyncio.Event().wait()

@@ -27,6 +27,7 @@ from controller.replica import retention, shortening
 from controller.replica.retention import Retention
 from controller.replica.shortening import Job, carry_out
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, node_pb2
 from tests.processes import free_port
@@ -61,7 +62,7 @@ async def report(at: Compacting, count: int) -> None:
         node = f"nodes/n{number % NODES}"
         await at.replica.journal().submit(
             lambda p, node=node, state=state: p.write(  # type: ignore[misc]
-                "zone", node, "actual_state", state, principal="node"
+                "zone", node, ACTUAL_STATE, state, principal="node"
             )
         )
 
@@ -88,7 +89,7 @@ async def look(retained: Retention, days: int) -> None:
 async def test_replaced_reports_leave_the_archive(master: Compacting) -> None:
     before = await archived(master, 150)
     assert len(before) >= 3
-    held = master.replica.state.winner(Key("zone", "nodes/n1", "actual_state"))
+    held = master.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE))
     files = [master.log.directory.file_of(segment) for segment in before]
     size = sum(file.stat().st_size for file in files)
 
@@ -100,7 +101,7 @@ async def test_replaced_reports_leave_the_archive(master: Compacting) -> None:
     assert not any(file.exists() for file in files[:3])
     assert sum(master.log.directory.size_of([each]) for each in master.log.segments) < size
     assert await master.all_offsets() == list(range(master.replica.state.next_offset))
-    assert master.replica.state.winner(Key("zone", "nodes/n1", "actual_state")) == held
+    assert master.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE)) == held
 
 
 async def test_a_replica_that_lost_its_store_replays_a_shortened_log(
@@ -379,7 +380,7 @@ async def test_history_of_state_is_removed_although_its_segments_were_shortened_
     for number in range(60):
         spec = node_pb2.NodeSpec(display_name=f"{number} " + "x" * 2048)
         await master.replica.journal().submit(
-            lambda p, spec=spec: p.write("zone", "nodes/n1", "node_spec", spec, principal="u")  # type: ignore[misc]
+            lambda p, spec=spec: p.write("zone", "nodes/n1", NODE_SPEC, spec, principal="u")  # type: ignore[misc]
         )
     await archived(master, 0)
     sizes = []

@@ -34,6 +34,7 @@ from federation.errors import (
     OutOfReach,
     RequestIdReused,
 )
+from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.rules.authority import Permission
 from souverix.v1 import audit_pb2, authority_pb2, node_pb2, policy_pb2, receipt_pb2
@@ -126,7 +127,7 @@ class Bench:
         subject = f"policies/{policy}"
 
         def put(draft: WriteContext) -> None:
-            draft.write(domain, subject, "policy", policy_pb2.PolicySpec(version=version))
+            draft.write(domain, subject, POLICY, policy_pb2.PolicySpec(version=version))
 
         return WriteCall(
             caller=Caller(principal, "ipv4:127.0.0.1:9", remaining_s, via),
@@ -149,7 +150,7 @@ class Bench:
         return executed.receipt
 
     def versions(self, domain: str = "region-a", policy: str = "p1") -> list[str]:
-        key = Key(domain, f"policies/{policy}", "policy")
+        key = Key(domain, f"policies/{policy}", POLICY)
         return [write.body().version for write in self.state.siblings(key)]
 
     def audited(self) -> list[audit_pb2.AuditRecord]:
@@ -188,7 +189,7 @@ async def test_receipt_names_where_and_by_whom_the_write_was_made(bench: Bench) 
 
 async def test_event_carries_the_callers_principal_and_request(bench: Bench) -> None:
     await bench.receipt(bench.call(request_id="r1"))
-    write = bench.state.winner(Key("region-a", "policies/p1", "policy"))
+    write = bench.state.winner(Key("region-a", "policies/p1", POLICY))
     assert write is not None
     assert (write.principal, write.request_id) == ("user:alice", "r1")
 
@@ -221,7 +222,7 @@ async def test_each_write_has_its_audit_also_when_many_share_a_commit(bench: Ben
 
 async def test_refused_write_changes_nothing_and_is_not_audited_as_allowed(bench: Bench) -> None:
     def refuse(draft: WriteContext) -> None:
-        draft.write("region-a", "policies/p1", "policy", policy_pb2.PolicySpec(version="no"))
+        draft.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec(version="no"))
         raise EtagMismatch("read again")
 
     before = bench.state.next_offset
@@ -318,8 +319,8 @@ async def test_writes_without_a_request_id_are_never_repeats(bench: Bench) -> No
 
 async def test_repeat_is_durable_only_where_all_it_wrote_is(bench: Bench) -> None:
     def two_lanes(draft: WriteContext) -> None:
-        draft.write("region-a", "policies/p1", "policy", policy_pb2.PolicySpec())
-        draft.write("region-a", "nodes/n1", "node_spec", node_pb2.NodeSpec())
+        draft.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec())
+        draft.write("region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec())
 
     await bench.receipt(bench.call(decide=two_lanes, request_id="r1"))
     control = StreamId("region-a", bench.region.identity.origin, Lane.CONTROL)
@@ -388,7 +389,7 @@ async def test_write_under_autonomy_is_marked_unconfirmed_and_audited_as_such(
 ) -> None:
     receipt = await bench.receipt(bench.call(domain="edge-a1"))
     assert receipt.unconfirmed
-    [write] = bench.state.siblings(Key("edge-a1", "policies/p1", "policy"))
+    [write] = bench.state.siblings(Key("edge-a1", "policies/p1", POLICY))
     assert write.unconfirmed
     assert [record.reason for record in bench.audited()] == ["UNCONFIRMED"]
 

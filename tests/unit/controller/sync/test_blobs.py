@@ -11,6 +11,7 @@ import pytest
 from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.owners import Owned
 from controller.sync import blobs
+from federation.events.aspects import DOMAIN_SPEC, INVENTORY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import child_limit_pb2, domain_pb2, observation_pb2
@@ -38,7 +39,7 @@ async def observe(place: Place, node: str, *chunks: bytes, stored: bool = True) 
     inventory = observation_pb2.Inventory(blobs=[value])
     await place.replica.journal().submit(
         lambda p: p.write(
-            place.domain, f"nodes/{node}", "inventory", inventory, principal=f"node:{node}"
+            place.domain, f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}"
         )
     )
     origin = Origin(place.controller, place.replica.incarnation)
@@ -151,7 +152,7 @@ async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
 
 async def describe(place: Place, spec: domain_pb2.DomainSpec) -> None:
     """Writes the description of the controller's own domain."""
-    key = Key(place.domain, f"domains/{place.domain}", "domain_spec")
+    key = Key(place.domain, f"domains/{place.domain}", DOMAIN_SPEC)
     await place.replica.journal().submit(lambda p: p.write(*key, spec, principal="user:a"))
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from controller.sync.child_budgets import FILE_NAME, ChildBudgets
 from controller.sync.driver import monotonic_ms
+from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key
 from federation.sync.child_limits import Limited
 from souverix.v1 import domain_pb2
@@ -16,7 +17,7 @@ from tests.unit.controller.sync.tree import Place, Tree
 async def limit(place: Place, events: int) -> None:
     """Limits all children of a controller."""
     spec = domain_pb2.DomainSpec(child_limits=[ChildLimit(events_per_day=events)])
-    key = Key(place.domain, f"domains/{place.domain}", "domain_spec")
+    key = Key(place.domain, f"domains/{place.domain}", DOMAIN_SPEC)
     await place.replica.journal().submit(lambda p: p.write(*key, spec, principal="user:a"))
 
 

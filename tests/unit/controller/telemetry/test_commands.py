@@ -6,6 +6,7 @@ import pytest
 
 from controller.fleet.command.delivery import Target
 from controller.telemetry.commands import CommandTraces
+from federation.events.aspects import COMMAND, DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.telemetry.context import begin
@@ -21,9 +22,9 @@ def deliver(at: MemoryController, domain: str, state: str, trace: str, by: str) 
     fact = facts_pb2.CommandFact(
         command_id="c1", nodes=["n1"], issuing_controller=by, traceparent=trace
     )
-    at.submit(lambda p: p.write(domain, "commands/c1", "command", fact, principal="user:a"))
+    at.submit(lambda p: p.write(domain, "commands/c1", COMMAND, fact, principal="user:a"))
     done = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{state}")
-    at.submit(lambda p: p.write(domain, "commands/c1/n1", "delivery", done, principal="c:x"))
+    at.submit(lambda p: p.write(domain, "commands/c1/n1", DELIVERY, done, principal="c:x"))
 
 
 def tell(root: MemoryController, telemetry: RecordingTelemetry) -> None:

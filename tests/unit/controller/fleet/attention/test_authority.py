@@ -5,18 +5,14 @@ from __future__ import annotations
 from controller.features.attention.sources import check_conflict, check_late_write, check_transfer
 from controller.fleet.attention.conditions import CheckResult, Kind, Severity
 from controller.fleet.attention.rules import Limits
+from federation.events.aspects import AUDIT, AUTHORITY, CONFLICT, EXISTENCE, POLICY
 from federation.events.identifiers import Key
 from federation.rules.authority import next_record
 from federation.state.conflicts import conflict_record
 from federation.writes.lost_changes import show_lost_changes
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2
-from tests.federation_fixture import (
-    ROOT,
-    MemoryController,
-    controller_below,
-    root_controller,
-)
+from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 LIMITS = Limits()
 ZONE = "edge-a1"
@@ -34,7 +30,7 @@ def record_conflicts(controller: MemoryController) -> None:
             lambda p, record=record: p.write(  # type: ignore[misc]
                 record.domain,
                 f"conflicts/{record.conflict_id}",
-                "conflict",
+                CONFLICT,
                 record,
                 principal="controller:x",
             )
@@ -42,7 +38,7 @@ def record_conflicts(controller: MemoryController) -> None:
 
 
 def move_authority(by: MemoryController, domain: str, master: str) -> None:
-    key = Key(domain, f"domains/{domain}", "authority")
+    key = Key(domain, f"domains/{domain}", AUTHORITY)
     current = by.state.authority.records[domain]
     parent_term = by.state.authority.term_of(current.parent)
     record = next_record(current, master, force=True, reason="lost", parent_term=parent_term)
@@ -51,7 +47,7 @@ def move_authority(by: MemoryController, domain: str, master: str) -> None:
 
 def test_a_conflict_is_one_once_it_is_recorded_and_until_it_is_over() -> None:
     root, zone = tree()
-    key = Key(ZONE, "policies/p1", "policy")
+    key = Key(ZONE, "policies/p1", POLICY)
     root.write_policy(ZONE, "v1")
     zone.write_policy(ZONE, "v2")
     zone.receive_from(root)
@@ -72,7 +68,7 @@ def test_a_conflict_is_one_once_it_is_recorded_and_until_it_is_over() -> None:
 
 def test_a_conflict_with_a_deletion_says_whether_the_resource_exists() -> None:
     root, zone = tree()
-    key = Key(ZONE, "policies/p1", "existence")
+    key = Key(ZONE, "policies/p1", EXISTENCE)
     zone.submit(lambda p: p.write(*key, facts_pb2.Existence(exists=False), principal="user:x"))
     root.now_ms += 1
     root.write_policy(ZONE, "v1", unconfirmed=True)
@@ -95,7 +91,7 @@ def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
     move_authority(zone, cell, "two-control")
     zone.receive_from(root)
     record_conflicts(zone)
-    (found,) = check_conflict(zone.state, Key(cell, f"domains/{cell}", "authority")).conditions
+    (found,) = check_conflict(zone.state, Key(cell, f"domains/{cell}", AUTHORITY)).conditions
     assert (found.kind, found.severity) == (Kind.AUTHORITY_MISMATCH, Severity.CRITICAL)
     assert "one-control and two-control were each declared master-of-record" in found.message
     assert found.message.endswith("one-control rules")
@@ -103,7 +99,7 @@ def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
 
 def test_a_planned_transfer_hangs_after_a_while() -> None:
     root, _ = tree()
-    key = Key(ZONE, f"domains/{ZONE}", "authority")
+    key = Key(ZONE, f"domains/{ZONE}", AUTHORITY)
     winner = root.state.winner(key)
     assert winner is not None
     assert check_transfer(root.state, ZONE, LIMITS, root.now_ms) == CheckResult()
@@ -123,7 +119,7 @@ def test_late_writes_of_a_superseded_master_are_shown_for_a_time() -> None:
         action="superseded.write",
         details={"domain": ZONE, "controller": "old-control", "last": "policies/p1 policy 7"},
     )
-    write = root.submit(lambda p: p.write(ROOT, "audit/x", "audit", told, principal="controller:x"))
+    write = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, told, principal="controller:x"))
     result = check_late_write(ROOT, write, LIMITS, root.now_ms)
     (found,) = result.conditions
     assert (found.kind, found.domain, found.subject) == (
@@ -137,5 +133,5 @@ def test_late_writes_of_a_superseded_master_are_shown_for_a_time() -> None:
     before_ms = found.since_ms - 1
     assert check_late_write(ROOT, write, LIMITS, before_ms) == CheckResult((), found.since_ms)
     other = audit_pb2.AuditRecord(action="about superseded.write", details=told.details)
-    note = root.submit(lambda p: p.write(ROOT, "audit/x", "audit", other, principal="controller:x"))
+    note = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, other, principal="controller:x"))
     assert check_late_write(ROOT, note, LIMITS, root.now_ms) == CheckResult()

@@ -21,6 +21,7 @@ from controller.fleet.attention.controllers import (
 from controller.fleet.attention.rules import Limits
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import AUTHORITY, PEER_LINK
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
@@ -47,7 +48,7 @@ def record_link(near: MemoryController, far: str, domain: str, *, down: bool) ->
         last_heard_time=timestamp(near.now_ms - 5000),
         time=timestamp(near.now_ms),
     )
-    key = Key(domain, f"controllers/{far}", "peer_link")
+    key = Key(domain, f"controllers/{far}", PEER_LINK)
     near.submit(lambda p: p.write(*key, body, principal=f"controller:{near.name}"))
 
 
@@ -85,7 +86,7 @@ def test_below_the_cut_it_is_the_controller_above_that_is_missed() -> None:
 
 def test_a_controller_that_syncs_at_intervals_is_missed_after_two_and_a_manual_one_never() -> None:
     _, region, zone = tree()
-    key = Key(ZONE, f"domains/{ZONE}", "authority")
+    key = Key(ZONE, f"domains/{ZONE}", AUTHORITY)
     winner = region.state.winner(key)
     assert winner is not None
     record: Any = winner.body()

@@ -12,6 +12,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.twin.history import Histories
+from federation.events.aspects import EXISTENCE, POLICY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     connectivity_pb2,
@@ -45,8 +46,8 @@ def limit_certificate_end(root: MemoryController) -> None:
     limit.min_time_left.seconds = 86_400
     subject, spec = "policies/gateways", policy_pb2.PolicySpec(value_limits=[limit])
     exists = facts_pb2.Existence(exists=True)
-    root.submit(lambda p: p.write(ROOT, subject, "existence", exists, principal="user:test"))
-    root.submit(lambda p: p.write(ROOT, subject, "policy", spec, principal="user:test"))
+    root.submit(lambda p: p.write(ROOT, subject, EXISTENCE, exists, principal="user:test"))
+    root.submit(lambda p: p.write(ROOT, subject, POLICY, spec, principal="user:test"))
 
 
 def signals(root: MemoryController, histories: Histories | None = None) -> NodeSignals | None:
@@ -166,8 +167,8 @@ def test_drift_is_dated_by_what_decides_it_whatever_else_is_declared() -> None:
         root.now_ms += HOUR_MS
         subject, body = f"policies/{policy}", policy_pb2.PolicySpec(**spec)
         exists = facts_pb2.Existence(exists=True)
-        root.submit(lambda p: p.write(ROOT, subject, "existence", exists, principal="user:test"))
-        root.submit(lambda p: p.write(ROOT, subject, "policy", body, principal="user:test"))
+        root.submit(lambda p: p.write(ROOT, subject, EXISTENCE, exists, principal="user:test"))
+        root.submit(lambda p: p.write(ROOT, subject, POLICY, body, principal="user:test"))
         drift = known(root).drift
         assert drift is not None
         return drift.since_ms

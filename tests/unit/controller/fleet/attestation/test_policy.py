@@ -11,6 +11,7 @@ from google.protobuf.duration_pb2 import Duration
 from controller.fleet.attestation.baseline import Baseline
 from controller.fleet.attestation.policy import DEFAULT_INTERVAL_MS, appraise, expected_in
 from controller.fleet.attestation.states import Evidence
+from federation.events.aspects import ATTESTATION_POLICY
 from souverix.v1 import attestation_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 from tests.unit.controller.fleet.attestation.attestations import KEY, said, value
@@ -33,7 +34,7 @@ def tree() -> MemoryController:
 def declare(root: MemoryController, domain: str, spec: Spec) -> None:
     root.submit(
         lambda proposal: proposal.write(
-            domain, f"domains/{domain}", "attestation_policy", spec, principal="user:test"
+            domain, f"domains/{domain}", ATTESTATION_POLICY, spec, principal="user:test"
         )
     )
 

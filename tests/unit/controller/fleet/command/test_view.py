@@ -7,6 +7,7 @@ import pytest
 from controller.fleet.command.delivery import Delivery, DeliveryState, Target
 from controller.fleet.command.issuing import facts_of
 from controller.fleet.command.messages import delivery_to_message, view_of
+from federation.events.aspects import COMMAND, COMMAND_CANCEL, DELIVERY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import (
@@ -31,14 +32,14 @@ def issue(controller: MemoryController, **placed: tuple[str, ...]) -> None:
     targets = {domain.replace("_", "-"): nodes for domain, nodes in placed.items()}
     for domain, fact in facts_of(request, "c1", targets, "me", START_MS).items():
         controller.submit(
-            lambda p, d=domain, f=fact: p.write(d, "commands/c1", "command", f, principal="user:a")  # type: ignore[misc]
+            lambda p, d=domain, f=fact: p.write(d, "commands/c1", COMMAND, f, principal="user:a")  # type: ignore[misc]
         )
 
 
 def cancel(controller: MemoryController, domain: str, reason: str, principal: str) -> None:
     asked = facts_pb2.CancelRequest(command_id="c1", reason=reason)
     controller.submit(
-        lambda p: p.write(domain, "commands/c1", "command_cancel", asked, principal=principal)
+        lambda p: p.write(domain, "commands/c1", COMMAND_CANCEL, asked, principal=principal)
     )
 
 
@@ -87,6 +88,6 @@ def test_a_views_etag_changes_with_every_step(root: MemoryController) -> None:
     cancel(root, ROOT, "", "user:a")
     etags.add(seen(root).etag)
     sent = delivery_to_message(Delivery(Target(ROOT, "c1", "n0"), DeliveryState.DISPATCHED))
-    root.submit(lambda p: p.write(ROOT, "commands/c1/n0", "delivery", sent, principal="c"))
+    root.submit(lambda p: p.write(ROOT, "commands/c1/n0", DELIVERY, sent, principal="c"))
     etags.add(seen(root).etag)
     assert len(etags) == 3

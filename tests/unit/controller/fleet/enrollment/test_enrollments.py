@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.enrollment import enrollments, tokens
+from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.enrollments import (
     MAX_PENDING,
     WAITS_MS,
@@ -18,9 +18,9 @@ from controller.fleet.enrollment.enrollments import (
 )
 from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import TRANSITIONS, Stage, Step
-from controller.fleet.facts import body_of, timestamp
+from controller.fleet.facts import timestamp
 from federation.errors import WrongState
-from federation.events.identifiers import Key
+from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import enrollment_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -57,7 +57,7 @@ class Zone:
             )
         )
         presented = tokens.read(tokens.written(ROOT, name, SECRET))
-        self.write(presented.subject, tokens.ASPECT, record)
+        self.write(presented.subject, JOIN_TOKEN, record)
         return presented
 
     def comes(
@@ -76,8 +76,8 @@ class Zone:
 
         outcome = admit(self.state, newcomer, ROOT, self.now_ms, pending, certificate)
         if outcome.token is not None:
-            self.write(token.subject, tokens.ASPECT, outcome.token)
-        self.write(newcomer.subject, enrollments.ASPECT, outcome.record)
+            self.write(token.subject, JOIN_TOKEN, outcome.token)
+        self.write(newcomer.subject, ENROLLMENT, outcome.record)
         return outcome
 
     def refusal(self, *comes: Any, **more: Any) -> str:
@@ -87,9 +87,9 @@ class Zone:
 
     def decide(self, step: Step, node: str = "n1") -> None:
         subject = f"enrollments/{node}"
-        held = body_of(self.state, Key(ROOT, subject, enrollments.ASPECT))
+        held = ENROLLMENT.require(self.state, ROOT, subject)
         record = decided(held, step, self.now_ms, "user:alice", "because", subject)
-        self.write(subject, enrollments.ASPECT, record)
+        self.write(subject, ENROLLMENT, record)
 
 
 @pytest.fixture

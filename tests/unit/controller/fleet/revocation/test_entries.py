@@ -7,14 +7,9 @@ import itertools
 import pytest
 
 from controller.fleet.revocation.entries import MAX_CALLERS, Revocations, RevokedCallers
-from controller.fleet.revocation.targets import (
-    ASPECT,
-    Issued,
-    is_subject,
-    subject_of,
-    subject_of_identity,
-)
+from controller.fleet.revocation.targets import Issued, is_subject, subject_of, subject_of_identity
 from federation.errors import InvalidWrite
+from federation.events.aspects import REVOCATION
 from federation.writes.due_records import timestamp_caps_due
 from federation.writes.proposal import Proposal
 from souverix.v1 import revocation_pb2
@@ -47,7 +42,9 @@ def state_revocation(
     if expire_s is not None:
         spec.expire_time.seconds = expire_s
     by.submit(
-        lambda p: p.write(domain, subject_of(spec.certificates), ASPECT, spec, principal="user:a")
+        lambda p: p.write(
+            domain, subject_of(spec.certificates), REVOCATION, spec, principal="user:a"
+        )
     )
 
 
@@ -150,7 +147,7 @@ def test_a_value_that_contradicts_its_subject_takes_nothing_back() -> None:
     other = revocation_pb2.RevocationSpec(reason="none")
     other.certificates.fingerprint = "b" * 64
     subject = f"revocations/sha256-{ONE}"
-    root.submit(lambda p: p.write(ROOT, subject, ASPECT, other, principal="user:a"))
+    root.submit(lambda p: p.write(ROOT, subject, REVOCATION, other, principal="user:a"))
     index = Revocations(root.state, Clock())
     assert index.find((Issued(ROOT, ONE, "1f"),), ROOT, NOBODY, 0) is not None
 

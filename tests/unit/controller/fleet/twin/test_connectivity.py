@@ -7,6 +7,7 @@ from google.protobuf.message import Message
 
 from controller.fleet.twin.connectivity import fill_present_link, fill_recorded_link
 from controller.fleet.twin.freshness import Freshness
+from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import START_MS, MemoryController, root_controller
@@ -26,7 +27,7 @@ def backlog(
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     report(controller, "link_state", link)
     state = controller.state
-    written = state.winner(Key("global", NODE, "link_state"))
+    written = state.winner(Key("global", NODE, LINK_STATE))
     assert written is not None
     node = node_pb2.Node(id="n1", domain="global", desired_state=desired, actual_state=actual)
     fill_recorded_link(node, {"link_state": written})

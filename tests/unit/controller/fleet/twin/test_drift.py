@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.drift import MAX_DETAILS, DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, POLICY
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
@@ -81,8 +82,8 @@ def put_policy(
 
     def decide(p: Any) -> None:
         existence = facts_pb2.Existence(exists=True)
-        p.write(domain, f"policies/{policy}", "existence", existence, principal="user:a")
-        p.write(domain, f"policies/{policy}", "policy", body, principal="user:a")
+        p.write(domain, f"policies/{policy}", EXISTENCE, existence, principal="user:a")
+        p.write(domain, f"policies/{policy}", POLICY, body, principal="user:a")
 
     tree.submit(decide)
 
@@ -365,7 +366,7 @@ def test_lists_get_counts_without_details(tree: MemoryController) -> None:
 
 def test_age_is_that_of_the_report(tree: MemoryController) -> None:
     report(tree)
-    write = tree.state.winner(Key(ZONE, NODE, "actual_state"))
+    write = tree.state.winner(Key(ZONE, NODE, ACTUAL_STATE))
     assert write is not None
     assert drift(tree).report_ms == wall_ms_of(write.stamp)
     assert not shown(tree, later_ms=-3_600_000).stale_by.ToMilliseconds()

@@ -4,6 +4,7 @@ import pytest
 
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.effective import EffectiveState, effective_state, policy_to_follow
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_SPEC
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -35,17 +36,17 @@ def put_policy(
 
 def delete_policy(tree: MemoryController, domain: str) -> None:
     gone = facts_pb2.Existence(exists=False)
-    tree.submit(lambda p: p.write(domain, "policies/base", "existence", gone, principal="user:a"))
+    tree.submit(lambda p: p.write(domain, "policies/base", EXISTENCE, gone, principal="user:a"))
 
 
 def declare(tree: MemoryController, **desired: object) -> None:
     body = node_pb2.DesiredState(**desired)  # type: ignore[arg-type]
-    tree.submit(lambda p: p.write("edge-a1", NODE, "desired_state", body, principal="user:a"))
+    tree.submit(lambda p: p.write("edge-a1", NODE, DESIRED_STATE, body, principal="user:a"))
 
 
 def tag(tree: MemoryController, *tags: str) -> None:
     spec = node_pb2.NodeSpec(tags=tags)
-    tree.submit(lambda p: p.write("edge-a1", NODE, "node_spec", spec, principal="user:a"))
+    tree.submit(lambda p: p.write("edge-a1", NODE, NODE_SPEC, spec, principal="user:a"))
 
 
 def effective(tree: MemoryController) -> EffectiveState:

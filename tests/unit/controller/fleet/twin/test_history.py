@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from controller.fleet.twin.history import Histories
+from federation.events.aspects import LIFECYCLE
 from federation.writes.due_records import timestamp_caps_due
 from federation.writes.proposal import Proposal
 from souverix.v1 import lifecycle_pb2
@@ -17,7 +18,7 @@ def test_a_transition_by_a_clock_that_ran_ahead_takes_its_place_among_the_others
 
     def enter(state: str) -> None:
         body = lifecycle_pb2.LifecycleState(state=state)
-        root.submit(lambda p: p.write(ROOT, "nodes/n1", "lifecycle", body, principal="user:a"))
+        root.submit(lambda p: p.write(ROOT, "nodes/n1", LIFECYCLE, body, principal="user:a"))
         assert root.last_applied is not None
         histories.take_note(root.last_applied)
 
@@ -31,5 +32,5 @@ def test_a_transition_by_a_clock_that_ran_ahead_takes_its_place_among_the_others
     root.now_ms -= DAY_MS - 1_000
     enter("right again")
     root.submit(admit)
-    entered = [write.body().state for write in histories.of("nodes/n1", "lifecycle")]
+    entered = [write.body().state for write in histories.of("nodes/n1", LIFECYCLE)]
     assert entered == ["first", "ahead", "right again"]

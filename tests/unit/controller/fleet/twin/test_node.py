@@ -8,6 +8,7 @@ from controller.fleet.facts import home_of, timestamp
 from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node, node_etag
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
@@ -52,7 +53,7 @@ def test_connectivity_is_the_last_transition() -> None:
     root = root_controller()
     create(root, "global")
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
-    root.submit(lambda p: p.write("global", NODE, "link_state", link, principal="controller:x"))
+    root.submit(lambda p: p.write("global", NODE, LINK_STATE, link, principal="controller:x"))
 
     assert compose(root).connectivity.link == link
 
@@ -79,11 +80,11 @@ def test_what_a_node_reported_holds_until_its_last_contact(
     create(root, "global")
     report = node_pb2.ActualState(reported_version="v1")
     report.runtime.uptime.seconds = 100
-    root.submit(lambda p: p.write("global", NODE, "actual_state", report, principal="node:n1"))
+    root.submit(lambda p: p.write("global", NODE, ACTUAL_STATE, report, principal="node:n1"))
     if mode is not None:
         last_seen = timestamp(START_MS + seen_ms)
         link = connectivity_pb2.LinkState(mode=mode, last_seen_time=last_seen)
-        root.submit(lambda p: p.write("global", NODE, "link_state", link, principal="controller:x"))
+        root.submit(lambda p: p.write("global", NODE, LINK_STATE, link, principal="controller:x"))
 
     node = compose(root, START_MS + 60_000)
 
@@ -98,11 +99,11 @@ def test_etag_follows_what_clients_write_and_not_what_nodes_report() -> None:
     first = node_etag(root.state, "global", NODE)
 
     report = node_pb2.ActualState(reported_version="v1")
-    root.submit(lambda p: p.write("global", NODE, "actual_state", report, principal="node:n1"))
+    root.submit(lambda p: p.write("global", NODE, ACTUAL_STATE, report, principal="node:n1"))
     assert node_etag(root.state, "global", NODE) == first
 
     spec = node_pb2.NodeSpec(region="south")
-    root.submit(lambda p: p.write("global", NODE, "node_spec", spec, principal="user:a"))
+    root.submit(lambda p: p.write("global", NODE, NODE_SPEC, spec, principal="user:a"))
     assert node_etag(root.state, "global", NODE) != first
 
 
@@ -110,9 +111,9 @@ def test_overlay_of_a_proposal_is_read_like_committed_facts() -> None:
     root = root_controller()
 
     def decide(p: Proposal) -> None:
-        p.write("global", NODE, "existence", facts_pb2.Existence(exists=True), principal="u:a")
+        p.write("global", NODE, EXISTENCE, facts_pb2.Existence(exists=True), principal="u:a")
         placement = facts_pb2.Placement(domain="global", epoch=1)
-        p.write("global", NODE, "placement", placement, principal="u:a")
+        p.write("global", NODE, PLACEMENT, placement, principal="u:a")
         assert find_node(p, NODE) is None
         assert find_node(p, NODE, within="global") is not None
 
@@ -180,4 +181,4 @@ def test_id_given_twice_while_cut_off_means_the_first_node_and_leaves_it_as_it_i
 
     assert node.domain == "edge-a1"
     assert not node.conflicted_aspects
-    assert root.state.winner(Key("edge-a2", NODE, "node_spec")) is not None
+    assert root.state.winner(Key("edge-a2", NODE, NODE_SPEC)) is not None

@@ -11,6 +11,7 @@ import pytest
 import controller.readmodel.store.store as under_test
 from controller.readmodel.store.connections import StoreDamaged, StoreInUse
 from controller.readmodel.store.file import Batch, StoreFile
+from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController
@@ -47,7 +48,7 @@ async def test_stored_conflict_stays_in_memory(path: Path, log: Log) -> None:
     log.add_nodes(10)
     other = MemoryController("region-a-control", "region-a", log.controller.root_signer)
     log.controller.declare("region-a", ROOT, other)
-    key = Key("region-a", "nodes/n1", "node_spec")
+    key = Key("region-a", "nodes/n1", NODE_SPEC)
     for controller in (log.controller, other):
         if controller is other:
             for commit in log.controller.commits[:-1]:
@@ -151,7 +152,7 @@ async def test_file_that_cannot_be_read_any_more_ends_the_process_and_is_made_an
         connection.execute("UPDATE subjects SET aspects = x'0942'")
     connection.close()
     with pytest.raises(StoreDamaged, match="made anew from the log"):
-        one.state.winner(Key(ROOT, "nodes/n1", "node_spec"))
+        one.state.winner(Key(ROOT, "nodes/n1", NODE_SPEC))
     log.write("nodes/n99", "node_spec", node_pb2.NodeSpec())
     with pytest.raises(StoreDamaged):
         one.follow()

@@ -13,6 +13,7 @@ import pytest
 import controller.readmodel.store.store as under_test
 from controller.fleet.twin.history import MAX_TRANSITIONS
 from controller.fleet.twin.node_flags import EXPIRES, HAS_LINK, LIVES_HERE, MAY_MOVE, NAMES_VALUES
+from federation.events.aspects import LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, observation_pb2
@@ -60,7 +61,7 @@ async def test_reading_makes_hot_and_others_cold(opened: Opened, log: Log) -> No
     opened.follow()
     await until(lambda: opened.cold() == 15, "cooling")
     for number in range(20):
-        assert opened.state.winner(Key(ROOT, f"nodes/n{number}", "node_spec")) is not None
+        assert opened.state.winner(Key(ROOT, f"nodes/n{number}", NODE_SPEC)) is not None
     assert opened.cold() == 0
     await until(lambda: opened.cold() == 15, "cooling again")
     assert opened.state.table.hot(ROOT, "nodes/n14") is not None
@@ -78,7 +79,7 @@ async def test_write_to_a_cold_subject_is_not_lost_when_others_are_cooled(
             proposal.write(  # type: ignore[attr-defined]
                 ROOT,
                 f"nodes/n{number}",
-                "node_spec",
+                NODE_SPEC,
                 node_pb2.NodeSpec(display_name="changed"),
                 principal="a",
             )
@@ -214,13 +215,13 @@ async def test_transitions_outlast_a_restart_within_their_bound(path: Path, log:
     await again.open()
     log.write("nodes/n0", "link_state", connectivity_pb2.LinkState(reason="last"))
     again.follow()
-    held = [w.body().reason for w in again.histories.of("nodes/n0", "link_state")]
+    held = [w.body().reason for w in again.histories.of("nodes/n0", LINK_STATE)]
     assert held == [*(f"t{n}" for n in range(11, MAX_TRANSITIONS + 10)), "last"]
     await again.store.close()
     last = Opened(path, log)
     await last.open()
-    assert [w.body().reason for w in last.histories.of("nodes/n0", "link_state")] == held
-    assert last.histories.of("nodes/n0", "lifecycle") == []
+    assert [w.body().reason for w in last.histories.of("nodes/n0", LINK_STATE)] == held
+    assert last.histories.of("nodes/n0", LIFECYCLE) == []
     await last.store.close()
 
 

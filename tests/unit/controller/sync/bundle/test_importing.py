@@ -19,6 +19,7 @@ from controller.sync.bundle.exporting import ExportOrder, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
+from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from federation.rules.root_succession import succeed
 from souverix.payloads.files import PayloadStore
@@ -137,7 +138,7 @@ async def test_a_bundle_by_a_clock_that_ran_ahead_does_not_make_later_ones_expir
     ahead = await gap.carried(ahead_ms=365 * DAY_MS)
     assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_APPLIED
     again = await asyncio.to_thread(ahead.read_bytes)
-    await gap.top.write(Key(ZONE, "policies/p", "policy"), policy_pb2.PolicySpec())
+    await gap.top.write(Key(ZONE, "policies/p", POLICY), policy_pb2.PolicySpec())
     assert await gap.imported(await gap.carried()) == controller_pb2.IMPORT_OUTCOME_APPLIED
     await asyncio.to_thread(ahead.write_bytes, again)
     assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
