@@ -298,7 +298,7 @@ async def test_duty_that_ends_by_itself_is_a_fault(make: Make) -> None:
 
     one = make("r1")
     one.replica.run_on_master(duty)
-    with pytest.raises(RuntimeError, match="ended by itself"):
+    with pytest.raises(RuntimeError, match="exited unexpectedly"):
         await asyncio.wait_for(one.start(), DEADLINE_S)
 
 
