@@ -13,7 +13,7 @@ extra:
 theme:
   custom_dir: theme
   font: false
-  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.tabs, search.highlight]
+  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
