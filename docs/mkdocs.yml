@@ -60,15 +60,19 @@ nav:
           - how-to/manage-the-fleet-as-files.md
       - Nodes:
           - how-to/enroll-machines.md
+          - how-to/declare-desired-state.md
+          - how-to/tune-drift.md
           - how-to/send-commands.md
           - how-to/report-events.md
           - how-to/explore-the-graph.md
+          - how-to/quarantine-by-rule.md
           - how-to/release-a-node.md
           - how-to/decommission-a-node.md
       - Software:
           - how-to/manage-components.md
           - how-to/write-an-updater.md
           - how-to/publish-artifacts.md
+          - how-to/limit-downloads.md
           - how-to/roll-out-a-version.md
           - how-to/set-maintenance-windows.md
           - how-to/require-approval.md
@@ -142,6 +146,7 @@ nav:
       - reference/attention-kinds.md
       - reference/audit-actions.md
       - reference/updaters.md
+      - reference/package-queries.md
       - reference/artifact-verification.md
   - Develop:
       - develop/architecture.md
@@ -159,6 +164,7 @@ nav:
           - develop/protocol/sync.md
           - develop/protocol/node-link.md
           - develop/protocol/relay-link.md
+          - develop/protocol/signed-messages.md
           - develop/protocol/bundles.md
           - develop/protocol/example.md
       - Faults found:

@@ -1,7 +1,7 @@
 """The messages that agents sign, and the hashes in them, for agents and controllers.
 
-docs/develop/protocol/node-link.md describes the formats, and docs/how-to/attest-nodes.md that of attestation
-statements.
+docs/develop/protocol/node-link.md describes the formats, and docs/develop/protocol/signed-messages.md that of
+attestation statements.
 """
 
 from __future__ import annotations

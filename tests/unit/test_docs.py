@@ -90,7 +90,7 @@ def test_advice_for_a_line_that_nothing_logs_fails_the_build(
 
 
 def test_no_guide_is_too_long() -> None:
-    words = {page: len(re.findall(r"\S*\w\S*", page.read_text())) for page in GUIDES}
+    words = {page: len(page.read_text().split()) for page in GUIDES}
     assert not {page: count for page, count in words.items() if count > MAX_WORDS}
 
 

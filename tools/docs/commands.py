@@ -22,7 +22,7 @@ PROGRAMS: dict[str, click.Command] = {
 }
 
 #: Columns of the help.
-WIDTH = 100
+WIDTH = 96
 
 
 def pages() -> dict[str, str]:

@@ -42,7 +42,7 @@ REGISTER_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 
 class StatementRefused(Exception):
-    """The statement is refused without being judged. `reason` is listed in docs/how-to/attest-nodes.md."""
+    """The statement is refused without being judged. `reason` is listed in docs/develop/protocol/signed-messages.md."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)

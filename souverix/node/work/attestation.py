@@ -1,8 +1,8 @@
 """Answers attestation challenges: measures the host, and signs the measurements with a key in a file.
 
 It handles one challenge at a time, and only the newest. The link sends the statement when it may. The signed form is
-described in docs/how-to/attest-nodes.md. Anybody who can read the state directory can sign as the node. So the
-signature proves that the statement comes from the agent, but not that the host is honest.
+described in docs/develop/protocol/signed-messages.md. Anybody who can read the state directory can sign as the node. So
+the signature proves that the statement comes from the agent, but not that the host is honest.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The signed messages are as docs/develop/protocol/node-link.md and docs/how-to/attest-nodes.md describe them."""
+"""The signed messages are as docs/develop/protocol/node-link.md and docs/develop/protocol/signed-messages.md describe
+them.
+"""
 
 from __future__ import annotations
 
