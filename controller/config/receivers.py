@@ -6,15 +6,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
-from controller.fleet.attention.conditions import Kind, Severity
+from controller.fleet.attention.rules import KIND_NAMES, Severity
 from federation.events.identifiers import is_valid_id
 from souverix.settings.addresses import Address, is_safe_url
 from souverix.settings.declaration import Rule, at_least, one_of
 
 Id = Annotated[str, Rule("an id: lower-case letters, digits and '-', at most 63", is_valid_id)]
+KindName = Annotated[str, one_of(*KIND_NAMES.values())]
 
-#: Kinds and severities of attention items by their names in the file.
-KINDS = {kind.word: kind for kind in Kind}
+#: Severities of attention items by their names in the file.
 SEVERITIES = {severity.name.lower(): severity for severity in Severity}
 
 
@@ -38,7 +38,7 @@ class WebhookSection:
     #: Items below this severity are not sent.
     min_severity: Annotated[str, one_of(*SEVERITIES)] = "medium"
     #: Only items of these kinds are sent. Empty: all.
-    kinds: tuple[Annotated[str, one_of(*KINDS)], ...] = ()
+    kinds: tuple[KindName, ...] = ()
     #: How long an item must exist before it is sent, and its cause be over before its end is sent. So a short
     #: interruption, or a restart of the controller, sends nothing.
     delay_s: Annotated[float, at_least(0, 3600)] = 30.0

@@ -13,10 +13,10 @@ from typing import Annotated
 
 from controller.config.history import HistorySection
 from controller.config.receivers import (
-    KINDS,
     SEVERITIES,
     AuditReceiverSection,
     Id,
+    KindName,
     WebhookSection,
 )
 from controller.fleet.attention import rules
@@ -383,7 +383,7 @@ class AttentionKindSection:
     """The weight of one kind of item."""
 
     #: The kind, as `souverixctl attention` shows it.
-    kind: Annotated[str, one_of(*KINDS)]
+    kind: KindName
     #: 10 is normal. 0: no such items.
     weight: float
 
@@ -417,7 +417,7 @@ class AttentionSection(rules.Limits):
         """Returns the weights of items."""
         severities = {SEVERITIES[name]: weight for name, weight in self.severities.items()}
         return rules.Weights(
-            {**rules.KIND_WEIGHTS, **{KINDS[each.kind]: each.weight for each in self.kinds}},
+            {each.kind: each.weight for each in self.kinds},
             {**rules.SEVERITY_FACTORS, **severities},
             {each.domain: each.weight for each in self.domains},
             self.age_doubles_after_s,

@@ -1,6 +1,6 @@
 """Lists the certificates that a replica depends on, and those of the machines connected to it.
 
-`controller.fleet.attention.controllers` decides whether one expires too soon.
+The attention queue decides whether one expires too soon.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from cryptography import x509
 from controller.auth.client_identity import CertificateAuthentication
 from controller.auth.identities import ClientIdentity
 from controller.config.sections import ControllerConfig
-from controller.fleet.attention.controllers import HeldCertificate
+from controller.fleet.attention.signals import HeldCertificate
 from controller.pki.own_renewal import OwnRenewal
 from souverix.trust.certificates import identity_of
 from souverix.trust.files import ReloadedCredentials

@@ -11,13 +11,13 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from controller.auth.client_identity import CertificateAuthentication
 from controller.auth.oidc import OidcAuthentication
 from controller.auth.revocation_check import RevocationCheck
 from controller.eventlog.archive.archived_log import ArchivedLog
-from controller.fleet.attention.conditions import Condition
+from controller.fleet.attention.signals import Signals
 from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
 from controller.pki.issuing import load_issuer
@@ -43,9 +43,6 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-#: Default interval in seconds between two checks for attention conditions.
-CONDITION_INTERVAL_S = 2.0
-
 #: Installs a feature. Starts nothing. Raises `ConfigError` if the feature's settings cannot be used.
 Feature = Callable[["Host"], None]
 
@@ -62,14 +59,6 @@ class RunsAlways(Protocol):
 
     async def run(self) -> None:
         """Runs until cancelled, which is when the replica stops."""
-
-
-class ConditionCheck(NamedTuple):
-    """A source of attention items that are not derived from the log."""
-
-    #: Returns the conditions that hold at a time in milliseconds since the epoch.
-    check: Callable[[int], Iterable[Condition]]
-    interval_s: float
 
 
 class Host:
@@ -90,8 +79,9 @@ class Host:
         self.links = links
         #: Its result is the error that ended the replica.
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        #: See `add_conditions` and `add_gauges`.
-        self.condition_checks: list[ConditionCheck] = []
+        #: What features measure for the attention queue.
+        self.signals = Signals()
+        #: See `add_gauges`.
         self.gauge_readers: list[Callable[[], Iterable[GaugeValue]]] = []
         self._components: dict[type, Any] = {}
         self._background: list[Callable[[], Coroutine[Any, Any, None]]] = []
@@ -164,12 +154,6 @@ class Host:
     def on_stop(self, stop: Callable[[], Awaitable[None]]) -> None:
         """Awaits `stop` before the ports close. It must also work if nothing was started."""
         self._on_stop.append(stop)
-
-    def add_conditions(
-        self, check: Callable[[int], Iterable[Condition]], interval_s: float = CONDITION_INTERVAL_S
-    ) -> None:
-        """Raises attention items for what `check` returns. It is called regularly, with milliseconds since the epoch."""
-        self.condition_checks.append(ConditionCheck(check, interval_s))
 
     def add_gauges(self, read: Callable[[], Iterable[GaugeValue]]) -> None:
         """Exports what `read` returns. It is called regularly on the event loop, if metrics are on."""

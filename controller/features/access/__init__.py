@@ -7,11 +7,12 @@ from pathlib import Path
 from controller.features.access.api import AccessChecks, RoleBindingMethods
 from controller.features.access.certificates import CertificateReloader
 from controller.features.access.monitoring import (
-    EXPIRY_CHECK_INTERVAL_S,
     CertificateExpiry,
     RevokedCallerMonitor,
 )
 from controller.features.access.revocation_api import RevocationService
+from controller.fleet.attention.signals import HeldCertificate
+from controller.fleet.revocation.entries import RevokedCaller
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.own_renewal import OwnRenewal
 from controller.rpc.host import Host
@@ -31,11 +32,9 @@ def install(host: Host) -> None:
     if host.issuer is not None and config.tls is not None and config.tls.directory:
         renewal = OwnRenewal(host.issuer, authenticator.held, Path(config.tls.directory))
         host.run_always(renewal)
-    expiry = CertificateExpiry(
-        HeldCertificates(config, authenticator, renewal).look, config.attention
-    )
-    host.add_conditions(expiry.conditions, EXPIRY_CHECK_INTERVAL_S)
-    host.add_gauges(expiry.gauges)
-    revoked_callers = RevokedCallerMonitor(replica.steady_clock.now_ms, config.controller.domain)
-    authenticator.on_refusal.append(revoked_callers.record)
-    host.add_conditions(revoked_callers.conditions)
+    certificates = HeldCertificates(config, authenticator, renewal).look
+    host.signals.provide(HeldCertificate, certificates)
+    host.add_gauges(CertificateExpiry(certificates).gauges)
+    monitor = RevokedCallerMonitor(replica.steady_clock.now_ms)
+    authenticator.on_refusal.append(monitor.record)
+    host.signals.provide(RevokedCaller, monitor.callers.recent)

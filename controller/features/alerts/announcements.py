@@ -12,8 +12,10 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Iterator, Sequence
 
+from controller.features.attention.catalogue import KINDS
+from controller.features.attention.conditions import Cause
 from controller.features.attention.queue import AttentionQueue, Item
-from controller.fleet.attention.conditions import Cause, Kind, Severity
+from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import timestamp
 from souverix.internal.v1 import receivers_pb2
 from souverix.v1 import attention_pb2
@@ -24,8 +26,6 @@ MAX_RECORD_BYTES = 256 * 1024
 
 #: Share of the record that is reserved for each severity above an item's own.
 RESERVED_SHARE = 1 / 8
-
-_KINDS = frozenset(map(int, Kind))
 
 
 class News(enum.StrEnum):
@@ -69,11 +69,9 @@ class Announcements:
         return [each for each, at_s in self._since_s.items() if now_s - at_s >= self._delay_s]
 
     def _differences(self, items: Iterable[Item]) -> Iterator[tuple[News, str]]:
-        groups = {
-            (int(each.kind), each.domain): each for each in self.open.values() if each.examples
-        }
+        groups = {(each.kind, each.domain): each for each in self.open.values() if each.examples}
         for item in items:
-            before, group = self.open.get(item.id), groups.get((int(item.kind), item.domain))
+            before, group = self.open.get(item.id), groups.get((item.kind.number, item.domain))
             if before is not None:
                 if item.severity > before.severity:
                     yield News.ESCALATED, item.id
@@ -133,9 +131,9 @@ def _room_for(item: attention_pb2.AttentionItem) -> float:
 
 def _stands(item: attention_pb2.AttentionItem, queue: AttentionQueue) -> bool:
     """Tells whether the cause of an item exists; for a group, as long as one member has the problem."""
-    if item.kind not in _KINDS:
+    kind = KINDS.get(item.kind)
+    if kind is None:
         return False
-    kind = Kind(item.kind)
     if item.examples:
         return queue.has_any(kind, item.domain)
     return queue.since_of(Cause(kind, item.domain, item.resource)) is not None

@@ -22,13 +22,14 @@ from pathlib import Path
 import httpx
 from google.protobuf.json_format import MessageToDict
 
-from controller.config.receivers import KINDS, SEVERITIES, WebhookSection
+from controller.config.receivers import SEVERITIES, WebhookSection
 from controller.config.sections import ConfigError
 from controller.features.alerts.announcements import Announcements, News
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.items import ItemReader, is_known
 from controller.features.attention.marks import MarkState
 from controller.features.attention.queue import Item
+from controller.fleet.attention.rules import KIND_NAMES
 from controller.replica.journal import Journal
 from controller.replica.kept_record import KeptRecord
 from controller.replica.node_rules import freshness_of
@@ -102,7 +103,7 @@ class Webhook:
         self._reader = ItemReader(
             feed.queue, feed.weights, replica.state, lambda: freshness_of(replica)
         )
-        self._kinds = frozenset(KINDS[word] for word in settings.kinds or KINDS)
+        self._kinds = frozenset(settings.kinds or KIND_NAMES.values())
         self._announced = Announcements(receivers_pb2.WebhookRecord(), settings.delay_s)
         try:
             read_secrets(settings.secret_file)
@@ -166,7 +167,11 @@ class Webhook:
         least = SEVERITIES[self._settings.min_severity]
         freshness = freshness_of(self._replica)
         for item in self._feed.queue.items():
-            if item.severity >= least and item.kind in self._kinds and is_known(item, freshness):
+            if (
+                item.severity >= least
+                and item.kind.name in self._kinds
+                and is_known(item, freshness)
+            ):
                 scored = self._reader.look_at(item, now_ms, self._replica.state)
                 if scored.state is MarkState.OPEN:
                     yield item

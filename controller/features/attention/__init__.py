@@ -10,9 +10,9 @@ from souverix.v1 import attention_pb2
 
 
 def install(host: Host) -> None:
-    """Keeps and serves the queue. Other features add to it with `Host.add_conditions`."""
+    """Keeps and serves the queue. Other features pass their measurements through `Host.signals`."""
     replica = host.replica
-    feed = AttentionFeed(replica, host.links.peers, host.condition_checks)
+    feed = AttentionFeed(replica, host.links.peers, host.signals)
     host.run_always(feed)
     host.run_on_master(MarkEnding(replica, feed))
     host.serve(attention_pb2, AttentionService(replica, feed))

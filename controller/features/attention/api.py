@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Iterator
 from itertools import takewhile
 
 from controller.auth.caller import Caller
+from controller.features.attention.catalogue import KINDS
+from controller.features.attention.conditions import Cause, item_id
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.items import (
     ItemFilter,
@@ -20,7 +22,7 @@ from controller.features.attention.items import (
 from controller.features.attention.marks import check_mark, new_mark
 from controller.features.attention.past import UNKNOWN_KINDS, past_reader
 from controller.features.attention.queue import Item
-from controller.fleet.attention.conditions import Cause, Kind, Severity, item_id
+from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.twin.fields import check_id, check_text, id_in_name
 from controller.replica.node_rules import check_etag, freshness_of
@@ -145,8 +147,8 @@ def _present_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
 def _seen(request: attention_pb2.MarkAttentionItemRequest) -> Item:
     """Returns the item that another controller saw. Raises `InvalidWrite`."""
     seen = request.seen
-    if int(seen.kind) in set(Kind) and int(seen.severity) in set(Severity):
-        cause = Cause(Kind(seen.kind), check_id(seen.domain, "seen.domain"), seen.resource)
+    if seen.kind in KINDS and int(seen.severity) in set(Severity):
+        cause = Cause(KINDS[seen.kind], check_id(seen.domain, "seen.domain"), seen.resource)
         if request.name == item_name(item_id(cause)):
             return Item(
                 *cause,

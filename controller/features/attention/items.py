@@ -9,10 +9,11 @@ from heapq import nsmallest
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from controller.features.attention.catalogue import KINDS
 from controller.features.attention.marks import MarkState, counts, state_of
 from controller.features.attention.queue import AttentionQueue, Item
-from controller.fleet.attention.conditions import CONNECTIVITY, Kind
-from controller.fleet.attention.rules import Score, Weights, score_of
+from controller.features.attention.scores import Score, score_of
+from controller.fleet.attention.rules import Weights
 from controller.fleet.facts import (
     Facts,
     digest_of,
@@ -58,7 +59,7 @@ class ItemFilter:
     def __init__(self, replica: Replica, request: Any) -> None:
         self._scope = Scope(replica, request)
         self.domains, self.covers = self._scope.domains, self._scope.holds
-        for name, known in (("kinds", Kind), ("states", MarkState)):
+        for name, known in (("kinds", KINDS), ("states", MarkState)):
             if not set(getattr(request, name)) <= {int(each) for each in known}:
                 raise InvalidField(name, "holds a value that is none of them")
         if not 0 <= request.min_score < math.inf:
@@ -69,7 +70,7 @@ class ItemFilter:
 
     def may_hold(self, item: Item) -> bool:
         """Tells whether an item can match, by its kind and domain."""
-        if self._kinds and item.kind not in self._kinds:
+        if self._kinds and item.kind.number not in self._kinds:
             return False
         return self._scope.holds(item.domain)
 
@@ -141,7 +142,7 @@ def is_known(item: Item, freshness: Freshness) -> bool:
     """Tells whether an item is known to exist now. The connectivity of nodes is unknown while their controller cannot
     be reached.
     """
-    return item.kind not in CONNECTIVITY or freshness.unreachable_since_ms(item.domain) is None
+    return not item.kind.needs_link or freshness.unreachable_since_ms(item.domain) is None
 
 
 def _message_of(
@@ -151,7 +152,7 @@ def _message_of(
     message = attention_pb2.AttentionItem(
         name=item_name(item.id),
         id=item.id,
-        kind=int(item.kind),  # type: ignore[arg-type]
+        kind=item.kind.number,
         domain=item.domain,
         resource=item.subject,
         severity=int(item.severity),  # type: ignore[arg-type]

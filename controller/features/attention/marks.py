@@ -13,7 +13,6 @@ import enum
 from typing import Final
 
 from controller.features.attention.queue import Item
-from controller.fleet.attention.conditions import UNDATED
 from controller.fleet.facts import timestamp
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attention_pb2
@@ -51,7 +50,7 @@ def counts(mark: attention_pb2.AttentionMark, item: Item) -> bool:
         return False
     if mark.node_count and item.nodes >= GROWN_FACTOR * mark.node_count:
         return False
-    if item.kind in UNDATED or not mark.HasField("occurrence_time"):
+    if not item.kind.dated or not mark.HasField("occurrence_time"):
         return True
     return item.since_ms <= mark.occurrence_time.ToMilliseconds()
 
@@ -105,7 +104,7 @@ def new_mark(
         reason=reason,
         node_count=item.nodes,
         severity=int(item.severity),  # type: ignore[arg-type]
-        kind=int(item.kind),  # type: ignore[arg-type]
+        kind=item.kind.number,
         subject=item.subject,
         snooze_until=timestamp(now_ms + snooze_ms) if snooze_ms else None,
         # The members of a group change. The mark counts for all that were in the group when it was made.

@@ -6,18 +6,19 @@ import asyncio
 from collections.abc import Sequence
 from itertools import chain
 
+from controller.features.attention.catalogue import KINDS
+from controller.features.attention.conditions import Condition
 from controller.features.attention.items import ItemReader
 from controller.features.attention.queue import AttentionQueue
+from controller.features.attention.scores import weight_of
 from controller.features.attention.sources import FactSources
-from controller.fleet.attention.conditions import FROM_FACTS, Condition, Kind
 from controller.replica.replica import Replica
 from controller.rpc.past import everything_at, freshness_at
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
-from souverix.v1 import attention_pb2
 
 #: Kinds that follow from what a controller measured. Its log does not say when they existed.
-UNKNOWN_KINDS = [attention_pb2.AttentionKind.Name(kind) for kind in sorted(set(Kind) - FROM_FACTS)]
+UNKNOWN_KINDS = sorted(kind.number for kind in KINDS.values() if not kind.from_log)
 
 #: Sources evaluated before other tasks may run. This takes about three milliseconds.
 SOURCES_A_SLICE = 16
@@ -45,7 +46,7 @@ async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) ->
     everything = chain(dict.fromkeys(nodes), sources.everything(), sources.of_authority())
     for number, source in enumerate(everything, 1):
         name, result = sources.evaluate(source)
-        queue.put(name, [each for each in result.conditions if weights.kinds[each.kind] > 0])
+        queue.put(name, [each for each in result.conditions if weight_of(weights, each.kind) > 0])
         if number % SOURCES_A_SLICE == 0:
             await asyncio.sleep(0)
     queue.refresh()

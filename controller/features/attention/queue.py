@@ -14,15 +14,8 @@ from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from controller.fleet.attention.conditions import (
-    FROM_FACTS,
-    UNDATED,
-    Cause,
-    Condition,
-    Kind,
-    Severity,
-    item_id,
-)
+from controller.features.attention.conditions import AttentionKind, Cause, Condition, item_id
+from controller.fleet.attention.rules import Severity
 
 #: How many members of a group are named.
 EXAMPLES = 5
@@ -32,89 +25,6 @@ MAX_ENDED = 4096
 
 #: A group's heap is rebuilt when it has this many outdated entries, plus one for each member.
 STALE_ENTRIES = 64
-
-#: Prefix of sources and subjects whose texts can be computed again.
-NODES = "nodes/"
-
-#: Text for a group, by kind, after the number of its members.
-GROUP_MESSAGES = {
-    Kind.NODE_DRIFT: "nodes of {domain} drift",
-    Kind.NODE_UNHEALTHY: "nodes of {domain} are unhealthy",
-    Kind.NODE_AUTONOMOUS: "nodes of {domain} are cut off and work on by themselves",
-    Kind.NODE_DISCONNECTED: "nodes of {domain} are disconnected",
-    Kind.NODE_FLAPPING: "nodes of {domain} have links that come and go",
-    Kind.NODE_RETURN_STUCK: "nodes of {domain} are stuck in their return",
-    Kind.NODE_SYNC_DEBT: "nodes of {domain} have a backlog that does not arrive",
-    Kind.NODE_QUARANTINED: "nodes of {domain} are in quarantine",
-    Kind.MAINTENANCE_OVERDUE: "nodes of {domain} are in maintenance beyond its end",
-    Kind.UPDATE_STUCK: "nodes of {domain} are stuck in an update",
-    Kind.UPDATE_FAILED: "nodes of {domain} have a component that could not be updated",
-    Kind.ROLLOUT_HELD: "rollouts of {domain} do not continue",
-    Kind.DECOMMISSION_STUCK: "nodes of {domain} have been leaving service for too long",
-    Kind.WIPE_NOT_CONFIRMED: "nodes of {domain} have not confirmed their wipe",
-    Kind.WAIVER_EXPIRING: "nodes of {domain} have a waiver that ends soon",
-    Kind.NODE_CLAIMED_TWICE: "nodes of {domain} are claimed by two domains",
-    Kind.NODE_AGENT_REFUSED: "nodes of {domain} have had an agent refused",
-    Kind.NODE_REPORTS_DROPPED: "nodes of {domain} send too many or invalid reports",
-    Kind.NODE_CLOCK_OFF: "nodes of {domain} have a clock that is off",
-    Kind.SUPPLY_CHAIN_VIOLATION: "nodes of {domain} run, or are to run, what is not verified",
-    Kind.ATTESTATION_FAILED: "nodes of {domain} measure something else than is expected",
-    Kind.ATTESTATION_MISSING: "nodes of {domain} must attest, and are not verified",
-    Kind.COMMAND_UNSUCCESSFUL: "commands did not succeed in {domain}",
-    Kind.CONFLICT_OPEN: "conflicts are open in {domain}",
-    Kind.AUTHORITY_MISMATCH: "contradictions of authority stand in {domain}",
-    Kind.AUTHORITY_TRANSFER_PENDING: "transfers of authority are pending in {domain}",
-    Kind.CONTROLLER_CUT_OFF: "controllers are cut off in {domain}",
-    Kind.CONTROLLER_SYNC_DEBT: "controllers are far behind in {domain}",
-    Kind.CONTROLLER_CLOCK_OFF: "controllers have a clock that is off in {domain}",
-    Kind.NAME_CLASH: "ids in {domain} have an owner elsewhere",
-    Kind.CHILD_REFUSED: "children of {domain} are refused, because their ids are taken",
-    Kind.CHILD_LIMIT: "children have used up most of their limits in {domain}",
-    Kind.STREAM_QUARANTINED: "streams have runs in quarantine in {domain}",
-    Kind.STREAM_WAITING: "streams wait in {domain}",
-    Kind.LOG_SET_BACK: "logs of controllers were set back in {domain}",
-    Kind.EVENTS_DROPPED: "controllers have dropped events that have not come back in {domain}",
-    Kind.ENROLLMENT_PENDING: "machines wait to be let in in {domain}",
-    Kind.REVOKED_CALLER: "callers show certificates that were revoked in {domain}",
-    Kind.ROOT_SUPERSEDED: "controllers trust a root that another one has followed in {domain}",
-    Kind.DISK_FULL: "disks and stores of controllers are full in {domain}",
-    Kind.BACKUP_OVERDUE: "controllers have no new backup in {domain}",
-    Kind.CERTIFICATE_ENDING: "certificates end soon or are not renewed in {domain}",
-}
-
-#: Command that shows the members of a group, by kind.
-GROUP_STEPS = {
-    Kind.NODE_DRIFT: "souverixctl drift domains/{domain}",
-    Kind.NODE_AUTONOMOUS: "souverixctl get nodes --domain {domain} --filter mode=AUTONOMOUS",
-    Kind.NODE_DISCONNECTED: "souverixctl get nodes --domain {domain} --filter mode=DISCONNECTED",
-    Kind.NODE_QUARANTINED: "souverixctl get nodes --domain {domain} --filter phase=QUARANTINED",
-    Kind.ENROLLMENT_PENDING: "souverixctl enrollment list --domain {domain} --pending",
-    Kind.ROLLOUT_HELD: "souverixctl get rollouts --domain {domain}",
-    Kind.UPDATE_STUCK: "souverixctl get nodes --domain {domain} --filter phase=UPDATING",
-    Kind.MAINTENANCE_OVERDUE: "souverixctl get nodes --domain {domain} --filter phase=UPDATING",
-    Kind.DECOMMISSION_STUCK: "souverixctl get nodes --domain {domain} --filter phase=DECOMMISSIONING",
-    Kind.WIPE_NOT_CONFIRMED: "souverixctl get nodes --domain {domain} --filter phase=DECOMMISSIONING",
-    Kind.COMMAND_UNSUCCESSFUL: "souverixctl get commands",
-    Kind.CONFLICT_OPEN: "souverixctl conflicts list --domain {domain} --open",
-    Kind.AUTHORITY_MISMATCH: "souverixctl describe domain {domain}",
-    Kind.AUTHORITY_TRANSFER_PENDING: "souverixctl federation topology",
-    Kind.CONTROLLER_CUT_OFF: "souverixctl federation peers",
-    Kind.CONTROLLER_SYNC_DEBT: "souverixctl federation peers",
-    Kind.CONTROLLER_CLOCK_OFF: "souverixctl federation peers",
-    Kind.NAME_CLASH: "souverixctl attention --kind name-clash --domain {domain}",
-    Kind.CHILD_REFUSED: "souverixctl attention --kind child-refused --domain {domain}",
-    Kind.CHILD_LIMIT: "souverixctl federation peers",
-    Kind.STREAM_QUARANTINED: "souverixctl federation streams",
-    Kind.STREAM_WAITING: "souverixctl federation streams",
-    Kind.LOG_SET_BACK: "souverixctl conflicts list --domain {domain} --open",
-    Kind.EVENTS_DROPPED: "souverixctl attention --kind events-dropped --domain {domain}",
-    Kind.REVOKED_CALLER: "souverixctl attention --kind revoked-caller --domain {domain}",
-    Kind.ROOT_SUPERSEDED: "souverixctl root chain",
-    Kind.DISK_FULL: "souverixctl federation status",
-    Kind.BACKUP_OVERDUE: "souverixctl attention --kind backup-overdue --domain {domain}",
-    Kind.CERTIFICATE_ENDING: "souverixctl attention --kind certificate-ending --domain {domain}",
-}
-ANY_GROUP_STEP = "souverixctl get nodes --domain {domain}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,17 +48,18 @@ class _Member(NamedTuple):
     since_ms: int
     #: The full condition, while the members are shown as single items.
     condition: Condition | None
+    #: Its subject is its source, so `Describe` can compute the condition again.
+    is_recomputable: bool
 
 
 class _Bucket:
     """All conditions of one kind in one domain."""
 
-    __slots__ = ("_order", "_severities", "members", "worded")
+    __slots__ = ("_order", "_severities", "is_grouped", "members")
 
     def __init__(self) -> None:
         self.members: dict[str, _Member] = {}
-        #: Whether the members' full conditions are stored.
-        self.worded = True
+        self.is_grouped = False
         self._severities = [0] * (max(Severity) + 1)
         #: Heap of (since, subject), with outdated entries. None until it is needed.
         self._order: list[tuple[int, str]] | None = None
@@ -170,13 +81,13 @@ class _Bucket:
         """The highest severity."""
         return next(s for s in reversed(Severity) if self._severities[s])
 
-    def forget_messages(self, kind: Kind, domain: str) -> None:
-        """Drops texts to save memory. They are computed again when there are few members again."""
-        if self.worded:
+    def group(self) -> None:
+        """Drops the full conditions to save memory. They are computed again when there are few members again."""
+        if not self.is_grouped:
             for subject, member in self.members.items():
-                if _can_rebuild(Cause(kind, domain, subject)):
+                if member.is_recomputable:
                     self.members[subject] = member._replace(condition=None)
-        self.worded = False
+        self.is_grouped = True
 
     def oldest(self, most: int) -> list[tuple[int, str]]:
         """Returns the members with the oldest conditions, oldest first."""
@@ -204,10 +115,10 @@ class AttentionQueue:
     def __init__(self, describe: Describe, group_above: int) -> None:
         self._describe = describe
         self._group_above = group_above
-        self._buckets: dict[tuple[Kind, str], _Bucket] = {}
+        self._buckets: dict[tuple[AttentionKind, str], _Bucket] = {}
         self._of_source: dict[str, tuple[Cause, ...]] = {}
-        self._shown: dict[tuple[Kind, str], tuple[str, ...]] = {}
-        self._dirty: set[tuple[Kind, str]] = set()
+        self._shown: dict[tuple[AttentionKind, str], tuple[str, ...]] = {}
+        self._dirty: set[tuple[AttentionKind, str]] = set()
         self._items: dict[str, Item] = {}
         self._revisions: dict[str, int] = {}
         #: By id: the revision at which an item ended, and its domain.
@@ -230,10 +141,12 @@ class AttentionQueue:
                 self._bucket(cause).drop(cause.subject)
         for condition in conditions:
             bucket = self._bucket(condition.cause)
-            if condition.kind in UNDATED:
+            if not condition.kind.dated:
                 condition = _as_first_seen(condition, bucket)
-            kept = condition if bucket.worded or not _can_rebuild(condition.cause) else None
-            bucket.put(condition.subject, _Member(condition.severity, condition.since_ms, kept))
+            is_recomputable = source == condition.subject
+            kept = None if is_recomputable and bucket.is_grouped else condition
+            member = _Member(condition.severity, condition.since_ms, kept, is_recomputable)
+            bucket.put(condition.subject, member)
         if causes:
             self._of_source[source] = causes
         else:
@@ -249,12 +162,12 @@ class AttentionQueue:
         """Returns whether a condition exists, as a single item or in a group. Also accepts the cause of a group."""
         return self.since_of(cause) is not None or item_id(cause) in self._items
 
-    def has_any(self, kind: Kind, domain: str) -> bool:
+    def has_any(self, kind: AttentionKind, domain: str) -> bool:
         """Returns whether there is a condition of this kind in a domain."""
         bucket = self._buckets.get((kind, domain))
         return bucket is not None and bool(bucket.members)
 
-    def subjects_of(self, kind: Kind, domain: str) -> list[str]:
+    def subjects_of(self, kind: AttentionKind, domain: str) -> list[str]:
         """Returns the subjects with a condition of this kind in a domain."""
         bucket = self._buckets.get((kind, domain))
         return list(bucket.members) if bucket is not None else []
@@ -320,13 +233,13 @@ class AttentionQueue:
             bucket = self._buckets[place] = _Bucket()
         return bucket
 
-    def _items_of(self, place: tuple[Kind, str]) -> Iterator[Item]:
+    def _items_of(self, place: tuple[AttentionKind, str]) -> Iterator[Item]:
         bucket = self._buckets[place]
         if len(bucket.members) > self._group_above:
-            bucket.forget_messages(*place)
+            bucket.group()
             yield _group(place, bucket)
             return
-        bucket.worded = True
+        bucket.is_grouped = False
         for subject, member in bucket.members.items():
             condition = member.condition or self._rebuild_condition(Cause(*place, subject), member)
             if condition is not None:
@@ -337,12 +250,6 @@ class AttentionQueue:
         """Returns the full condition, or None if it no longer exists. `put` reports that change separately."""
         condition = next((c for c in self._describe(cause.subject) if c.cause == cause), None)
         return replace(condition, since_ms=member.since_ms) if condition is not None else None
-
-
-def _can_rebuild(cause: Cause) -> bool:
-    # The source of a clash is its fact, not the node.
-    is_of_node = cause.subject.startswith(NODES) and cause.kind is not Kind.NAME_CLASH
-    return is_of_node and cause.kind in FROM_FACTS
 
 
 def _as_first_seen(condition: Condition, bucket: _Bucket) -> Condition:
@@ -357,7 +264,7 @@ def _single(condition: Condition) -> Item:
     return Item(**content, id=item_id(condition.cause))
 
 
-def _group(place: tuple[Kind, str], bucket: _Bucket) -> Item:
+def _group(place: tuple[AttentionKind, str], bucket: _Bucket) -> Item:
     kind, domain = place
     cause = Cause(kind, domain, f"domains/{domain}")
     oldest = bucket.oldest(EXAMPLES)
@@ -368,8 +275,8 @@ def _group(place: tuple[Kind, str], bucket: _Bucket) -> Item:
         *cause,
         bucket.severity,
         since_ms,
-        f"{count} {GROUP_MESSAGES[kind].format(domain=domain)}, the first since {since}",
-        GROUP_STEPS.get(kind, ANY_GROUP_STEP).format(domain=domain),
+        f"{kind.group.format(count=count, domain=domain)}, the first since {since}",
+        f"souverixctl {kind.group_step.format(domain=domain)}",
         nodes=count,
         id=item_id(cause),
         examples=tuple(subject for _, subject in oldest),

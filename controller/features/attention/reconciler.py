@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from functools import partial
 
+from controller.features.attention.catalogue import KINDS
+from controller.features.attention.conditions import Cause
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.marks import STANDING, ending
-from controller.fleet.attention.conditions import FROM_FACTS, Cause, Kind
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import ATTENTION_MARK
@@ -21,9 +22,6 @@ from federation.writes.proposal import Proposal
 
 #: Seconds between two looks at a mark. If a cause ends and returns within this time, it counts as one occurrence.
 LOOK_S = 2.0
-
-#: The kinds whose end is known here.
-_KINDS = frozenset(map(int, FROM_FACTS))
 
 
 class MarkEnding(Reconciler[Key]):
@@ -46,14 +44,13 @@ class MarkEnding(Reconciler[Key]):
     async def reconcile(self, key: Key) -> Outcome:
         """See `Reconciler.reconcile`."""
         mark = key.read(self.state)
-        # A kind that is switched off here may still create items at another controller.
-        if (
-            mark.state not in STANDING
-            or mark.kind not in _KINDS
-            or not self._feed.kind_matters(Kind(mark.kind))
-        ):
+        kind = KINDS.get(mark.kind)
+        if mark.state not in STANDING or kind is None or not kind.from_log:
             return None
-        stands = self._feed.queue.stands(Cause(Kind(mark.kind), key.domain, mark.subject))
+        # A kind that is switched off here may still create items at another controller.
+        if not self._feed.is_enabled(kind):
+            return None
+        stands = self._feed.queue.stands(Cause(kind, key.domain, mark.subject))
         if stands or not self._feed.complete or not self.decides(key.domain):
             return LOOK_S
         return partial(self._end, key=key)

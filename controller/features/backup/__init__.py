@@ -7,6 +7,7 @@ from functools import partial
 from controller.features.backup.api import BackupMethods
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.features.backup.schedule import BackupSchedule
+from controller.fleet.attention.signals import BackupSignal
 from controller.rpc.host import Host
 from souverix.v1 import backup_pb2
 
@@ -19,5 +20,5 @@ def install(host: Host) -> None:
     if host.config.backup.directory:
         schedule = BackupSchedule(host.replica, new_backup)
         host.run_always(schedule)
-        host.add_conditions(schedule.conditions)
+        host.signals.provide(BackupSignal, schedule.signals)
         host.add_gauges(schedule.gauges)

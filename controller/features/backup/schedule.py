@@ -21,8 +21,7 @@ from controller.eventlog.child_process import ChildFailed, run_module
 from controller.eventlog.disk import MIB, space_at
 from controller.eventlog.errors import LogError
 from controller.features.backup.making import BackupMaker
-from controller.fleet.attention.conditions import Condition
-from controller.fleet.attention.controllers import BackupSignal, check_backups
+from controller.fleet.attention.signals import BackupSignal
 from controller.replica.replica import Replica
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
@@ -63,11 +62,9 @@ class BackupSchedule:
         #: None until the directory has been read.
         self.status: BackupSignal | None = None
 
-    def conditions(self, now_ms: int) -> Iterator[Condition]:
-        """Yields a condition if the last backup has failed, or is overdue."""
-        if self.status is not None:
-            identity = self._replica.config.controller
-            yield from check_backups(identity.id, identity.domain, self.status, now_ms)
+    def signals(self) -> list[BackupSignal]:
+        """Returns the status for the attention queue, once it is known."""
+        return [] if self.status is None else [self.status]
 
     def gauges(self) -> Iterator[GaugeValue]:
         """Yields the age of the newest backup, if there is one."""

@@ -1,1 +1,1 @@
-"""The attention queue: which problems become items, how these are weighted and grouped, and what marks mean."""
+"""What the attention queue shares with the rest of the controller: its settings, and signals for its probes."""

@@ -1,68 +1,31 @@
-"""Weights and limits of the attention queue, with the reasons for the defaults.
-
-score  = kind x severity x age x nodes x extent x domain
-age    = 1 + age / age_doubles_after, at most age_cap
-nodes  = 1 + log10(nodes)
-extent = 1 + log10(extent)
-"""
+"""The part of the attention queue that can be configured: weights and limits, with the reasons for the defaults."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping, Sequence
+import enum
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
-from controller.fleet.attention.conditions import Kind, Severity
 from souverix.settings.declaration import at_least
+from souverix.v1 import attention_pb2
 
-#: Weights of kinds; 10 is normal. Threats to the control of the fleet come first, then nodes that cannot be trusted,
-#: then nodes with faults, and announcements last.
-KIND_WEIGHTS: Final[Mapping[Kind, float]] = {
-    Kind.AUTHORITY_MISMATCH: 30.0,
-    Kind.STREAM_QUARANTINED: 25.0,
-    Kind.CONTROLLER_CUT_OFF: 20.0,
-    Kind.DISK_FULL: 20.0,
-    Kind.BACKUP_OVERDUE: 15.0,
-    Kind.LOG_SET_BACK: 20.0,
-    Kind.EVENTS_DROPPED: 25.0,
-    Kind.NODE_QUARANTINED: 15.0,
-    Kind.WIPE_NOT_CONFIRMED: 15.0,
-    Kind.NODE_AGENT_REFUSED: 15.0,
-    Kind.NODE_REPORTS_DROPPED: 15.0,
-    Kind.NODE_CLAIMED_TWICE: 15.0,
-    Kind.NAME_CLASH: 15.0,
-    Kind.CHILD_REFUSED: 15.0,
-    Kind.REVOKED_CALLER: 15.0,
-    Kind.CONFLICT_OPEN: 12.0,
-    Kind.NODE_UNHEALTHY: 12.0,
-    Kind.UPDATE_FAILED: 12.0,
-    Kind.ROLLOUT_HELD: 12.0,
-    Kind.SUPPLY_CHAIN_VIOLATION: 12.0,
-    Kind.ATTESTATION_FAILED: 15.0,
-    Kind.ATTESTATION_MISSING: 8.0,
-    Kind.COMMAND_UNSUCCESSFUL: 10.0,
-    Kind.CONTROLLER_CLOCK_OFF: 10.0,
-    Kind.CONTROLLER_SYNC_DEBT: 10.0,
-    Kind.CHILD_LIMIT: 10.0,
-    Kind.STREAM_WAITING: 10.0,
-    # Without a valid certificate, a machine is locked out, and nothing else warns of it.
-    Kind.CERTIFICATE_ENDING: 15.0,
-    Kind.NODE_DISCONNECTED: 10.0,
-    Kind.NODE_DRIFT: 10.0,
-    Kind.NODE_RETURN_STUCK: 10.0,
-    Kind.UPDATE_STUCK: 10.0,
-    Kind.NODE_SYNC_DEBT: 8.0,
-    Kind.NODE_AUTONOMOUS: 5.0,
-    Kind.NODE_FLAPPING: 8.0,
-    Kind.ROOT_SUPERSEDED: 10.0,
-    Kind.AUTHORITY_TRANSFER_PENDING: 8.0,
-    Kind.MAINTENANCE_OVERDUE: 8.0,
-    Kind.ENROLLMENT_PENDING: 8.0,
-    Kind.NODE_CLOCK_OFF: 6.0,
-    Kind.DECOMMISSION_STUCK: 4.0,
-    Kind.WAIVER_EXPIRING: 3.0,
+#: The kinds as users write them, such as "node-drift", by their number in the protocol.
+KIND_NAMES: Final[Mapping[int, str]] = {
+    number: name.removeprefix("ATTENTION_KIND_").lower().replace("_", "-")
+    for name, number in attention_pb2.AttentionKind.items()
+    if number
 }
+
+
+class Severity(enum.IntEnum):
+    """How serious an item is. Numbers are those of the protocol (`AttentionSeverity`)."""
+
+    LOW = 1
+    MEDIUM = 2
+    HIGH = 3
+    CRITICAL = 4
+
 
 #: The same factors as for drift: one severe problem comes before two medium ones.
 SEVERITY_FACTORS: Final[Mapping[Severity, float]] = {
@@ -118,47 +81,12 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """The weights of items. A kind with weight 0 produces no items."""
+    """The weights of items."""
 
-    kinds: Mapping[Kind, float] = field(default_factory=lambda: KIND_WEIGHTS)
+    #: By name of the kind. Other kinds have their default weight.
+    kinds: Mapping[str, float] = field(default_factory=dict)
     severities: Mapping[Severity, float] = field(default_factory=lambda: SEVERITY_FACTORS)
     #: Weights of domains. They also apply to the domains below, unless these have their own.
     domains: Mapping[str, float] = field(default_factory=dict)
     age_doubles_after_s: float = AGE_DOUBLES_AFTER_S
     age_cap: float = AGE_CAP
-
-
-class Score(NamedTuple):
-    """The factors of a score."""
-
-    kind: float
-    severity: float
-    age: float
-    nodes: float
-    extent: float
-    domain: float
-
-    @property
-    def value(self) -> float:
-        """The product of the factors."""
-        return math.prod(self)
-
-
-def score_of(
-    weights: Weights,
-    kind: Kind,
-    severity: Severity,
-    age_s: float,
-    nodes: int,
-    extent: float,
-    path: Sequence[str],
-) -> Score:
-    """Returns the score of an item. `path` lists the domains from the root to the item's own."""
-    return Score(
-        weights.kinds[kind],
-        weights.severities[severity],
-        min(weights.age_cap, 1.0 + max(0.0, age_s) / weights.age_doubles_after_s),
-        1.0 + math.log10(max(1, nodes)),
-        1.0 + math.log10(max(1.0, extent)),
-        next((weights.domains[d] for d in reversed(path) if d in weights.domains), 1.0),
-    )

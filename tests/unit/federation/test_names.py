@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.attention.names import check_clash
+from controller.features.attention.checks.names import check_clash
 from controller.fleet.facts import Home, home_of
 from federation.events.aspects import KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message

@@ -57,7 +57,8 @@ from controller.features.supply.artifacts import ArtifactMethods, SbomUploads, S
 from controller.features.supply.payloads import PayloadMethods
 from controller.features.supply.sbom_index import LiveSboms
 from controller.features.supply.verifier import ArtifactVerifier
-from controller.fleet.revocation.entries import RevokedCallers
+from controller.fleet.attention.signals import Signals
+from controller.fleet.revocation.entries import RevokedCaller, RevokedCallers
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.service import NodeLinkService
 from controller.pki.signing import Ed25519Signer
@@ -66,7 +67,6 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.rpc.blobs import BlobDownloads
 from controller.rpc.calls import CallInterceptor, RefusalAudit
-from controller.rpc.host import ConditionCheck
 from controller.rpc.services import Part, Services
 from controller.scheduling.tasks import end
 from controller.sync.links import PeerView
@@ -176,8 +176,10 @@ async def served(
     replica.run_on_master(WritesAfterMoves(replica).run)
     replica.run_on_master(MaintenanceExpiry(replica).run)
     peers: list[PeerView] = []
-    revoked = RevokedCallerMonitor(replica.steady_clock.now_ms, domain)
-    feed = AttentionFeed(replica, lambda: peers, [ConditionCheck(revoked.conditions, 0.1)])
+    revoked = RevokedCallerMonitor(replica.steady_clock.now_ms)
+    signals = Signals()
+    signals.provide(RevokedCaller, revoked.callers.recent)
+    feed = AttentionFeed(replica, lambda: peers, signals)
     replica.run_on_master(MarkEnding(replica, feed).run)
     lags = LagRecorder(replica, lambda: peers)
     blobs = BlobStore(directory / "values")

@@ -10,8 +10,10 @@ import grpc
 import pytest
 
 from controller.errors.exceptions import AccessDenied
-from controller.features.attention.sources import check_rollout
+from controller.features.attention.checks.rollouts import check_rollout
+from controller.features.attention.fact_check import CheckContext
 from controller.features.rollouts.api import RolloutMethods
+from controller.fleet.attention.rules import Limits
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.orders import approved, declared, next_revision
@@ -232,7 +234,8 @@ async def test_a_rollout_that_only_a_demand_below_holds_back_asks_for_attention(
     name = "domains/global/rollouts/r1"
 
     def told() -> list[str]:
-        result = check_rollout(served.replica.state, "global", "rollouts/r1")
+        context = CheckContext(served.replica.state, Limits(), "global", 0)
+        result = check_rollout.evaluate(context, "global", "rollouts/r1")
         return [each.message for each in result.conditions if "approve" in each.message]
 
     await set_domain(served, "other", requires_approval=True)

@@ -35,7 +35,7 @@ class Watched:
         self.zone = controller_below(self.region.controller, f"{ZONE}-control", ZONE)
         self.region.state_authority(ZONE, tree.authorities[ZONE].certificate)
         self.revocations = Revocations(self.region.controller.state, self.now_ms)
-        monitor = RevokedCallerMonitor(self.now_ms, "region-a")
+        monitor = RevokedCallerMonitor(self.now_ms)
         self.revoked_callers = monitor.callers
         self.region.authenticator.checks.append(RevocationCheck(self.revocations).check)
         self.region.authenticator.on_refusal.append(monitor.record)

@@ -8,8 +8,10 @@ import pytest
 
 from controller.config.file import load_config
 from controller.config.sections import AttentionSection, ConfigError
-from controller.fleet.attention.conditions import Kind, Severity
-from controller.fleet.attention.rules import Weights
+from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS
+from controller.features.attention.checks.drift import NODE_DRIFT
+from controller.features.attention.scores import weight_of
+from controller.fleet.attention.rules import Severity, Weights
 
 CONFIG = f"""
 [controller]
@@ -58,8 +60,8 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
     assert section.group_above == 5
     assert (section.flaps, section.waiver_notice_s) == (3, 60.0)
     weights = section.weights()
-    assert weights.kinds[Kind.NODE_AUTONOMOUS] == 0
-    assert weights.kinds[Kind.NODE_DRIFT] == 10.0
+    assert weight_of(weights, NODE_AUTONOMOUS) == 0
+    assert weight_of(weights, NODE_DRIFT) == 10.0
     assert (weights.severities[Severity.CRITICAL], weights.age_cap) == (20.0, 10.0)
     assert weights.domains == {"edge-a1": 2.0}
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
+from controller.features.attention.checks.controllers import check_log_rollback
+from controller.features.attention.fact_check import CheckContext
 from controller.fleet import set_back
-from controller.fleet.attention.controllers import check_set_back
 from controller.fleet.attention.rules import Limits
 from federation.writes.proposal import Proposal
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -23,7 +24,8 @@ def go_on(controller: MemoryController, times: int) -> None:
 
 
 def said(controller: MemoryController) -> str:
-    [condition] = check_set_back(controller.state, ROOT, Limits(), controller.now_ms).conditions
+    context = CheckContext(controller.state, Limits(), ROOT, controller.now_ms)
+    [condition] = check_log_rollback.evaluate(context, ROOT).conditions
     return condition.message
 
 

@@ -185,7 +185,7 @@ class Directory:
         replica = Replica(config, log, self.signer, forwarder)
         blobs = BlobStore(self.path / "values")
         held = authenticator = None
-        revoked = RevokedCallerMonitor(replica.steady_clock.now_ms, ROOT)
+        revoked = RevokedCallerMonitor(replica.steady_clock.now_ms)
         if self.certificates is not None:
             held = ReloadedCredentials(self.certificates.controller(ROOT))
             authenticator = CertificateAuthentication(

@@ -18,6 +18,7 @@ from controller.features.alerts.audit_export import AuditExport
 from controller.features.alerts.receivers import Export
 from controller.features.alerts.webhooks import Webhook, read_secrets
 from controller.features.attention.feed import AttentionFeed
+from controller.fleet.attention.signals import Signals
 from controller.replica.writes import write_audit
 from controller.scheduling.tasks import end
 from federation.sync.backoff import Backoff
@@ -72,7 +73,7 @@ async def running(root: Served, export: Export) -> AsyncIterator[None]:
 
 @contextlib.asynccontextmanager
 async def posting(root: Served, hook: WebhookReceiver, **settings: Any) -> AsyncIterator[Webhook]:
-    feed = AttentionFeed(root.replica, lambda: [])
+    feed = AttentionFeed(root.replica, list, Signals())
     file = root.replica.config.controller.data_dir / "secret"
     file.write_text(SECRET_LINE)
     section = WebhookSection("oncall", hook.url, file, delay_s=0.1, **settings)

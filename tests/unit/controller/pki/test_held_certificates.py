@@ -17,13 +17,12 @@ from controller.config.sections import (
     TlsSection,
     TrustSection,
 )
-from controller.features.access.monitoring import CertificateExpiry
 from controller.features.attention.feed import AttentionFeed
-from controller.fleet.attention.conditions import Kind
+from controller.features.attention.probes.credentials import CERTIFICATE_ENDING
+from controller.fleet.attention.signals import HeldCertificate, Signals
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.issuing import Issuer
 from controller.pki.own_renewal import OwnRenewal
-from controller.rpc.host import ConditionCheck
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind as Principal
@@ -99,8 +98,9 @@ async def test_a_certificate_that_ends_is_an_item_of_attention(
     )
     held, _ = held_by(files)
     async with root_served(tmp_path / "root") as root:
-        expiry = CertificateExpiry(held.look, root.replica.config.attention)
-        feed = AttentionFeed(root.replica, list, [ConditionCheck(expiry.conditions, 30.0)])
+        signals = Signals()
+        signals.provide(HeldCertificate, held.look)
+        feed = AttentionFeed(root.replica, list, signals)
         task = asyncio.create_task(feed.run())
         try:
             async with asyncio.timeout(60):
@@ -111,7 +111,7 @@ async def test_a_certificate_that_ends_is_an_item_of_attention(
             await asyncio.gather(task, return_exceptions=True)
         [item] = feed.queue.items()
     assert (item.kind, item.domain, item.subject) == (
-        Kind.CERTIFICATE_ENDING,
+        CERTIFICATE_ENDING,
         DOMAIN,
         f"controllers/{DOMAIN}-control",
     )

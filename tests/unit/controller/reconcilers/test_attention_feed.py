@@ -14,9 +14,21 @@ import pytest
 
 from controller.auth.caller import Caller
 from controller.features.attention.api import AttentionService
+from controller.features.attention.checks.commands import COMMAND_UNSUCCESSFUL
+from controller.features.attention.checks.connectivity import (
+    NODE_AUTONOMOUS,
+    NODE_DISCONNECTED,
+    NODE_FLAPPING,
+    NODE_RETURN_STUCK,
+)
+from controller.features.attention.checks.drift import NODE_DRIFT, UPDATE_FAILED, WAIVER_EXPIRING
+from controller.features.attention.checks.health import NODE_CLOCK_OFF, NODE_UNHEALTHY
+from controller.features.attention.checks.trust import NODE_AGENT_REFUSED
+from controller.features.attention.conditions import AttentionKind, Cause, item_id
 from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.probes.links import NODE_SYNC_DEBT
 from controller.features.attention.queue import Item
-from controller.fleet.attention.conditions import UNDATED, Cause, Kind, item_id
+from controller.fleet.attention.signals import Signals
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from federation.errors import InvalidWrite, NotFound
@@ -59,7 +71,7 @@ async def root(tmp_path: Any) -> AsyncIterator[Served]:
 @contextlib.asynccontextmanager
 async def fed(root: Served) -> AsyncIterator[AttentionFeed]:
     """A queue of its own over a controller's state, complete."""
-    feed = AttentionFeed(root.replica, list)
+    feed = AttentionFeed(root.replica, list, Signals())
     task = asyncio.create_task(feed.run())
     try:
         await until(lambda: feed.complete)
@@ -85,8 +97,8 @@ def link(mode: int, ago_s: int = 60) -> connectivity_pb2.LinkState:
     return state
 
 
-def kinds_of(feed: AttentionFeed) -> dict[str, set[Kind]]:
-    found: dict[str, set[Kind]] = {}
+def kinds_of(feed: AttentionFeed) -> dict[str, set[AttentionKind]]:
+    found: dict[str, set[AttentionKind]] = {}
     for item in feed.queue.items():
         found.setdefault(item.subject, set()).add(item.kind)
     return found
@@ -148,17 +160,17 @@ async def test_made_anew_from_the_log_the_queue_is_what_it_was(root: Served) -> 
         await troubled(root)
         await until(lambda: len(kinds_of(live)) == 11)
         assert kinds_of(live) == {
-            "nodes/away": {Kind.NODE_DISCONNECTED},
-            "nodes/alone": {Kind.NODE_AUTONOMOUS},
-            "nodes/back": {Kind.NODE_RETURN_STUCK},
-            "nodes/flaps": {Kind.NODE_FLAPPING},
-            "nodes/hot": {Kind.NODE_UNHEALTHY},
-            "nodes/stuck": {Kind.UPDATE_FAILED},
-            "nodes/fast": {Kind.NODE_CLOCK_OFF},
-            "nodes/forged": {Kind.NODE_AGENT_REFUSED},
-            "nodes/old": {Kind.NODE_DRIFT},
-            "nodes/waived": {Kind.WAIVER_EXPIRING},
-            "commands/c1": {Kind.COMMAND_UNSUCCESSFUL},
+            "nodes/away": {NODE_DISCONNECTED},
+            "nodes/alone": {NODE_AUTONOMOUS},
+            "nodes/back": {NODE_RETURN_STUCK},
+            "nodes/flaps": {NODE_FLAPPING},
+            "nodes/hot": {NODE_UNHEALTHY},
+            "nodes/stuck": {UPDATE_FAILED},
+            "nodes/fast": {NODE_CLOCK_OFF},
+            "nodes/forged": {NODE_AGENT_REFUSED},
+            "nodes/old": {NODE_DRIFT},
+            "nodes/waived": {WAIVER_EXPIRING},
+            "commands/c1": {COMMAND_UNSUCCESSFUL},
         }
         async with fed(root) as rebuilt:
             assert dated(rebuilt) == dated(live)
@@ -166,7 +178,7 @@ async def test_made_anew_from_the_log_the_queue_is_what_it_was(root: Served) -> 
 
 
 def dated(feed: AttentionFeed) -> list[Item]:
-    items = [item for item in feed.queue.items() if item.kind not in UNDATED]
+    items = [item for item in feed.queue.items() if item.kind.dated]
     return sorted(items, key=lambda item: item.id)
 
 
@@ -202,8 +214,8 @@ async def test_time_brings_items_and_ends_them(root: Served) -> None:
     waiver.expire_time.CopyFrom(timestamp(_now_ms() + 1000))
     async with fed(root) as feed:
         await write(root, "nodes/n1", DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver]))
-        await until(lambda: kinds_of(feed) == {"nodes/n1": {Kind.WAIVER_EXPIRING}})
-        await until(lambda: kinds_of(feed) == {"nodes/n1": {Kind.NODE_DRIFT}})
+        await until(lambda: kinds_of(feed) == {"nodes/n1": {WAIVER_EXPIRING}})
+        await until(lambda: kinds_of(feed) == {"nodes/n1": {NODE_DRIFT}})
 
 
 async def test_a_backlog_that_a_linked_node_keeps_is_an_item(root: Served) -> None:
@@ -212,7 +224,7 @@ async def test_a_backlog_that_a_linked_node_keeps_is_an_item(root: Served) -> No
     table = root.replica.connectivity
     table.linked("n2", ROOT, 5000, now_s)
     async with fed(root) as feed:
-        await until(lambda: kinds_of(feed) == {"nodes/n2": {Kind.NODE_SYNC_DEBT}})
+        await until(lambda: kinds_of(feed) == {"nodes/n2": {NODE_SYNC_DEBT}})
         table.heard("n2", None, 0, now_s)
         await until(lambda: kinds_of(feed) == {})
 
@@ -222,7 +234,7 @@ async def test_a_mark_that_another_controller_passes_on_is_written_as_it_saw_the
 ) -> None:
     zone = MemoryController(f"{ZONE}-control", ZONE, Ed25519Signer.generate())
     await declare_zone(root, zone)
-    cause = Cause(Kind.NODE_SYNC_DEBT, ZONE, "nodes/z1")
+    cause = Cause(NODE_SYNC_DEBT, ZONE, "nodes/z1")
     seen = attention_pb2.AttentionItem(
         id=item_id(cause),
         kind=attention_pb2.ATTENTION_KIND_NODE_SYNC_DEBT,

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from controller.errors.exceptions import JournalError
+from controller.features.attention.checks.controllers import DROPS_SHOWN_FOR_MS, EVENTS_DROPPED
+from controller.features.attention.conditions import Condition
 from controller.features.attention.sources import FactSources
-from controller.fleet.attention.conditions import Condition, Kind
-from controller.fleet.attention.controllers import DROPS_SHOWN_FOR_MS
 from controller.fleet.attention.rules import Limits
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
@@ -52,7 +52,7 @@ async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> 
         assert audit.details["count"] == "1"
         assert audit.details["event.01"].startswith(named)
         [item] = items(top)
-        assert (item.kind, item.domain) == (Kind.EVENTS_DROPPED, ZONE)
+        assert (item.kind, item.domain) == (EVENTS_DROPPED, ZONE)
         assert named in item.message
         assert not items(top, DROPS_SHOWN_FOR_MS + 60_000)
 

@@ -13,11 +13,13 @@ import pytest
 
 from controller.features.access.monitoring import CertificateExpiry
 from controller.features.alerts.receivers import SupervisedExport
+from controller.features.attention.conditions import Condition
 from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.probes.storage import DISK_FULL
 from controller.features.metrics.gauges import Gauges
 from controller.features.rollouts.gauges import rollout_gauges
-from controller.fleet.attention.conditions import Condition, Kind, Severity
-from controller.fleet.attention.controllers import HeldCertificate
+from controller.fleet.attention.rules import Severity
+from controller.fleet.attention.signals import HeldCertificate, Signals
 from controller.replica.blobs import BlobStore
 from controller.sync.links import Links
 from controller.telemetry import catalogue
@@ -32,7 +34,7 @@ from tests.unit.controller.reconcilers.rollout_steps import (
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 from tools.lab.waiting import until
 
-DISK_FULL = Condition(Kind.DISK_FULL, "global", "controllers/c1", Severity.CRITICAL, 1, "", "")
+FULL_DISK = Condition(DISK_FULL, "global", "controllers/c1", Severity.CRITICAL, 1, "", "")
 
 
 @contextlib.asynccontextmanager
@@ -43,14 +45,14 @@ async def gauging(
     telemetry = root.replica.telemetry = RecordingTelemetry()
     links = Links()
     links.attach(root.replica, BlobStore(directory / "values"), Mock())
-    attention = AttentionFeed(root.replica, list)
-    attention.queue.put("disk", [DISK_FULL])
+    attention = AttentionFeed(root.replica, list, Signals())
+    attention.queue.put("disk", [FULL_DISK])
     attention.queue.refresh()
     webhook = Mock(waits_s=lambda: 12.5)
     webhook.name = "webhook/oncall"
     readers = [
         attention.gauges,
-        CertificateExpiry(lambda: certificates, root.replica.config.attention).gauges,
+        CertificateExpiry(lambda: certificates).gauges,
         SupervisedExport(webhook, Mock()).gauges,
         lambda: rollout_gauges(root.replica.state),
     ]

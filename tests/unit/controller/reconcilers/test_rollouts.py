@@ -12,22 +12,17 @@ from unittest.mock import patch
 import grpc
 import pytest
 
-from controller.features.attention.sources import check_rollout
+from controller.features.attention.checks.rollouts import ROLLOUT_HELD, check_rollout
+from controller.features.attention.fact_check import CheckContext
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.run import Run
-from controller.fleet.attention.conditions import Kind
+from controller.fleet.attention.rules import Limits
 from controller.fleet.rollout.attempts import State, attempt_key
 from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import (
-    advice_pb2,
-    domain_pb2,
-    node_pb2,
-    policy_pb2,
-    rollout_pb2,
-)
+from souverix.v1 import advice_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal, root_served
 from tests.unit.controller.reconcilers.rollout_steps import (
@@ -129,8 +124,9 @@ async def test_a_failed_update_stops_the_rollout_until_there_is_a_better_target(
     told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
     assert told.advice == advice_pb2.ADVICE_UNSAFE
     assert (told.nodes[0].node, told.nodes[0].state) == (first, "failed")
-    result = check_rollout(controller.replica.state, ROOT, "rollouts/r1")
-    assert [each.kind for each in result.conditions] == [Kind.ROLLOUT_HELD]
+    context = CheckContext(controller.replica.state, Limits(), ROOT, 0)
+    result = check_rollout.evaluate(context, ROOT, "rollouts/r1")
+    assert [each.kind for each in result.conditions] == [ROLLOUT_HELD]
     spec = rollout_pb2.RolloutSpec(target=node_pb2.DesiredState(target_version="2.1"))
     await controller.stub.UpdateRollout(
         rollout_pb2.UpdateRolloutRequest(rollout=rollout_pb2.Rollout(name=NAME, spec=spec))

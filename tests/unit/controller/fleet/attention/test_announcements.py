@@ -8,8 +8,10 @@ import pytest
 
 from controller.features.alerts import announcements
 from controller.features.alerts.announcements import Announcements, News
+from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
+from controller.features.attention.conditions import Condition
 from controller.features.attention.queue import AttentionQueue, Item
-from controller.fleet.attention.conditions import Condition, Kind, Severity
+from controller.fleet.attention.rules import Severity
 from souverix.internal.v1 import receivers_pb2
 from souverix.v1 import attention_pb2
 
@@ -20,7 +22,7 @@ DELAY_S = 30.0
 def message_of(item: Item) -> attention_pb2.AttentionItem:
     return attention_pb2.AttentionItem(
         id=item.id,
-        kind=int(item.kind),  # type: ignore[arg-type]
+        kind=item.kind.number,
         domain=item.domain,
         resource=item.subject,
         severity=int(item.severity),  # type: ignore[arg-type]
@@ -42,9 +44,7 @@ class Told:
         """These nodes are disconnected, and no others."""
         for node in range(9):
             subject = f"nodes/n{node}"
-            messages = Condition(
-                Kind.NODE_DISCONNECTED, DOMAIN, subject, severity, 1, "", "", nodes=1
-            )
+            messages = Condition(NODE_DISCONNECTED, DOMAIN, subject, severity, 1, "", "", nodes=1)
             self._conditions[subject] = [messages] if node in nodes else []
             self.queue.put(subject, self._conditions[subject])
         self.queue.refresh()

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
-from controller.features.attention.sources import check_conflict, check_late_write, check_transfer
-from controller.fleet.attention.conditions import CheckResult, Kind, Severity
-from controller.fleet.attention.rules import Limits
+from controller.features.attention.checks.conflicts import (
+    AUTHORITY_MISMATCH,
+    AUTHORITY_TRANSFER_PENDING,
+    CONFLICT_OPEN,
+    check_conflict,
+    check_late_write,
+    check_transfer,
+)
+from controller.features.attention.conditions import CheckResult
+from controller.features.attention.fact_check import CheckContext
+from controller.fleet.attention.rules import Limits, Severity
 from federation.events.aspects import AUDIT, AUTHORITY, CONFLICT, EXISTENCE, POLICY
 from federation.events.identifiers import Key
 from federation.rules.authority import next_record
@@ -21,6 +29,10 @@ ZONE = "edge-a1"
 def tree() -> tuple[MemoryController, MemoryController]:
     root = root_controller()
     return root, controller_below(root, f"{ZONE}-control", ZONE)
+
+
+def context(controller: MemoryController, now_ms: int) -> CheckContext:
+    return CheckContext(controller.state, LIMITS, ROOT, now_ms)
 
 
 def record_conflicts(controller: MemoryController) -> None:
@@ -55,7 +67,7 @@ def test_a_conflict_is_one_once_it_is_recorded_and_until_it_is_over() -> None:
     record_conflicts(zone)
     (found,) = check_conflict(zone.state, key).conditions
     assert (found.kind, found.severity, found.domain) == (
-        Kind.CONFLICT_OPEN,
+        CONFLICT_OPEN,
         Severity.MEDIUM,
         ZONE,
     )
@@ -77,7 +89,9 @@ def test_a_conflict_with_a_deletion_says_whether_the_resource_exists() -> None:
     zone.submit(show_lost_changes)
     record_conflicts(zone)
     (found,) = check_conflict(zone.state, key).conditions
-    assert found.message.endswith("was deleted, and changed or created at the same time; it exists")
+    assert found.message.endswith(
+        f"was deleted at {zone.name}, and changed or created concurrently; it exists"
+    )
 
 
 def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
@@ -92,7 +106,7 @@ def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
     zone.receive_from(root)
     record_conflicts(zone)
     (found,) = check_conflict(zone.state, Key(cell, f"domains/{cell}", AUTHORITY)).conditions
-    assert (found.kind, found.severity) == (Kind.AUTHORITY_MISMATCH, Severity.CRITICAL)
+    assert (found.kind, found.severity) == (AUTHORITY_MISMATCH, Severity.CRITICAL)
     assert "one-control and two-control were each declared master-of-record" in found.message
     assert found.message.endswith("one-control rules")
 
@@ -102,14 +116,14 @@ def test_a_planned_transfer_hangs_after_a_while() -> None:
     key = Key(ZONE, f"domains/{ZONE}", AUTHORITY)
     winner = root.state.winner(key)
     assert winner is not None
-    assert check_transfer(root.state, ZONE, LIMITS, root.now_ms) == CheckResult()
+    assert check_transfer.evaluate(context(root, root.now_ms), ZONE) == CheckResult()
     record = winner.body()
     record.next_master = root.name
     root.submit(lambda p: p.write(*key, record, principal="user:x"))
     due_ms = root.now_ms + int(LIMITS.transfer_pending_after_s * 1000)
-    assert check_transfer(root.state, ZONE, LIMITS, due_ms - 1) == CheckResult((), due_ms)
-    (found,) = check_transfer(root.state, ZONE, LIMITS, due_ms).conditions
-    assert (found.kind, found.since_ms) == (Kind.AUTHORITY_TRANSFER_PENDING, root.now_ms)
+    assert check_transfer.evaluate(context(root, due_ms - 1), ZONE) == CheckResult((), due_ms)
+    (found,) = check_transfer.evaluate(context(root, due_ms), ZONE).conditions
+    assert (found.kind, found.since_ms) == (AUTHORITY_TRANSFER_PENDING, root.now_ms)
     assert "edge-a1-control has not handed over to global-control" in found.message
 
 
@@ -120,18 +134,20 @@ def test_late_writes_of_a_superseded_master_are_shown_for_a_time() -> None:
         details={"domain": ZONE, "controller": "old-control", "last": "policies/p1 policy 7"},
     )
     write = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, told, principal="controller:x"))
-    result = check_late_write(ROOT, write, LIMITS, root.now_ms)
+    result = check_late_write(context(root, root.now_ms), ROOT, write)
     (found,) = result.conditions
     assert (found.kind, found.domain, found.subject) == (
-        Kind.AUTHORITY_MISMATCH,
+        AUTHORITY_MISMATCH,
         ZONE,
         "controllers/old-control",
     )
     assert "policies/p1 policy 7" in found.message
-    assert result.look_again_ms is not None
-    assert check_late_write(ROOT, write, LIMITS, result.look_again_ms) == CheckResult()
+    assert result.requeue_at_ms is not None
+    assert check_late_write(context(root, result.requeue_at_ms), ROOT, write) == CheckResult()
     before_ms = found.since_ms - 1
-    assert check_late_write(ROOT, write, LIMITS, before_ms) == CheckResult((), found.since_ms)
+    assert check_late_write(context(root, before_ms), ROOT, write) == CheckResult(
+        (), found.since_ms
+    )
     other = audit_pb2.AuditRecord(action="about superseded.write", details=told.details)
     note = root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, other, principal="controller:x"))
-    assert check_late_write(ROOT, note, LIMITS, root.now_ms) == CheckResult()
+    assert check_late_write(context(root, root.now_ms), ROOT, note) == CheckResult()

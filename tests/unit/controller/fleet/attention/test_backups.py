@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.attention.conditions import Kind
-from controller.fleet.attention.controllers import BackupSignal, check_backups
+from controller.features.attention.probes.storage import BACKUP_OVERDUE, check_backups
+from controller.fleet.attention.signals import BackupSignal
 
 DAY_S = 86_400.0
 NOW_S = 1_800_000_000.0
@@ -25,5 +25,5 @@ def test_failed_and_late_backups_are_items(backups: BackupSignal, said: str) -> 
     found = list(check_backups("a-control", "a", backups, int(NOW_S * 1000)))
     assert bool(found) == bool(said)
     for condition in found:
-        assert (condition.kind, condition.subject) == (Kind.BACKUP_OVERDUE, "controllers/a-control")
+        assert (condition.kind, condition.subject) == (BACKUP_OVERDUE, "controllers/a-control")
         assert said in condition.message

@@ -6,19 +6,28 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.attention.conditions import CheckResult, Kind, Severity
-from controller.fleet.attention.controllers import (
+from controller.features.attention.checks.controllers import CONTROLLER_CUT_OFF, check_parent_link
+from controller.features.attention.conditions import CheckResult
+from controller.features.attention.fact_check import CheckContext
+from controller.features.attention.probes.credentials import ROOT_SUPERSEDED, check_root
+from controller.features.attention.probes.links import (
+    CHILD_LIMIT,
+    CONTROLLER_CLOCK_OFF,
+    CONTROLLER_SYNC_DEBT,
+    NODE_SYNC_DEBT,
     BacklogSignal,
     LimitSignal,
     PeerSignals,
-    check_backlog,
-    check_hop,
+    backlog_condition,
     check_limits,
     check_peer,
-    check_root,
+)
+from controller.features.attention.probes.streams import (
+    STREAM_QUARANTINED,
+    STREAM_WAITING,
     check_streams,
 )
-from controller.fleet.attention.rules import Limits
+from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import AUTHORITY, PEER_LINK
@@ -54,7 +63,8 @@ def record_link(near: MemoryController, far: str, domain: str, *, down: bool) ->
 
 def hop(seen_by: MemoryController, domain: str, now_ms: int | None = None) -> CheckResult:
     now_ms = seen_by.now_ms if now_ms is None else now_ms
-    return check_hop(seen_by.state, seen_by.identity.domain, domain, now_ms)
+    context = CheckContext(seen_by.state, LIMITS, seen_by.identity.domain, now_ms)
+    return check_parent_link.evaluate(context, domain)
 
 
 def test_a_link_that_is_down_is_told_of_at_every_distance_under_one_name() -> None:
@@ -65,7 +75,7 @@ def test_a_link_that_is_down_is_told_of_at_every_distance_under_one_name() -> No
     for seen_by in (region, root):
         (found,) = hop(seen_by, ZONE).conditions
         assert (found.kind, found.domain, found.subject) == (
-            Kind.CONTROLLER_CUT_OFF,
+            CONTROLLER_CUT_OFF,
             REGION,
             f"controllers/{zone.name}",
         )
@@ -103,14 +113,14 @@ def test_a_controller_that_syncs_at_intervals_is_missed_after_two_and_a_manual_o
 
 
 def test_a_linked_controller_that_is_level_and_on_time_is_no_news() -> None:
-    assert check_peer(PeerSignals("c", 1000, 10, 400), ROOT, LIMITS, 0) == []
+    assert list(check_peer(PeerSignals("c", 1000, 10, 400), ROOT, LIMITS, 0)) == []
 
 
 def test_debt_and_clock_of_a_linked_controller() -> None:
     peer = PeerSignals("c", 60_000, 8 * LIMITS.controller_backlog + 5, -700)
     debt, clock = check_peer(peer, ROOT, LIMITS, 100_000)
-    assert (debt.kind, debt.since_ms, debt.extent) == (Kind.CONTROLLER_SYNC_DEBT, 40_000, 8.0)
-    assert clock.kind is Kind.CONTROLLER_CLOCK_OFF
+    assert (debt.kind, debt.since_ms, debt.extent) == (CONTROLLER_SYNC_DEBT, 40_000, 8.0)
+    assert clock.kind is CONTROLLER_CLOCK_OFF
     assert "behind" in clock.message
 
 
@@ -129,7 +139,7 @@ def test_a_child_near_its_limit_is_told_of_before_it_waits(
     assert [each.severity for each in found] == ([severity] if severity else [])
     for each in found:
         assert (each.kind, each.domain, each.subject) == (
-            Kind.CHILD_LIMIT,
+            CHILD_LIMIT,
             REGION,
             f"domains/{ZONE}",
         )
@@ -152,7 +162,7 @@ def test_a_stream_that_waits_for_its_key_is_told_of_after_a_while() -> None:
     assert list(check_streams(lonely.state, "region-b", LIMITS, lonely.now_ms)) == []
     late_ms = lonely.now_ms + int(LIMITS.stream_waits_after_s * 1000)
     found = list(check_streams(lonely.state, "region-b", LIMITS, late_ms))
-    assert {each.kind for each in found} == {Kind.STREAM_WAITING}
+    assert {each.kind for each in found} == {STREAM_WAITING}
     assert {each.domain for each in found} == {"region-b"}
     assert "waits" in found[0].message
 
@@ -166,7 +176,7 @@ def test_refused_runs_are_told_of() -> None:
     }
     (found,) = check_streams(root.state, ROOT, LIMITS, root.now_ms)
     assert (found.kind, found.severity, found.extent) == (
-        Kind.STREAM_QUARANTINED,
+        STREAM_QUARANTINED,
         Severity.HIGH,
         2.0,
     )
@@ -178,9 +188,9 @@ def test_refused_runs_are_told_of() -> None:
 
 
 def test_a_backlog_belongs_to_the_nodes_domain() -> None:
-    backlog = check_backlog(BacklogSignal("n1", ZONE, 4000, 7), LIMITS)
+    backlog = backlog_condition(BacklogSignal("n1", ZONE, 4000, 7), LIMITS)
     assert (backlog.kind, backlog.domain, backlog.since_ms, backlog.extent) == (
-        Kind.NODE_SYNC_DEBT,
+        NODE_SYNC_DEBT,
         ZONE,
         7,
         4.0,
@@ -196,7 +206,7 @@ def test_a_configured_root_that_was_followed_is_told_of_until_it_is_exchanged() 
     zone.receive_from(root)
     [found] = check_root(zone.state, zone.name, ZONE, zone.now_ms)
     assert (found.kind, found.domain, found.subject) == (
-        Kind.ROOT_SUPERSEDED,
+        ROOT_SUPERSEDED,
         ZONE,
         f"controllers/{zone.name}",
     )

@@ -6,6 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
+from controller.features.attention.checks.health import NODE_UNHEALTHY
+from controller.features.attention.conditions import Cause, item_id
 from controller.features.attention.marks import (
     MAX_SNOOZE_S,
     MarkState,
@@ -15,12 +18,12 @@ from controller.features.attention.marks import (
     state_of,
 )
 from controller.features.attention.queue import Item
-from controller.fleet.attention.conditions import Cause, Kind, Severity, item_id
+from controller.fleet.attention.rules import Severity
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attention_pb2
 
 NOW_MS = 1_800_000_000_000
-CAUSE = Cause(Kind.NODE_DISCONNECTED, "edge-a1", "nodes/n1")
+CAUSE = Cause(NODE_DISCONNECTED, "edge-a1", "nodes/n1")
 ITEM = Item(
     *CAUSE, Severity.MEDIUM, NOW_MS - 60_000, "words", "souverixctl x", nodes=1, id=item_id(CAUSE)
 )
@@ -53,7 +56,7 @@ def test_a_mark_on_many_lasts_while_one_of_them_is_still_in_trouble() -> None:
 
 
 def test_where_no_fact_dates_the_beginning_a_mark_counts_until_it_is_taken_back() -> None:
-    hot = replace(ITEM, kind=Kind.NODE_UNHEALTHY)
+    hot = replace(ITEM, kind=NODE_UNHEALTHY)
     mark = new_mark(hot, None, ACKNOWLEDGED, "fan ordered", 0, NOW_MS)
     assert state_of(mark, replace(hot, since_ms=NOW_MS + 5), NOW_MS) is ACKNOWLEDGED
     assert state_of(ending(mark), hot, NOW_MS) is OPEN

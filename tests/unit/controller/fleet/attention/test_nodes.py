@@ -1,242 +1,437 @@
-"""When something is the matter with a node: each kind appears, is dated, and ends."""
+"""The checks of nodes, on the facts of a log: each kind appears, is dated, and ends. Nothing is made up."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 
-from controller.features.attention.nodes import (
-    NOT_IN_SERVICE,
-    AttestationSignal,
-    DriftSignal,
-    NodeSignals,
-    UpdateSignal,
-    WaiverSignal,
-    check_node,
+from controller.features.attention.candidates import candidate_nodes
+from controller.features.attention.checks.connectivity import (
+    NODE_AUTONOMOUS,
+    NODE_DISCONNECTED,
+    NODE_FLAPPING,
+    NODE_RETURN_STUCK,
 )
-from controller.fleet.attention.conditions import CheckResult, Condition, Kind, Severity
-from controller.fleet.attention.rules import Limits
+from controller.features.attention.checks.drift import NODE_DRIFT, UPDATE_FAILED, WAIVER_EXPIRING
+from controller.features.attention.checks.health import NODE_CLOCK_OFF, NODE_UNHEALTHY
+from controller.features.attention.checks.lifecycle import (
+    DECOMMISSION_STUCK,
+    MAINTENANCE_OVERDUE,
+    NODE_QUARANTINED,
+    UPDATE_STUCK,
+    WIPE_NOT_CONFIRMED,
+)
+from controller.features.attention.checks.trust import (
+    ATTESTATION_FAILED,
+    ATTESTATION_MISSING,
+    NODE_AGENT_REFUSED,
+    NODE_CLAIMED_TWICE,
+)
+from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.node_check import IN_SERVICE
+from controller.features.attention.sources import FactSources
+from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import Stage
-from souverix.v1 import node_pb2
+from controller.fleet.twin.drift import DriftAnalyzer
+from controller.fleet.twin.history import Histories
+from controller.fleet.twin.node import find_node
+from controller.readmodel.columns import NodeColumns
+from controller.readmodel.node_summary import summarise
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ATTESTATION,
+    ATTESTATION_POLICY,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    EXISTENCE,
+    LIFECYCLE,
+    LINK_STATE,
+    PLACEMENT,
+    POLICY,
+    RETURN_INCIDENT,
+)
+from federation.events.codec import Write
+from federation.events.identifiers import Aspect
+from souverix.internal.v1 import facts_pb2
+from souverix.trust.documents import struct_of
+from souverix.v1 import (
+    attestation_pb2,
+    connectivity_pb2,
+    drift_pb2,
+    lifecycle_pb2,
+    node_pb2,
+    policy_pb2,
+    reconnect_pb2,
+)
+from tests.federation_fixture import ROOT, START_MS, root_controller
 
-NOW_MS = 1_800_000_000_000
+NODE = "nodes/n1"
+HOUR_MS = 3_600_000
 LIMITS = Limits()
-FINE = NodeSignals(
-    "nodes/n1", "edge-a1", Mode.LIVE, stage=Stage.ACTIVE, report_ms=NOW_MS, node_clock_ms=NOW_MS
-)
-DRIFT = DriftSignal(
-    Severity.HIGH, 9.0, 5.0, ("target_version", "a", "b", "c", "d"), NOW_MS - 60_000
-)
 
 
-def evaluate(now_ms: int = NOW_MS, limits: Limits = LIMITS, **signals: Any) -> CheckResult:
-    return check_node(replace(FINE, **signals), limits, now_ms)
+class Node:
+    """A node that was just registered."""
+
+    def __init__(self) -> None:
+        self.root = root_controller()
+        self.history_reads = 0
+        self._histories = Histories(self.root.state)
+        self.put(EXISTENCE, facts_pb2.Existence(exists=True))
+        self.put(PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1))
+
+    def put(self, aspect: Aspect[Any], body: Any, domain: str = ROOT, subject: str = NODE) -> None:
+        self.root.submit(lambda p: p.write(domain, subject, aspect, body, principal="user:test"))
+        assert self.root.last_applied is not None
+        self._histories.take_note(self.root.last_applied)
+
+    def link(self, mode: Any, **fields: Any) -> None:
+        self.put(LINK_STATE, connectivity_pb2.LinkState(mode=mode, **fields))
+
+    def enter(self, stage: Stage, since_ms: int = START_MS, **fields: Any) -> None:
+        fields |= {"phase": stage.phase, "last_transition_time": timestamp(since_ms)}
+        self.put(LIFECYCLE, lifecycle_pb2.LifecycleState(state=stage.state, **fields))
+
+    def report(self, **fields: Any) -> None:
+        self.put(ACTUAL_STATE, node_pb2.ActualState(**fields))
+
+    def desire(self, version: str, **fields: Any) -> None:
+        self.put(DESIRED_STATE, node_pb2.DesiredState(target_version=version, **fields))
+
+    def declare_policy(self, name: str, **spec: Any) -> None:
+        self.put(EXISTENCE, facts_pb2.Existence(exists=True), subject=f"policies/{name}")
+        self.put(POLICY, policy_pb2.PolicySpec(**spec), subject=f"policies/{name}")
+
+    def limit_certificate_end(self) -> None:
+        """Declares that the certificates of gateways must be valid for a day more."""
+        limit = {"value": "gateway.certificate_end", "min_time_left": {"seconds": 86_400}}
+        self.declare_policy("gateways", value_limits=[limit])
+
+    def attest(self, state: str, **fields: Any) -> None:
+        policy = attestation_pb2.AttestationPolicySpec(pinned_registers=["agent.program"])
+        self.put(ATTESTATION_POLICY, policy, subject=f"domains/{ROOT}")
+        result = attestation_pb2.NodeAttestation(state=f"INTEGRITY_STATE_{state}", **fields)
+        self.put(ATTESTATION, result)
+
+    def check(self, now_ms: int | None = None) -> CheckResult:
+        """Runs the checks. A node with a problem must also be a candidate, or a restart would lose its item."""
+        now_ms = self.root.now_ms if now_ms is None else now_ms
+        state = self.root.state
+        sources = FactSources(state, self._history, LIMITS, ROOT)
+        sources.begin(now_ms)
+        _, result = sources.evaluate(NODE)
+        if result.conditions:
+            at, columns = find_node(state, NODE), NodeColumns()
+            assert at is not None
+            columns.put("n1", summarise(state, DriftAnalyzer(state, now_ms), at))
+            assert list(candidate_nodes(columns, LIMITS, now_ms)) == [NODE]
+        return result
+
+    def kinds(self) -> set[AttentionKind]:
+        return {condition.kind for condition in self.check().conditions}
+
+    def only(self, kind: AttentionKind, now_ms: int | None = None) -> Condition:
+        (condition,) = self.check(now_ms).conditions
+        assert (condition.kind, condition.subject) == (kind, NODE)
+        assert condition.next_step.startswith("souverixctl ")
+        return condition
+
+    def _history(self, subject: str, aspect: Aspect[Any]) -> list[Write]:
+        self.history_reads += 1
+        return list(self._histories.of(subject, aspect))
 
 
-def only(result: CheckResult, kind: Kind) -> Condition:
-    (condition,) = result.conditions
-    assert condition.kind is kind
-    assert (condition.domain, condition.subject) == ("edge-a1", "nodes/n1")
-    assert condition.next_step.startswith("souverixctl ")
-    return condition
+@pytest.fixture
+def node() -> Node:
+    return Node()
 
 
-def seconds(span_s: float) -> int:
-    return int(span_s * 1000)
+def ms(duration_s: float) -> int:
+    return int(duration_s * 1000)
 
 
-def test_nothing_is_the_matter_with_a_node_that_is_fine() -> None:
-    assert evaluate() == CheckResult()
+def test_a_node_that_is_new_or_fine_has_no_problem(node: Node) -> None:
+    assert node.check() == CheckResult()
+    node.link(Mode.LIVE)
+    node.enter(Stage.ACTIVE)
+    node.report(report_time=timestamp(START_MS))
+    assert node.check() == CheckResult()
+
+
+def test_a_node_that_is_deleted_or_unknown_has_no_problem(node: Node) -> None:
+    node.link(Mode.DISCONNECTED)
+    node.put(EXISTENCE, facts_pb2.Existence(exists=False))
+    assert node.check() == CheckResult()
+    sources = FactSources(root_controller().state, lambda *_: [], LIMITS, ROOT)
+    assert sources.evaluate(NODE) == (NODE, CheckResult())
 
 
 @pytest.mark.parametrize(
     ("mode", "kind", "severity"),
     [
-        (Mode.AUTONOMOUS, Kind.NODE_AUTONOMOUS, Severity.MEDIUM),
-        (Mode.DISCONNECTED, Kind.NODE_DISCONNECTED, Severity.HIGH),
+        (Mode.AUTONOMOUS, NODE_AUTONOMOUS, Severity.MEDIUM),
+        (Mode.DISCONNECTED, NODE_DISCONNECTED, Severity.HIGH),
     ],
 )
-def test_a_node_that_is_cut_off(mode: Mode, kind: Kind, severity: Severity) -> None:
-    found = only(
-        evaluate(mode=mode, mode_since_ms=5, mode_reason="connection_lost", backlog=7), kind
-    )
-    assert (found.severity, found.since_ms) == (severity, 5)
-    assert "connection_lost" in found.message
-    assert "7 reports" in found.message
-
-
-def test_an_update_that_is_not_in_force() -> None:
-    update = UpdateSignal(
-        node_pb2.UPDATE_STATE_ROLLED_BACK, 5, "gateway", "2.0.1", "port 5060 is closed"
-    )
-    found = only(evaluate(update=update), Kind.UPDATE_FAILED)
-    assert (found.severity, found.since_ms) == (Severity.MEDIUM, 5)
-    assert "gateway did not work with version 2.0.1" in found.message
-    assert "port 5060 is closed" in found.message
-    assert found.next_step == "souverixctl describe node n1"
-    stuck = only(
-        evaluate(update=replace(update, state=node_pb2.UPDATE_STATE_STUCK)), Kind.UPDATE_FAILED
-    )
-    assert stuck.severity is Severity.HIGH
-    assert evaluate(update=update, stage=Stage.UPDATE, stage_since_ms=NOW_MS).conditions == ()
+def test_a_node_that_is_cut_off_is_dated_by_the_transition_else_by_its_event(
+    node: Node, mode: Mode, kind: AttentionKind, severity: Severity
+) -> None:
+    node.link(mode, reason="connection_lost", evidence="no link for 12 s", backlog_messages=7)
+    found = node.only(kind)
+    assert (found.domain, found.severity, found.since_ms) == (ROOT, severity, START_MS)
+    assert "connection_lost, no link for 12 s; 7 reports" in found.message
+    node.link(mode, since=timestamp(START_MS - HOUR_MS))
+    assert node.only(kind).since_ms == START_MS - HOUR_MS
 
 
 @pytest.mark.parametrize("mode", [Mode.RETURNING, Mode.REPLAYING])
-def test_a_return_is_stuck_after_a_while(mode: Mode) -> None:
-    began_ms = NOW_MS - seconds(LIMITS.return_stuck_after_s)
-    early = evaluate(mode=mode, mode_since_ms=began_ms + 1)
-    assert early == CheckResult((), NOW_MS + 1)
-    stuck = only(evaluate(mode=mode, mode_since_ms=began_ms, backlog=50), Kind.NODE_RETURN_STUCK)
-    assert (stuck.since_ms, stuck.extent) == (began_ms, 50.0)
+def test_a_return_is_stuck_after_a_while(node: Node, mode: Mode) -> None:
+    node.link(mode, backlog_messages=50)
+    due_ms = START_MS + ms(LIMITS.return_stuck_after_s)
+    assert node.check(due_ms - 1) == CheckResult((), due_ms)
+    stuck = node.only(NODE_RETURN_STUCK, due_ms)
+    assert (stuck.since_ms, stuck.extent) == (START_MS, 50.0)
 
 
-def test_a_link_that_comes_and_goes_is_flapping_until_it_has_been_quiet() -> None:
-    changes = [NOW_MS - seconds(60 * number) for number in range(LIMITS.flaps, 0, -1)]
-    result = evaluate(mode_changes_ms=changes)
-    assert only(result, Kind.NODE_FLAPPING).since_ms == changes[0]
-    quiet_ms = changes[0] + seconds(LIMITS.flap_window_s)
-    assert result.look_again_ms == quiet_ms
-    assert evaluate(quiet_ms, mode_changes_ms=changes) == CheckResult()
-    assert evaluate(mode_changes_ms=changes[1:]) == CheckResult()
+def test_a_link_that_comes_and_goes_is_flapping_until_it_has_been_quiet(node: Node) -> None:
+    for number in range(LIMITS.flaps):
+        assert node.check() == CheckResult()
+        node.root.now_ms = START_MS + number * 60_000
+        node.link(Mode.LIVE if number % 2 else Mode.DELAYED)
+    assert node.only(NODE_FLAPPING).since_ms == START_MS
+    quiet_ms = START_MS + ms(LIMITS.flap_window_s)
+    assert node.check().requeue_at_ms == quiet_ms
+    assert node.check(quiet_ms) == CheckResult()
 
 
-def test_health_by_report_and_by_lifecycle() -> None:
-    degraded = only(evaluate(degraded=True, health_reason="hot"), Kind.NODE_UNHEALTHY)
-    assert (degraded.severity, degraded.message) == (Severity.MEDIUM, "health DEGRADED: hot")
-    assert only(evaluate(failed=True), Kind.NODE_UNHEALTHY).severity is Severity.HIGH
-    declared = evaluate(stage=Stage.DEGRADED, stage_since_ms=7, stage_reason="fan")
-    told = only(declared, Kind.NODE_UNHEALTHY)
-    assert (told.since_ms, told.message) == (7, "health DEGRADED: fan")
+def test_changes_of_connectivity_are_read_only_while_the_last_is_recent(node: Node) -> None:
+    node.link(Mode.LIVE)
+    node.check(START_MS + ms(LIMITS.flap_window_s) + 1)
+    assert node.history_reads == 0
+    node.check()
+    assert node.history_reads == 1
 
 
-def test_drift_names_fields_and_counts_the_rest() -> None:
-    found = only(evaluate(drift=DRIFT), Kind.NODE_DRIFT)
-    assert (found.severity, found.since_ms) == (Severity.HIGH, NOW_MS - 60_000)
-    assert "target_version, a, b and 2 more" in found.message
-    assert found.extent == pytest.approx(9 / 5)
+def test_health_by_report_and_by_lifecycle(node: Node) -> None:
+    node.root.now_ms += HOUR_MS
+    node.report(runtime={"health": "RUNTIME_HEALTH_DEGRADED", "health_reason": "hot"})
+    found = node.only(NODE_UNHEALTHY)
+    assert (found.severity, found.message) == (Severity.MEDIUM, "health DEGRADED: hot")
+    assert found.since_ms == START_MS + HOUR_MS
+    node.report(runtime={"health": "RUNTIME_HEALTH_FAILED", "health_reason": "disk"})
+    found = node.only(NODE_UNHEALTHY)
+    assert (found.severity, found.message) == (Severity.HIGH, "health FAILED: disk")
+    node.report()
+    node.enter(Stage.DEGRADED, 7, reason="fan")
+    found = node.only(NODE_UNHEALTHY)
+    assert (found.since_ms, found.message) == (7, "health DEGRADED: fan")
 
 
-def test_a_waiver_is_told_of_before_its_end() -> None:
-    end_ms = NOW_MS + seconds(LIMITS.waiver_notice_s)
-    waiver = WaiverSignal(end_ms, "target_version", "no parts")
-    result = evaluate(waiver=waiver)
-    found = only(result, Kind.WAIVER_EXPIRING)
-    assert (found.since_ms, result.look_again_ms) == (NOW_MS, end_ms)
-    assert evaluate(NOW_MS - 1, waiver=waiver) == CheckResult((), NOW_MS)
-    assert evaluate(end_ms, waiver=waiver) == CheckResult()
-
-
-def test_a_node_is_looked_at_again_when_time_changes_its_drift() -> None:
-    assert evaluate(drift_until_ms=NOW_MS + 5) == CheckResult((), NOW_MS + 5)
-
-
-def test_quarantine_says_why_and_how_to_leave_it_and_hides_drift_and_health() -> None:
-    result = evaluate(
-        stage=Stage.QUARANTINED,
-        stage_since_ms=3,
-        stage_reason="firmware differs",
-        exit_condition="firmware 2.1.3",
-        drift=DRIFT,
-        failed=True,
+def test_drift_names_fields_and_counts_the_rest(node: Node) -> None:
+    node.desire("2.0.0", configuration=struct_of(dict.fromkeys("abcd", 1)))
+    node.report(reported_version="1.0.0", configuration=struct_of(dict.fromkeys("abcd", 2)))
+    found = node.only(NODE_DRIFT)
+    assert found.severity is Severity.HIGH
+    assert found.message.endswith(
+        "target_version, configuration.a, configuration.b and 2 more; drift score 13"
     )
-    found = only(result, Kind.NODE_QUARANTINED)
+    assert found.extent == pytest.approx(13 / 5)
+
+
+def test_drift_is_dated_by_the_declaration_however_often_the_node_reports(node: Node) -> None:
+    node.desire("2.0.0")
+    node.root.now_ms += HOUR_MS
+    node.report(reported_version="1.0.0", report_time=timestamp(START_MS))
+    found = node.only(NODE_DRIFT)
+    assert (found.since_ms, found.severity) == (START_MS, Severity.HIGH)
+    assert "desired in target_version; drift" in found.message
+    # What the node applied later dates it, but never beyond the report: its clock may be wrong.
+    node.report(reported_version="1.0.0", last_applied_time=timestamp(START_MS + HOUR_MS * 9))
+    assert node.only(NODE_DRIFT).since_ms == START_MS + HOUR_MS
+
+
+def test_a_measured_value_is_named_with_its_limit_and_dated_by_when_it_left_it(node: Node) -> None:
+    node.limit_certificate_end()
+    end = datetime.fromtimestamp((START_MS + 25 * HOUR_MS) / 1000, UTC).isoformat()
+    node.report(components=[{"name": "gateway", "values": {"certificate_end": end}}])
+    assert node.check() == CheckResult((), START_MS + HOUR_MS)
+    found = node.only(NODE_DRIFT, START_MS + 5 * HOUR_MS)
+    assert found.since_ms == START_MS + HOUR_MS
+    limit = f"limit of policy {ROOT}/gateways: at least 1d ahead"
+    assert f"in measured.gateway.certificate_end ({end}; {limit});" in found.message
+
+
+def test_drift_is_dated_by_what_decides_it_whatever_else_is_declared(node: Node) -> None:
+    def declare(policy: str, **spec: Any) -> int:
+        """Writes a policy an hour later. Returns since when the node then drifts."""
+        node.root.now_ms += HOUR_MS
+        node.declare_policy(policy, **spec)
+        return node.only(NODE_DRIFT).since_ms
+
+    node.report(reported_version="1.0.0", policy="old")
+    first = declare("deciding", target_version="2.0.0", priority=1)
+    assert first == node.root.now_ms
+    assert declare("overridden", target_version="3.0.0") == first
+    assert declare("of-others", target_version="4.0.0", tags=["other"], priority=9) == first
+    assert declare("deciding", target_version="2.1.0", priority=1) == node.root.now_ms
+
+
+def test_the_first_waiver_that_ends_and_still_accepts_something_is_announced(node: Node) -> None:
+    node.desire("2.0.0")
+    node.report(reported_version="1.0.0")
+    notice_ms = START_MS + HOUR_MS
+    end_ms = notice_ms + ms(LIMITS.waiver_notice_s)
+    waivers = [
+        drift_pb2.DriftWaiver(field=field, reason="r", any_value=True, expire_time=timestamp(at_ms))
+        for field, at_ms in (("target_version", end_ms), ("configuration", START_MS + 5))
+    ]
+    node.put(DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=waivers))
+    assert node.check().conditions == ()
+    assert node.check(notice_ms - 1) == CheckResult((), notice_ms)
+    found = node.only(WAIVER_EXPIRING, notice_ms)
+    assert (found.since_ms, node.check(notice_ms).requeue_at_ms) == (notice_ms, end_ms)
+    assert "waiver of target_version" in found.message
+    assert node.only(NODE_DRIFT, end_ms)
+
+
+def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
+    def report(state: str) -> list[Condition]:
+        update = {
+            "version": "2.0.1",
+            "reason": "port 5060 is closed",
+            "state": f"UPDATE_STATE_{state}",
+            "update_time": timestamp(START_MS + HOUR_MS),
+        }
+        node.report(reported_version="2.0.0", components=[{"name": "gateway", "updates": [update]}])
+        return [each for each in node.check().conditions if each.kind is UPDATE_FAILED]
+
+    node.desire("2.0.1")
+    (found,) = report("ROLLED_BACK")
+    assert (found.severity, found.since_ms) == (Severity.MEDIUM, START_MS)
+    assert found.message.startswith("gateway did not work with version 2.0.1")
+    assert found.message.endswith("port 5060 is closed")
+    assert found.next_step == "souverixctl describe node n1"
+    assert "does not keep version 2.0.1" in report("UNDONE")[0].message
+    node.desire("2.0.0")
+    assert report("UNDONE") == [], "what is in force is what is desired again"
+    node.limit_certificate_end()
+    assert node.kinds() == {NODE_DRIFT}, "no update was to change that"
+    (stuck,) = report("STUCK")
+    assert (stuck.severity, stuck.since_ms) == (Severity.HIGH, START_MS)
+    node.enter(Stage.UPDATE)
+    assert node.kinds() == set()
+
+
+def test_quarantine_says_why_and_how_to_leave_it_and_hides_drift_and_health(node: Node) -> None:
+    node.desire("2.0.0")
+    node.report(reported_version="1.0.0", runtime={"health": "RUNTIME_HEALTH_FAILED"})
+    node.enter(Stage.QUARANTINED, 3, reason="firmware differs", exit_condition="firmware 2.1.3")
+    found = node.only(NODE_QUARANTINED)
     assert found.since_ms == 3
     assert "firmware differs" in found.message
     assert "firmware 2.1.3" in found.message
 
 
-@pytest.mark.parametrize("stage", [stage for stage in Stage if stage in NOT_IN_SERVICE])
-def test_a_node_that_somebody_works_on_is_no_news(stage: Stage) -> None:
-    result = evaluate(
-        stage=stage,
-        stage_since_ms=NOW_MS,
-        mode=Mode.DISCONNECTED,
-        failed=True,
-        drift=DRIFT,
-        mode_changes_ms=[NOW_MS] * 10,
-    )
-    assert result.conditions == ()
+@pytest.mark.parametrize("stage", [stage for stage in Stage if stage not in IN_SERVICE])
+def test_a_node_that_somebody_works_on_needs_no_attention(node: Node, stage: Stage) -> None:
+    node.desire("2.0.0")
+    node.report(reported_version="1.0.0", runtime={"health": "RUNTIME_HEALTH_FAILED"})
+    for _ in range(LIMITS.flaps):
+        node.link(Mode.DISCONNECTED)
+    assert node.kinds() == {NODE_DRIFT, NODE_UNHEALTHY, NODE_DISCONNECTED, NODE_FLAPPING}
+    node.enter(stage)
+    assert node.kinds() == set()
 
 
-def test_maintenance_beyond_its_end() -> None:
-    stage = Stage.MAINTENANCE_SCHEDULED
-    assert evaluate(stage=stage, stage_end_ms=NOW_MS + 5).look_again_ms == NOW_MS + 5
-    over = evaluate(stage=stage, stage_end_ms=NOW_MS)
-    assert only(over, Kind.MAINTENANCE_OVERDUE).since_ms == NOW_MS
-    assert evaluate(stage=stage) == CheckResult()
+def test_maintenance_beyond_its_end(node: Node) -> None:
+    node.enter(Stage.MAINTENANCE_SCHEDULED)
+    assert node.check() == CheckResult()
+    node.enter(Stage.MAINTENANCE_SCHEDULED, expire_time=timestamp(START_MS + 5))
+    assert node.check() == CheckResult((), START_MS + 5)
+    assert node.only(MAINTENANCE_OVERDUE, START_MS + 5).since_ms == START_MS + 5
 
 
 @pytest.mark.parametrize(
     ("stage", "kind", "limit_s"),
     [
-        (Stage.UPDATE, Kind.UPDATE_STUCK, LIMITS.update_stuck_after_s),
-        (
-            Stage.DECOMMISSIONING_GRACEFUL,
-            Kind.DECOMMISSION_STUCK,
-            LIMITS.decommission_stuck_after_s,
-        ),
+        (Stage.UPDATE, UPDATE_STUCK, LIMITS.update_stuck_after_s),
+        (Stage.DECOMMISSIONING_GRACEFUL, DECOMMISSION_STUCK, LIMITS.decommission_stuck_after_s),
     ],
 )
-def test_stages_that_last_too_long(stage: Stage, kind: Kind, limit_s: float) -> None:
-    began_ms = NOW_MS - seconds(limit_s)
-    assert evaluate(NOW_MS - 1, stage=stage, stage_since_ms=began_ms) == CheckResult((), NOW_MS)
-    assert only(evaluate(stage=stage, stage_since_ms=began_ms), kind).since_ms == began_ms
+def test_stages_that_last_too_long(
+    node: Node, stage: Stage, kind: AttentionKind, limit_s: float
+) -> None:
+    began_ms = START_MS - ms(limit_s)
+    node.enter(stage, began_ms)
+    assert node.check(START_MS - 1) == CheckResult((), START_MS)
+    assert node.only(kind).since_ms == began_ms
 
 
-def test_a_wipe_that_is_not_confirmed_is_raised_at_once() -> None:
-    result = evaluate(
-        stage=Stage.DECOMMISSIONING_EMERGENCY, stage_since_ms=5, wipe_not_confirmed=True
-    )
-    found = only(result, Kind.WIPE_NOT_CONFIRMED)
+def test_a_wipe_that_is_not_confirmed_is_raised_at_once(node: Node) -> None:
+    node.enter(Stage.DECOMMISSIONING_EMERGENCY, 5, wipe_not_confirmed=True)
+    found = node.only(WIPE_NOT_CONFIRMED)
     assert (found.since_ms, found.severity) == (5, Severity.HIGH)
 
 
-def test_a_node_claimed_by_two_domains() -> None:
-    assert only(evaluate(claimed_twice_ms=9), Kind.NODE_CLAIMED_TWICE).since_ms == 9
+def test_a_node_that_two_domains_claim_is_dated_by_the_later_claim(node: Node) -> None:
+    node.root.declare("edge-a1", ROOT)
+    node.root.now_ms += 5
+    moved = facts_pb2.Placement(domain="edge-a1", epoch=2, moved_from_domain=ROOT)
+    node.put(PLACEMENT, moved, "edge-a1")
+    node.put(EXISTENCE, facts_pb2.Existence(exists=True), "edge-a1")
+    assert node.only(NODE_CLAIMED_TWICE).since_ms == START_MS + 5
 
 
-def test_an_agent_that_was_refused_whatever_stage_its_node_is_in() -> None:
-    refused: dict[str, Any] = {"refused_ms": 4, "refusal_reason": "WRONG_KEY, key ab"}
-    found = only(evaluate(**refused), Kind.NODE_AGENT_REFUSED)
-    assert (found.since_ms, found.severity) == (4, Severity.HIGH)
-    assert "WRONG_KEY, key ab" in found.message
-    assert only(evaluate(stage=Stage.RETIRED, **refused), Kind.NODE_AGENT_REFUSED)
+def test_a_refused_agent_is_shown_in_every_stage_until_it_is_resolved(node: Node) -> None:
+    incident = reconnect_pb2.ReturnIncident(
+        kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="key ab", time=timestamp(START_MS - 5)
+    )
+    node.put(RETURN_INCIDENT, incident)
+    found = node.only(NODE_AGENT_REFUSED)
+    assert (found.since_ms, found.severity) == (START_MS - 5, Severity.HIGH)
+    assert found.message.endswith("WRONG_KEY, key ab")
+    node.enter(Stage.RETIRED)
+    assert node.only(NODE_AGENT_REFUSED)
+    incident.resolve_time.CopyFrom(timestamp(START_MS))
+    node.put(RETURN_INCIDENT, incident)
+    assert node.kinds() == set()
 
 
 @pytest.mark.parametrize(
-    ("clock_ms", "off"),
+    ("clock_ms", "is_off"),
     [
-        (NOW_MS + seconds(LIMITS.node_clock_ahead_s), False),
-        (NOW_MS + seconds(LIMITS.node_clock_ahead_s) + 1000, True),
-        (NOW_MS - seconds(30 * 86_400), False),
+        (START_MS + ms(LIMITS.node_clock_ahead_s), False),
+        (START_MS + ms(LIMITS.node_clock_ahead_s) + 1000, True),
+        (START_MS - ms(30 * 86_400), False),
         (0, True),
     ],
 )
-def test_a_clock_that_is_off_is_told_from_a_report_that_came_late(clock_ms: int, off: bool) -> None:
-    kinds = [each.kind for each in evaluate(node_clock_ms=clock_ms).conditions]
-    assert kinds == ([Kind.NODE_CLOCK_OFF] if off else [])
+def test_a_clock_that_is_off_is_told_from_a_report_that_came_late(
+    node: Node, clock_ms: int, is_off: bool
+) -> None:
+    node.report(report_time=timestamp(clock_ms))
+    assert node.kinds() == ({NODE_CLOCK_OFF} if is_off else set())
 
 
-def test_a_failed_attestation_is_told_whoever_works_on_the_node() -> None:
-    failed = AttestationSignal(True, 5, "agent.program NOT_AS_PINNED")
+def test_a_failed_attestation_is_shown_whoever_works_on_the_node(node: Node) -> None:
+    finding = {"register": "agent.program", "reason": "FINDING_REASON_NOT_AS_PINNED"}
+    node.attest("FAILED", transition_time=timestamp(5), findings=[finding])
     for stage in (Stage.ACTIVE, Stage.MAINTENANCE_SCHEDULED, Stage.UPDATE):
-        found = [
-            each
-            for each in evaluate(attestation=failed, stage=stage, stage_since_ms=NOW_MS).conditions
-            if each.kind is Kind.ATTESTATION_FAILED
-        ]
-        assert [(each.severity, each.since_ms) for each in found] == [(Severity.HIGH, 5)]
-        assert "agent.program NOT_AS_PINNED" in found[0].message
-    assert not evaluate(attestation=failed, stage=Stage.RETIRED).conditions
+        node.enter(stage)
+        found = node.only(ATTESTATION_FAILED)
+        assert (found.severity, found.since_ms) == (Severity.HIGH, 5)
+        assert "agent.program NOT_AS_PINNED" in found.message
+    node.enter(Stage.RETIRED)
+    assert node.kinds() == set()
 
 
-def test_a_node_in_service_that_must_attest_and_is_not_verified() -> None:
-    missing = AttestationSignal(False, 7, "EXPIRED")
-    found = only(evaluate(attestation=missing), Kind.ATTESTATION_MISSING)
+def test_a_node_in_service_that_must_attest_and_is_not_verified(node: Node) -> None:
+    node.attest("EXPIRED", transition_time=timestamp(7))
+    found = node.only(ATTESTATION_MISSING)
     assert (found.severity, found.since_ms) == (Severity.MEDIUM, 7)
-    assert not evaluate(
-        attestation=missing, stage=Stage.MAINTENANCE_SCHEDULED, stage_end_ms=NOW_MS + 1
-    ).conditions
+    node.enter(Stage.MAINTENANCE_SCHEDULED)
+    assert node.kinds() == set()

@@ -2,51 +2,70 @@
 
 from __future__ import annotations
 
-from controller.features.attention.sources import CommandAt, CommandOutcomes
-from controller.fleet.attention.conditions import CheckResult, Severity
-from controller.fleet.attention.rules import Limits
+from controller.features.attention.conditions import CheckResult
+from controller.features.attention.sources import FactSources
+from controller.fleet.attention.rules import Limits, Severity
 from controller.fleet.facts import timestamp
+from federation.events.aspects import DELIVERY
 from souverix.v1 import command_pb2
+from tests.federation_fixture import ROOT, START_MS, root_controller
 
-NOW_MS = 1_800_000_000_000
-AT = CommandAt("edge-a1", "c1")
-LIMITS = Limits()
+NOW_MS = START_MS + 1000
+END_MS = NOW_MS + int(Limits().outcome_shown_for_s * 1000)
 FAILED = command_pb2.DELIVERY_STATE_FAILED
 EXPIRED = command_pb2.DELIVERY_STATE_EXPIRED
 INDETERMINATE = command_pb2.DELIVERY_STATE_INDETERMINATE
 SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
 
 
-def delivery(state: command_pb2.DeliveryState, ended_ms: int = NOW_MS) -> command_pb2.Delivery:
-    return command_pb2.Delivery(state=state, update_time=timestamp(ended_ms))
+class Command:
+    """One command in a log, and the checks that follow it."""
+
+    def __init__(self) -> None:
+        self._root = root_controller()
+        self._sources = FactSources(self._root.state, lambda *_: [], Limits(), ROOT)
+
+    def deliver(self, node: str, state: command_pb2.DeliveryState, ended_ms: int = NOW_MS) -> None:
+        """Records an outcome. With `ended_ms` 0, it states no time."""
+        time = timestamp(ended_ms) if ended_ms else None
+        delivery = command_pb2.Delivery(state=state, update_time=time)
+        subject = f"commands/c1/{node}"
+        self._root.submit(lambda p: p.write(ROOT, subject, DELIVERY, delivery, principal="x"))
+        assert self._root.last_applied is not None
+        (source,) = self._sources.touched(self._root.last_applied)
+        self._sources.begin(NOW_MS)
+        self._source, _ = self._sources.evaluate(source)
+
+    def check(self, now_ms: int = NOW_MS) -> CheckResult:
+        self._sources.begin(now_ms)
+        return self._sources.evaluate(self._source)[1]
 
 
 def test_a_command_that_failed_at_some_nodes_is_one_condition() -> None:
-    outcomes = CommandOutcomes()
+    command = Command()
     for number in range(4):
-        outcomes.take_note(AT, f"n{number}", delivery(FAILED, NOW_MS - number), 0)
-    outcomes.take_note(AT, "n9", delivery(INDETERMINATE, NOW_MS), 0)
-    outcomes.take_note(AT, "fine", delivery(SUCCEEDED), 0)
-    result = outcomes.evaluate(AT, LIMITS, NOW_MS)
+        command.deliver(f"n{number}", FAILED, NOW_MS - number)
+    command.deliver("n9", INDETERMINATE)
+    command.deliver("fine", SUCCEEDED)
+    result = command.check()
     (found,) = result.conditions
     assert (found.subject, found.nodes, found.severity) == ("commands/c1", 5, Severity.HIGH)
     assert found.since_ms == NOW_MS - 3
     assert found.message == "INDETERMINATE at 1, FAILED at 4 of its nodes: n0, n1, n2 and 2 more"
-    assert result.look_again_ms == NOW_MS + int(LIMITS.outcome_shown_for_s * 1000)
+    assert result.requeue_at_ms == END_MS
 
 
 def test_it_is_shown_for_a_time() -> None:
-    outcomes = CommandOutcomes()
-    outcomes.take_note(AT, "n1", delivery(EXPIRED), 0)
-    end_ms = NOW_MS + int(LIMITS.outcome_shown_for_s * 1000)
-    assert outcomes.evaluate(AT, LIMITS, end_ms - 1).conditions
-    assert outcomes.evaluate(AT, LIMITS, end_ms) == CheckResult()
-    assert outcomes.evaluate(AT, LIMITS, NOW_MS) == CheckResult()
+    command = Command()
+    command.deliver("n1", EXPIRED)
+    assert command.check(END_MS - 1).conditions
+    assert command.check(END_MS) == CheckResult()
+    assert command.check() == CheckResult()
 
 
 def test_a_delivery_without_a_time_is_dated_by_its_event_and_a_good_end_takes_it_off() -> None:
-    outcomes = CommandOutcomes()
-    outcomes.take_note(AT, "n1", command_pb2.Delivery(state=FAILED), NOW_MS - 7)
-    assert outcomes.evaluate(AT, LIMITS, NOW_MS).conditions[0].since_ms == NOW_MS - 7
-    outcomes.take_note(AT, "n1", delivery(SUCCEEDED), 0)
-    assert outcomes.evaluate(AT, LIMITS, NOW_MS) == CheckResult()
+    command = Command()
+    command.deliver("n1", FAILED, 0)
+    assert command.check().conditions[0].since_ms == START_MS
+    command.deliver("n1", SUCCEEDED)
+    assert command.check() == CheckResult()

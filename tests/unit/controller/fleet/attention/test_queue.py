@@ -9,15 +9,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.features.attention import queue as queue_module
+from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
+from controller.features.attention.checks.drift import NODE_DRIFT
+from controller.features.attention.checks.health import NODE_UNHEALTHY
+from controller.features.attention.conditions import AttentionKind, Cause, Condition, item_id
+from controller.features.attention.probes.links import NODE_SYNC_DEBT
 from controller.features.attention.queue import AttentionQueue, Item
-from controller.fleet.attention.conditions import Cause, Condition, Kind, Severity, item_id
+from controller.fleet.attention.rules import Severity
 
 DOMAIN = "edge-a1"
-KINDS = (Kind.NODE_DRIFT, Kind.NODE_DISCONNECTED, Kind.NODE_UNHEALTHY)
+KINDS = (NODE_DRIFT, NODE_DISCONNECTED, NODE_UNHEALTHY)
 
 
 def condition(
-    node: int, since_ms: int = 10, kind: Kind = Kind.NODE_DRIFT, severity: Severity = Severity.LOW
+    node: int,
+    since_ms: int = 10,
+    kind: AttentionKind = NODE_DRIFT,
+    severity: Severity = Severity.LOW,
 ) -> Condition:
     return Condition(
         kind,
@@ -49,7 +57,7 @@ def test_a_condition_is_an_item_until_it_ends() -> None:
     queue = a_queue()
     put(queue, condition(1))
     (item,) = shown(queue)
-    assert item.id == item_id(Cause(Kind.NODE_DRIFT, DOMAIN, "nodes/n001"))
+    assert item.id == item_id(Cause(NODE_DRIFT, DOMAIN, "nodes/n001"))
     assert (item.message, item.since_ms, item.nodes) == ("words of 1", 10, 1)
     assert queue.stands(condition(1).cause)
     queue.put("nodes/n001", [])
@@ -117,7 +125,7 @@ def test_a_group_that_shrinks_is_told_one_by_one_again() -> None:
 def test_what_cannot_be_told_again_keeps_its_words() -> None:
     links = [
         Condition(
-            Kind.NODE_SYNC_DEBT,
+            NODE_SYNC_DEBT,
             DOMAIN,
             f"nodes/n{n}",
             Severity.LOW,
@@ -137,18 +145,18 @@ def test_what_cannot_be_told_again_keeps_its_words() -> None:
 
 def test_what_no_fact_dates_keeps_the_time_it_was_first_seen() -> None:
     queue = a_queue()
-    put(queue, condition(1, 10, Kind.NODE_UNHEALTHY))
-    put(queue, condition(1, 900, Kind.NODE_UNHEALTHY))
+    put(queue, condition(1, 10, NODE_UNHEALTHY))
+    put(queue, condition(1, 900, NODE_UNHEALTHY))
     assert [item.since_ms for item in queue.items()] == [10]
     put(queue, condition(2, 10), condition(2, 900))
-    assert [i.since_ms for i in queue.items() if i.kind is Kind.NODE_DRIFT] == [900]
+    assert [i.since_ms for i in queue.items() if i.kind is NODE_DRIFT] == [900]
 
 
 def test_a_node_that_moves_takes_its_item_along() -> None:
     queue = a_queue()
     put(queue, condition(1))
     moved = Condition(
-        Kind.NODE_DRIFT, "edge-a2", "nodes/n001", Severity.LOW, 10, "words", "souverixctl x"
+        NODE_DRIFT, "edge-a2", "nodes/n001", Severity.LOW, 10, "words", "souverixctl x"
     )
     put(queue, moved)
     assert [item.domain for item in queue.items()] == ["edge-a2"]
@@ -178,7 +186,7 @@ steps = st.lists(
 
 @given(steps, st.randoms(use_true_random=False))
 def test_items_depend_on_the_last_word_of_each_source_alone(
-    history: list[tuple[int, Kind | None, int, Severity]], chance: random.Random
+    history: list[tuple[int, AttentionKind | None, int, Severity]], chance: random.Random
 ) -> None:
     """Lived through, rebuilt from what stands, in whatever order: the same items, but for what no fact dates."""
     last: dict[str, list[Condition]] = {}
@@ -200,10 +208,10 @@ def test_items_depend_on_the_last_word_of_each_source_alone(
     rebuilt.refresh()
 
     def dated(queue: AttentionQueue) -> list[Item]:
-        return [item for item in shown(queue) if item.kind is not Kind.NODE_UNHEALTHY]
+        return [item for item in shown(queue) if item.kind is not NODE_UNHEALTHY]
 
     assert dated(live) == dated(rebuilt)
-    undated = [Kind.NODE_UNHEALTHY]
+    undated = [NODE_UNHEALTHY]
     assert [(i.id, i.nodes) for i in shown(live) if i.kind in undated] == [
         (i.id, i.nodes) for i in shown(rebuilt) if i.kind in undated
     ]

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.attention.conditions import Kind, Severity
-from controller.fleet.attention.rules import KIND_WEIGHTS, Score, Weights, score_of
+from controller.features.attention.catalogue import KINDS, declared
+from controller.features.attention.checks.conflicts import AUTHORITY_MISMATCH
+from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
+from controller.features.attention.checks.drift import NODE_DRIFT
+from controller.features.attention.conditions import AttentionKind, Cause, item_id
+from controller.features.attention.scores import Score, score_of
+from controller.fleet.attention.rules import KIND_NAMES, Severity, Weights
 
 HOUR_S = 3600.0
 PATH = ("global", "region-a", "edge-zone-a1")
 
 
 def score(
-    kind: Kind = Kind.NODE_DRIFT,
+    kind: AttentionKind = NODE_DRIFT,
     severity: Severity = Severity.LOW,
     age_s: float = 0.0,
     nodes: int = 1,
@@ -22,19 +27,30 @@ def score(
     return score_of(weights or Weights(), kind, severity, age_s, nodes, extent, PATH)
 
 
-def test_every_kind_has_a_weight() -> None:
-    assert set(KIND_WEIGHTS) == set(Kind)
+def test_every_kind_of_the_protocol_is_declared_exactly_once() -> None:
+    assert sorted(kind.number for kind in declared(AttentionKind)) == sorted(KIND_NAMES)
+
+
+def test_every_kind_has_a_weight_and_can_describe_a_group() -> None:
+    for kind in KINDS.values():
+        assert kind.weight > 0
+        assert kind.group.format(count=21, domain="edge-a1").startswith("21 ")
+        assert "{" not in kind.group_step.format(domain="edge-a1")
+
+
+def test_the_id_of_an_item_stays_the_same_because_marks_in_the_log_name_it() -> None:
+    assert item_id(Cause(NODE_DRIFT, "edge-a1", "nodes/n1")) == "5d666bfeffd380fc"
 
 
 def test_the_examples_of_the_document_weigh_what_it_says() -> None:
-    many = score(Kind.NODE_DISCONNECTED, Severity.HIGH, 6 * HOUR_S, 412)
-    one = score(Kind.NODE_DRIFT, Severity.MEDIUM, HOUR_S, 1, 2.0)
-    masters = score(Kind.AUTHORITY_MISMATCH, Severity.CRITICAL, 0.0, 0)
+    many = score(NODE_DISCONNECTED, Severity.HIGH, 6 * HOUR_S, 412)
+    one = score(NODE_DRIFT, Severity.MEDIUM, HOUR_S, 1, 2.0)
+    masters = score(AUTHORITY_MISMATCH, Severity.CRITICAL, 0.0, 0)
     assert many.value == pytest.approx(452, abs=0.5)
     assert one.value == pytest.approx(32.5, abs=0.1)
     assert masters.value == pytest.approx(300)
     doubled = Weights(domains={"edge-zone-a1": 2.0})
-    twice = score(Kind.NODE_DISCONNECTED, Severity.HIGH, 6 * HOUR_S, 412, weights=doubled)
+    twice = score(NODE_DISCONNECTED, Severity.HIGH, 6 * HOUR_S, 412, weights=doubled)
     assert twice.value == pytest.approx(2 * many.value)
 
 

@@ -1,17 +1,51 @@
-"""Conditions about ids that were given twice (see `federation.state.names`). Each names the way out."""
+"""Ids that were given twice (see `federation.state.names`). Each message names the way out."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
-from controller.fleet.attention.conditions import CheckResult, Condition, Kind, Severity
-from controller.fleet.facts import Facts, exists, home_of, state_of
-from federation.state.names import clash_key, is_declined
+from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.fact_check import CheckContext, Tracker
+from controller.fleet.attention.rules import Severity
+from controller.fleet.facts import Facts, authority_in, exists, home_of, state_of
+from federation.events import aspects
+from federation.state.names import COLLECTION, clash_key, is_declined, lost_in
+from federation.state.state import Applied
 from souverix.internal.v1 import facts_pb2
+from souverix.v1 import attention_pb2
+
+NAME_CLASH = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NAME_CLASH,
+    weight=15,
+    group="{count} ids in {domain} have an owner elsewhere",
+    group_step="attention --kind name-clash --domain {domain}",
+)
+
+
+class NameClashes(Tracker):
+    """Its sources are "{domain}/{subject}": the domain that records the clash, and the subject that lost its id."""
+
+    def touched(self, applied: Applied) -> Iterator[str]:
+        """See `Tracker.touched`."""
+        for key in applied.of(aspects.NAME_CLASH, aspects.EXISTENCE, aspects.PLACEMENT):
+            subject = key.subject.removeprefix(f"{COLLECTION}/")
+            for domain in lost_in(state_of(self.facts), subject):
+                yield f"{domain}/{subject}"
+
+    def everything(self) -> Iterator[str]:
+        """See `Tracker.everything`."""
+        for domain in list(authority_in(self.facts).records):
+            for subject in state_of(self.facts).subjects_of(domain, COLLECTION):
+                yield f"{domain}/{subject.partition('/')[2]}"
+
+    def evaluate(self, context: CheckContext, source: str) -> CheckResult:
+        """See `Tracker.evaluate`."""
+        domain, _, subject = source.partition("/")
+        return check_clash(self.facts, context.own_domain, domain, subject)
 
 
 def check_clash(facts: Facts, own_domain: str, domain: str, subject: str) -> CheckResult:
-    """Judges the fact in `domain` that "domains/{id}" or "nodes/{id}" has lost its id."""
+    """Checks the fact in `domain` that "domains/{id}" or "nodes/{id}" has lost its id."""
     clash: facts_pb2.NameClash | None = clash_key(domain, subject).read(facts)
     if clash is None:
         return CheckResult()
@@ -33,7 +67,7 @@ def _of_node(
     table = state_of(facts).authority
     controller = next(iter(table.controllers_above(home.domain)), "its controller")
     return Condition(
-        Kind.NAME_CLASH,
+        NAME_CLASH,
         home.domain,
         subject,
         Severity.HIGH,
@@ -58,8 +92,8 @@ def _of_domain(
     way_out = "create a domain with a new id, move the nodes there, and delete this one"
     if is_inside and not is_below_link and not clash.controller:
         message = (
-            f"the id {domain} was given twice within {link}, so this domain does not reach "
-            f"{controller}: {way_out}"
+            f"the id {domain} was given twice within {link}, so this domain does not reach {controller}: "
+            f"{way_out}"
         )
     elif clash.given_up or (is_below_link and not is_inside):
         return None
@@ -72,7 +106,7 @@ def _of_domain(
             f"on. At {controller}: {way_out}"
         )
     return Condition(
-        Kind.NAME_CLASH,
+        NAME_CLASH,
         domain if is_inside else link,
         subject,
         Severity.HIGH,
@@ -82,10 +116,3 @@ def _of_domain(
         if is_inside
         else f"souverixctl describe domain {link}",
     )
-
-
-def check_children(refused: Mapping[str, str], domain: str, now_ms: int) -> Iterator[Condition]:
-    """Yields the configured children of `domain` that are refused. `refused` says why, by controller."""
-    for controller, why in refused.items():
-        subject, step = f"controllers/{controller}", "souverixctl federation topology"
-        yield Condition(Kind.CHILD_REFUSED, domain, subject, Severity.HIGH, now_ms, why, step)

@@ -1,0 +1,1 @@
+"""Kinds of items that follow from the facts in the log, each beside its check. No I/O."""

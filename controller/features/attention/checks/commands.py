@@ -1,0 +1,114 @@
+"""Commands that ended badly at some nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.fact_check import CheckContext, Tracker
+from controller.fleet.attention.rules import Severity
+from controller.fleet.facts import Facts, authority_in, optional_ms, some_of, state_of
+from federation.events.aspects import DELIVERY
+from federation.events.clock import wall_ms_of
+from federation.events.identifiers import Key
+from federation.state.state import Applied
+from souverix.formatting import enum_name
+from souverix.v1 import attention_pb2, command_pb2
+
+COMMAND_UNSUCCESSFUL = AttentionKind(
+    attention_pb2.ATTENTION_KIND_COMMAND_UNSUCCESSFUL,
+    weight=10,
+    group="{count} commands did not succeed in {domain}",
+    group_step="get commands",
+)
+
+#: Severity by final state. An unknown outcome is the worst, because nobody knows what the node did.
+SEVERITIES: Final = {
+    command_pb2.DELIVERY_STATE_INDETERMINATE: Severity.HIGH,
+    command_pb2.DELIVERY_STATE_FAILED: Severity.MEDIUM,
+    command_pb2.DELIVERY_STATE_EXPIRED: Severity.LOW,
+    command_pb2.DELIVERY_STATE_REJECTED: Severity.LOW,
+}
+
+#: How many nodes a message names.
+NAMED_NODES = 3
+
+
+@dataclass(slots=True)
+class _Failures:
+    """The nodes at which a command ended badly, with the final state."""
+
+    first_ms: int
+    last_ms: int
+    nodes: dict[str, command_pb2.DeliveryState] = field(default_factory=dict)
+
+
+class CommandFailures(Tracker):
+    """Sums up deliveries, "{domain}/commands/{id}/{node}", by their command, "{domain}/commands/{id}"."""
+
+    def __init__(self, facts: Facts) -> None:
+        super().__init__(facts)
+        self._failures: dict[str, _Failures] = {}
+
+    def touched(self, applied: Applied) -> Iterable[str]:
+        """See `Tracker.touched`."""
+        return [f"{key.domain}/{key.subject}" for key in applied.of(DELIVERY)]
+
+    def everything(self) -> Iterator[str]:
+        """See `Tracker.everything`."""
+        for domain in list(authority_in(self.facts).records):
+            for subject in state_of(self.facts).subjects_of(domain, "commands"):
+                if subject.count("/") == 2:
+                    yield f"{domain}/{subject}"
+
+    def owner_of(self, source: str) -> str:
+        """Returns the command."""
+        return "/".join(source.split("/")[:3])
+
+    def evaluate(self, context: CheckContext, source: str) -> CheckResult:
+        """Checks a command. The item disappears after a fixed time, because nothing else ends it."""
+        command = self.owner_of(source)
+        if source != command:
+            self._note_delivery(command, source)
+        failures = self._failures.get(command)
+        if failures is None:
+            return CheckResult()
+        end_ms = failures.last_ms + int(context.limits.outcome_shown_for_s * 1000)
+        if context.now_ms >= end_ms or not failures.nodes:
+            del self._failures[command]
+            return CheckResult()
+        counts = Counter(failures.nodes.values())
+        states = ", ".join(
+            f"{enum_name(command_pb2.DeliveryState.DESCRIPTOR, state)} at {counts[state]}"
+            for state in sorted(counts, key=lambda state: (-SEVERITIES[state], state))
+        )
+        domain, _, command_id = command.split("/")
+        condition = Condition(
+            COMMAND_UNSUCCESSFUL,
+            domain,
+            f"commands/{command_id}",
+            max(SEVERITIES[state] for state in counts),
+            failures.first_ms,
+            f"{states} of its nodes: {some_of(sorted(failures.nodes), NAMED_NODES)}",
+            f"souverixctl describe command {command_id}",
+            nodes=len(failures.nodes),
+        )
+        return CheckResult((condition,), end_ms)
+
+    def _note_delivery(self, command: str, source: str) -> None:
+        domain, _, subject = source.partition("/")
+        write = self.facts.winner(Key(domain, subject, DELIVERY))
+        if write is None:
+            return
+        node, delivery = source.removeprefix(f"{command}/"), write.body()
+        if delivery.state in SEVERITIES:
+            ended_ms = optional_ms(delivery, "update_time") or wall_ms_of(write.stamp)
+            failures = self._failures.setdefault(command, _Failures(ended_ms, ended_ms))
+            failures.nodes[node] = delivery.state
+            failures.first_ms = min(failures.first_ms, ended_ms)
+            failures.last_ms = max(failures.last_ms, ended_ms)
+        elif command in self._failures:
+            self._failures[command].nodes.pop(node, None)

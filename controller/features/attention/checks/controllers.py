@@ -1,0 +1,161 @@
+"""Problems that controllers record in the log: links that are down, restored logs, and dropped events."""
+
+from __future__ import annotations
+
+import math
+
+from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.fact_check import CheckContext, domain_check, subject_check
+from controller.fleet.attention.rules import Severity
+from controller.fleet.facts import authority_in, state_of
+from controller.fleet.set_back import (
+    REPEATS_OF_A_REPAIR,
+    format_dropped_count,
+    format_dropped_event,
+    key_of,
+)
+from controller.fleet.twin.hops import CONTINUOUS, Hop, link_key, recorded_down_since_ms, speakers
+from federation.events import aspects
+from federation.events.clock import wall_ms_of
+from federation.events.identifiers import Key
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import attention_pb2, authority_pb2
+
+CONTROLLER_CUT_OFF = AttentionKind(
+    attention_pb2.ATTENTION_KIND_CONTROLLER_CUT_OFF,
+    weight=20,
+    group="{count} controllers are cut off in {domain}",
+    group_step="federation peers",
+)
+
+#: A periodic session is overdue after this many intervals without one: one session may be missed.
+OVERDUE_INTERVALS = 2.0
+
+#: Default interval of periodic sessions: 15 minutes.
+DEFAULT_PERIOD_MS = 900_000
+
+
+@domain_check(aspects.PEER_LINK)
+def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
+    """Finds that the link between a domain's controller and its parent is down. Uses the record of the end that is
+    nearer to this controller. The item belongs to the domain of that end.
+    """
+    facts, authority = context.facts, authority_in(context.facts)
+    chain = speakers(authority, domain)
+    record = authority.records.get(domain)
+    if len(chain) < 2 or chain[-1][0] != domain or record is None:
+        return CheckResult()
+    (parent_domain, parent), (_, controller) = chain[-2:]
+    upwards = authority.is_within(context.own_domain, domain)
+    hop = Hop(controller, parent, domain) if upwards else Hop(parent, controller, domain)
+    since_ms = recorded_down_since_ms(facts, hop)
+    if since_ms is None:
+        return CheckResult()
+    due_ms = since_ms + _grace_period_ms(record)
+    if context.now_ms < due_ms:
+        return CheckResult(requeue_at_ms=None if math.isinf(due_ms) else int(due_ms))
+    write = facts.winner(link_key(hop))
+    link = write.body() if write is not None else facts_pb2.PeerLink()
+    reason = link.reason.replace("_", " ") or "no reason was recorded"
+    evidence = f" ({link.evidence} at detection)" if link.evidence else ""
+    nodes = 0
+    if not upwards:
+        subjects = state_of(facts).table.subjects
+        nodes = sum(len(subjects.get((at, "nodes"), ())) for at in authority.subtree_of(domain))
+    condition = Condition(
+        CONTROLLER_CUT_OFF,
+        domain if upwards else parent_domain,
+        f"controllers/{hop.far}",
+        Severity.HIGH,
+        since_ms,
+        f"{hop.near} cannot reach {hop.far}: {reason}{evidence}",
+        "souverixctl federation status",
+        nodes=nodes,
+    )
+    return CheckResult((condition,))
+
+
+def _grace_period_ms(record: authority_pb2.AuthorityRecord) -> float:
+    """Returns how long a controller may be without its parent before this is an item; forever in manual mode."""
+    mode = record.sync.mode
+    if mode == authority_pb2.SYNC_MODE_MANUAL:
+        return math.inf
+    if mode in CONTINUOUS:
+        return 0.0
+    period_ms = record.sync.frequency.ToMilliseconds() or DEFAULT_PERIOD_MS
+    return OVERDUE_INTERVALS * period_ms
+
+
+LOG_SET_BACK = AttentionKind(
+    attention_pb2.ATTENTION_KIND_LOG_SET_BACK,
+    weight=20,
+    group="{count} logs of controllers were set back in {domain}",
+    group_step="conflicts list --domain {domain} --open",
+)
+
+
+@domain_check(aspects.LOG_SET_BACK)
+def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
+    """Finds that the log of a domain's controller was set back, as by a restore. Only time ends the item."""
+    record = authority_in(context.facts).records.get(domain)
+    controller = record.controller if record is not None else ""
+    write = context.facts.winner(key_of(domain, controller))
+    if write is None:
+        return CheckResult()
+    rollback = write.body()
+    since_ms = rollback.time.ToMilliseconds()
+    end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
+    if context.now_ms >= end_ms:
+        return CheckResult()
+    consequence = "and takes back what its peers hold"
+    if rollback.repeats > REPEATS_OF_A_REPAIR:
+        consequence = "again and again: a copy of it seems to run elsewhere; stop one of them"
+    condition = Condition(
+        LOG_SET_BACK,
+        domain,
+        f"controllers/{controller}",
+        Severity.HIGH,
+        since_ms,
+        f"the log of {controller} was set back to an earlier copy; it went on under incarnation "
+        f"{rollback.incarnation}, {consequence}",
+        f"souverixctl conflicts list --domain {domain} --open",
+    )
+    return CheckResult((condition,), end_ms)
+
+
+EVENTS_DROPPED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_EVENTS_DROPPED,
+    weight=25,
+    group="{count} controllers have dropped events that have not come back in {domain}",
+    group_step="attention --kind events-dropped --domain {domain}",
+)
+
+#: How long dropped events are an item: 30 days, so that a loss outlasts a holiday.
+DROPS_SHOWN_FOR_MS = 30 * 86_400_000
+
+#: Number of dropped events that an item names. The audit entry names more.
+DROPS_NAMED = 3
+
+
+@subject_check("drops")
+def check_dropped_events(context: CheckContext, domain: str, subject: str) -> CheckResult:
+    """Checks a controller's record of the events that it dropped. The item ends when they are back, or with time."""
+    write = context.facts.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
+    if write is None or not (dropped := write.body()).events:
+        return CheckResult()
+    since_ms = wall_ms_of(write.stamp)
+    if context.now_ms >= (end_ms := since_ms + DROPS_SHOWN_FOR_MS):
+        return CheckResult()
+    named = "; ".join(map(format_dropped_event, dropped.events[:DROPS_NAMED]))
+    condition = Condition(
+        EVENTS_DROPPED,
+        domain,
+        subject,
+        Severity.HIGH,
+        since_ms,
+        f"{write.origin.controller} dropped events of {dropped.domain} after a restore, and "
+        f"{format_dropped_count(dropped)} did not come back: {named}{'; …' if dropped.count > DROPS_NAMED else ''}. "
+        "If their writer is linked and this item stays, make these changes again",
+        f"souverixctl audit list --domain {domain} --reason EVENTS_DROPPED -o yaml",
+    )
+    return CheckResult((condition,), end_ms)

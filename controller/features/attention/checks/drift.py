@@ -1,0 +1,172 @@
+"""Nodes that differ from their desired state: drift, failed updates, and waivers that end soon."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from typing import Final
+
+from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.node_check import IN_SERVICE, OPERATING, CheckedNode, node_check
+from controller.fleet.attention.rules import Severity
+from controller.fleet.facts import effective_ms, optional_ms, some_of
+from controller.fleet.twin.drift import WEIGHTS, DriftObject, NodeDrift
+from controller.fleet.twin.drift_waivers import POLICY_FIELD
+from controller.fleet.twin.effective import effective_state, policy_to_follow
+from federation.events.aspects import DESIRED_STATE
+from federation.events.identifiers import Key
+from souverix.formatting import format_exact_duration
+from souverix.v1 import attention_pb2, drift_pb2, node_pb2
+
+#: How many fields a message names.
+NAMED_FIELDS = 3
+
+NODE_DRIFT = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NODE_DRIFT,
+    weight=10,
+    group="{count} nodes of {domain} drift",
+    group_step="drift domains/{domain}",
+)
+
+
+@node_check(
+    stages=OPERATING,
+    candidates=lambda fleet: fleet.any_of("drift_state", drift_pb2.DRIFT_STATE_DRIFTING),
+)
+def check_drift(node: CheckedNode) -> Iterator[Condition]:
+    """Names the fields that differ. The worst one decides the severity."""
+    drift = node.drift
+    if drift.valid_until_ms < sys.maxsize:
+        node.requeue_at(drift.valid_until_ms)
+    if not drift.objects:
+        return
+    worst_first = sorted(drift.objects, key=lambda each: (-each.severity, each.field))
+    fields = some_of([_format_field(each) for each in worst_first], NAMED_FIELDS)
+    worst_weight = WEIGHTS.get(worst_first[0].severity, 0.0)
+    yield node.condition(
+        NODE_DRIFT,
+        _drift_since_ms(node),
+        f"differs from what is desired in {fields}; drift score {drift.score:g}",
+        # With the prefix "nodes/", because a bare name is first looked up among the domains.
+        f"drift {node.subject}",
+        # Drift without a severity has no weight, but should still be reported.
+        Severity(max(worst_first[0].severity, Severity.LOW)),
+        max(1.0, drift.score / worst_weight) if worst_weight else 1.0,
+    )
+
+
+def _drift_since_ms(node: CheckedNode) -> int:
+    """Returns when the drift can have begun. That is when the declarations it differs from were written, or when the
+    node last applied something, or when a measured date left its limit. These times do not change with every report.
+    """
+    times_ms = [
+        effective_ms(node.facts, key, write)
+        for key in _deciding_keys(node)
+        if (write := node.facts.winner(key)) is not None
+    ]
+    times_ms += [each.since_time.ToMilliseconds() for each in _values_outside(node.drift)]
+    report_ms = node.drift.report_ms or 0
+    if node.report.HasField("last_applied_time"):
+        # The node's clock may be wrong, so this is limited to the time when the report took effect.
+        times_ms.append(min(report_ms, node.report.last_applied_time.ToMilliseconds()))
+    return max(times_ms, default=report_ms)
+
+
+def _deciding_keys(node: CheckedNode) -> set[Key]:
+    """Returns the declarations that decide the differing fields. Others do not affect the drift."""
+    policies = node.analyzer.policies_along(node.domain)
+    effective = effective_state(node.facts, node.domain, node.subject, policies, node.supply_policy)
+    keys = {policy.name: policy.key for policy in effective.policies}
+    keys[node.subject] = node.key(DESIRED_STATE)
+    differing = {each.field for each in node.drift.objects}
+    differing |= {field.partition(".")[0] for field in differing}
+    deciding = {effective.decided_by[name] for name in differing & effective.decided_by.keys()}
+    followed = policy_to_follow(effective)
+    if POLICY_FIELD in differing and followed is not None:
+        deciding.add(followed.name)
+    deciding.update(each.policy for each in _values_outside(node.drift))
+    return {keys[name] for name in deciding}
+
+
+def _values_outside(drift: NodeDrift) -> list[drift_pb2.ValueDrift]:
+    return [each.what for each in drift.objects if isinstance(each.what, drift_pb2.ValueDrift)]
+
+
+def _format_field(each: DriftObject) -> str:
+    """Names a field that differs. A limit is not declared in the node's desired state, so the text says what it is."""
+    if not isinstance(each.what, drift_pb2.ValueDrift):
+        return each.field
+    actual = each.what.actual if each.what.HasField("actual") else "missing"
+    policy = "/".join(each.what.policy.split("/")[1::2])
+    return f"{each.field} ({actual}; limit of policy {policy}: {each.what.limit})"
+
+
+UPDATE_FAILED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_UPDATE_FAILED,
+    weight=12,
+    group="{count} nodes of {domain} have a component that could not be updated",
+)
+
+#: How an update can end without success, and what this means for the component.
+_UNSUCCESSFUL: Final = {
+    node_pb2.UPDATE_STATE_STUCK: "did not work with {}, and the previous state could not be put back",
+    node_pb2.UPDATE_STATE_ROLLED_BACK: "did not work with {}, and it was rolled back",
+    node_pb2.UPDATE_STATE_FAILED: "did not get {}",
+    node_pb2.UPDATE_STATE_UNDONE: "does not keep {}",
+}
+
+
+@node_check(
+    stages=OPERATING,
+    candidates=lambda fleet: (
+        fleet.column("update_stuck") | fleet.any_of("drift_state", drift_pb2.DRIFT_STATE_DRIFTING)
+    ),
+)
+def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
+    """Finds the unsuccessful update of a component, a stuck one first. Others matter as long as the node differs from
+    its desired state: otherwise nobody wants the update any more. Measured values are no part of that state.
+    """
+    stuck = node_pb2.UPDATE_STATE_STUCK
+    is_as_desired = len(node.drift.objects) == len(_values_outside(node.drift))
+    states = {stuck} if is_as_desired else _UNSUCCESSFUL.keys()
+    failed = [
+        (component.name, last)
+        for component in node.report.components
+        for last in component.updates[:1]
+        if last.state in states
+    ]
+    if not failed:
+        return
+    component, update = max(failed, key=lambda each: each[1].state == stuck)
+    target = f"version {update.version}" if update.version else "the new configuration"
+    message = f"{component} {_UNSUCCESSFUL[update.state].format(target)}"
+    message += f": {update.reason}" if update.reason else ""
+    # The node's clock may be wrong, so this is limited to the time when the report took effect.
+    report_ms = node.drift.report_ms or 0
+    since_ms = min(report_ms, optional_ms(update, "update_time") or report_ms)
+    severity = Severity.HIGH if update.state == stuck else Severity.MEDIUM
+    yield node.condition(UPDATE_FAILED, since_ms, message, severity=severity)
+
+
+WAIVER_EXPIRING = AttentionKind(
+    attention_pb2.ATTENTION_KIND_WAIVER_EXPIRING,
+    weight=3,
+    group="{count} nodes of {domain} have a waiver that ends soon",
+)
+
+
+@node_check(stages=IN_SERVICE, candidates=lambda fleet: fleet.column("drift_waived") > 0)
+def check_waivers(node: CheckedNode) -> Iterator[Condition]:
+    """Announces the waiver that expires first, among those whose drift still exists."""
+    waivers = [(w.expire_time.ToMilliseconds(), w.field, w.reason) for _, w in node.drift.waived]
+    if not waivers:
+        return
+    (expire_ms, field, reason), notice_s = min(waivers), node.limits.waiver_notice_s
+    notice_ms = expire_ms - int(notice_s * 1000)
+    if node.has_lasted(notice_ms, 0) and not node.has_lasted(expire_ms, 0):
+        message = (
+            f"the waiver of {field} ({reason}) ends within {format_exact_duration(notice_s)}, "
+            "and the drift still exists"
+        )
+        step = f"drift waive {node.id} {field} --reason TEXT --for 30d"
+        yield node.condition(WAIVER_EXPIRING, notice_ms, message, step, Severity.LOW)

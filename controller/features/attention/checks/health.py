@@ -1,0 +1,95 @@
+"""Problems that show in a node's reports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.node_check import IN_SERVICE, OPERATING, CheckedNode, node_check
+from controller.fleet.attention.rules import Severity
+from controller.fleet.facts import optional_ms
+from controller.fleet.lifecycle.stages import Stage
+from controller.fleet.twin.node import DROPS_MATTER_S
+from federation.events.aspects import DROPPED_REPORTS
+from souverix.v1 import attention_pb2, node_pb2
+
+_UNHEALTHY = (node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED)
+
+NODE_UNHEALTHY = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NODE_UNHEALTHY,
+    weight=12,
+    group="{count} nodes of {domain} are unhealthy",
+    dated=False,
+)
+
+
+@node_check(
+    stages=OPERATING,
+    candidates=lambda fleet: (
+        fleet.any_of("health", *_UNHEALTHY) | fleet.any_of("phase", Stage.DEGRADED.phase)
+    ),
+)
+def check_health(node: CheckedNode) -> Iterator[Condition]:
+    """Finds a node that is unhealthy by its own report, or by its lifecycle."""
+    runtime = node.report.runtime
+    by_report, by_lifecycle = runtime.health in _UNHEALTHY, node.stage is Stage.DEGRADED
+    if not (by_report or by_lifecycle):
+        return
+    has_failed = runtime.health == node_pb2.RUNTIME_HEALTH_FAILED
+    reason = runtime.health_reason if by_report else node.lifecycle.reason
+    message = f"health {'FAILED' if has_failed else 'DEGRADED'}: {reason or 'no reason was given'}"
+    since_ms = node.drift.report_ms if node.drift.report_ms is not None else node.stage_since_ms
+    if by_lifecycle:
+        since_ms = min(since_ms, node.stage_since_ms)
+    severity = Severity.HIGH if has_failed else Severity.MEDIUM
+    yield node.condition(NODE_UNHEALTHY, since_ms, message, severity=severity)
+
+
+NODE_CLOCK_OFF = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NODE_CLOCK_OFF,
+    weight=6,
+    group="{count} nodes of {domain} have a clock that is off",
+    dated=False,
+)
+
+
+@node_check(
+    stages=IN_SERVICE,
+    candidates=lambda fleet: (
+        (fleet.column("clock_ahead_s") > fleet.limits.node_clock_ahead_s)
+        | (fleet.column("clock_ahead_s") < -fleet.limits.node_clock_behind_s)
+    ),
+)
+def check_clock(node: CheckedNode) -> Iterator[Condition]:
+    """Compares when the last report was made, by the node's clock, with when it took effect."""
+    made_ms, report_ms = optional_ms(node.report, "report_time"), node.drift.report_ms
+    if made_ms is None or report_ms is None:
+        return
+    ahead_s = (made_ms - report_ms) / 1000
+    if not -node.limits.node_clock_behind_s <= ahead_s <= node.limits.node_clock_ahead_s:
+        message = f"its clock is far {'ahead of' if ahead_s > 0 else 'behind'} its controller's"
+        step = f"get observations {node.id}"
+        yield node.condition(NODE_CLOCK_OFF, report_ms, message, step, Severity.LOW)
+
+
+NODE_REPORTS_DROPPED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NODE_REPORTS_DROPPED,
+    weight=15,
+    group="{count} nodes of {domain} send too many or invalid reports",
+)
+
+
+@node_check(candidates=lambda fleet: fleet.column("incident"))
+def check_dropped_reports(node: CheckedNode) -> Iterator[Condition]:
+    """Finds a node whose reports were recently dropped or repaired."""
+    dropped = node.value(DROPPED_REPORTS)
+    if dropped is None or node.has_lasted(dropped.last_time.ToMilliseconds(), DROPS_MATTER_S):
+        return
+    counts = {
+        "dropped over its budget": dropped.over_budget,
+        "dropped as too large": dropped.invalid,
+        "recorded without their invalid values": dropped.repaired,
+    }
+    outcomes = ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
+    message = f"its agent sends too many or invalid reports: {outcomes}"
+    yield node.condition(NODE_REPORTS_DROPPED, dropped.first_time.ToMilliseconds(), message)

@@ -1,0 +1,103 @@
+"""Nodes that wait in a lifecycle stage."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.node_check import DECOMMISSIONING, CheckedNode, node_check
+from controller.fleet.attention.rules import Severity
+from controller.fleet.facts import optional_ms
+from controller.fleet.lifecycle.stages import MAINTENANCE, Stage
+from souverix.formatting import format_exact_duration
+from souverix.v1 import attention_pb2
+
+NODE_QUARANTINED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NODE_QUARANTINED,
+    weight=15,
+    group="{count} nodes of {domain} are in quarantine",
+    group_step="get nodes --domain {domain} --filter phase=QUARANTINED",
+)
+
+
+@node_check(
+    stages=[Stage.QUARANTINED],
+    candidates=lambda fleet: fleet.any_of("phase", Stage.QUARANTINED.phase),
+)
+def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
+    """Names the reason of a quarantine, and the way out."""
+    lifecycle = node.lifecycle
+    message = f"in quarantine: {lifecycle.reason or 'no reason was given'}"
+    message += f"; to leave it: {lifecycle.exit_condition}" if lifecycle.exit_condition else ""
+    step = f"lifecycle {node.id} release-from-quarantine --reason TEXT"
+    yield node.condition(NODE_QUARANTINED, node.stage_since_ms, message, step, Severity.HIGH)
+
+
+MAINTENANCE_OVERDUE = AttentionKind(
+    attention_pb2.ATTENTION_KIND_MAINTENANCE_OVERDUE,
+    weight=8,
+    group="{count} nodes of {domain} are in maintenance beyond its end",
+    group_step="get nodes --domain {domain} --filter phase=UPDATING",
+)
+
+
+@node_check(
+    stages=MAINTENANCE,
+    candidates=lambda fleet: fleet.any_of("phase", *(stage.phase for stage in MAINTENANCE)),
+)
+def check_maintenance(node: CheckedNode) -> Iterator[Condition]:
+    """Finds a maintenance that its controller should have ended."""
+    end_ms = optional_ms(node.lifecycle, "expire_time")
+    if end_ms is not None and node.has_lasted(end_ms, 0):
+        message = "its maintenance has expired, and its controller has not ended it"
+        step = f"lifecycle {node.id} leave-maintenance"
+        yield node.condition(MAINTENANCE_OVERDUE, end_ms, message, step)
+
+
+UPDATE_STUCK = AttentionKind(
+    attention_pb2.ATTENTION_KIND_UPDATE_STUCK,
+    weight=10,
+    group="{count} nodes of {domain} are stuck in an update",
+    group_step="get nodes --domain {domain} --filter phase=UPDATING",
+)
+
+
+@node_check(
+    stages=[Stage.UPDATE], candidates=lambda fleet: fleet.any_of("phase", Stage.UPDATE.phase)
+)
+def check_update_duration(node: CheckedNode) -> Iterator[Condition]:
+    """Finds an update that takes too long."""
+    limit_s = node.limits.update_stuck_after_s
+    if node.has_lasted(node.stage_since_ms, limit_s):
+        message = f"updating for longer than {format_exact_duration(limit_s)}"
+        yield node.condition(UPDATE_STUCK, node.stage_since_ms, message)
+
+
+WIPE_NOT_CONFIRMED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_WIPE_NOT_CONFIRMED,
+    weight=15,
+    group="{count} nodes of {domain} have not confirmed their wipe",
+    group_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
+)
+DECOMMISSION_STUCK = AttentionKind(
+    attention_pb2.ATTENTION_KIND_DECOMMISSION_STUCK,
+    weight=4,
+    group="{count} nodes of {domain} have been decommissioning for too long",
+    group_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
+)
+
+
+@node_check(
+    stages=DECOMMISSIONING,
+    candidates=lambda fleet: fleet.any_of("phase", *(stage.phase for stage in DECOMMISSIONING)),
+)
+def check_decommissioning(node: CheckedNode) -> Iterator[Condition]:
+    """Finds an unconfirmed wipe at once, and any other decommissioning when it takes too long."""
+    since_ms, limit_s = node.stage_since_ms, node.limits.decommission_stuck_after_s
+    if node.lifecycle.wipe_not_confirmed:
+        message = f"wipe not confirmed, after an emergency: {node.lifecycle.reason}"
+        yield node.condition(WIPE_NOT_CONFIRMED, since_ms, message, severity=Severity.HIGH)
+    elif node.has_lasted(since_ms, limit_s):
+        message = f"decommissioning for longer than {format_exact_duration(limit_s)}"
+        step = f"history {node.id} --lifecycle"
+        yield node.condition(DECOMMISSION_STUCK, since_ms, message, step, Severity.LOW)

@@ -1,0 +1,54 @@
+"""How a probe is declared: a periodic check of what one controller observes, such as its disk or its links."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from controller.features.attention.conditions import Condition
+from controller.fleet.attention.rules import Limits
+from controller.fleet.attention.signals import Signals
+from controller.replica.replica import Replica
+from controller.sync.links import PeerView
+
+
+class ProbeContext(NamedTuple):
+    """What a probe sees. `peers` returns the links to other controllers."""
+
+    replica: Replica
+    peers: Callable[[], Sequence[PeerView]]
+    signals: Signals
+    limits: Limits
+    now_ms: int
+
+    @property
+    def controller(self) -> str:
+        """The id of this controller."""
+        return self.replica.config.controller.id
+
+    @property
+    def domain(self) -> str:
+        """The domain of this controller."""
+        return self.replica.config.controller.domain
+
+
+RunProbe = Callable[[ProbeContext], Iterable[Condition]]
+
+
+class Probe(NamedTuple):
+    """See `probe`."""
+
+    master_only: bool
+    slow: bool
+    run: RunProbe
+
+
+def probe(*, master_only: bool = False, slow: bool = False) -> Callable[[RunProbe], Probe]:
+    """Declares a probe. It runs every two seconds, or every thirty if it is `slow`, and must not block."""
+    return lambda run: Probe(master_only, slow, run)
+
+
+def rough_extent(extent: float) -> float:
+    """Rounds down to a power of two, so that small changes do not update the item."""
+    return 2.0 ** math.floor(math.log2(extent)) if extent > 1 else 1.0

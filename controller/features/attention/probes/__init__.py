@@ -1,0 +1,1 @@
+"""Kinds of items that one controller observes, each beside its probe."""

@@ -1,0 +1,121 @@
+"""Certificates that expire or were revoked, and a root key that was replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+
+from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.probe import ProbeContext, probe
+from controller.fleet.attention.rules import Limits, Severity
+from controller.fleet.attention.signals import HeldCertificate
+from controller.fleet.revocation.entries import RevokedCaller
+from federation.events.chain import key_id_of
+from federation.state.state import State
+from souverix.v1 import attention_pb2
+
+CERTIFICATE_ENDING = AttentionKind(
+    attention_pb2.ATTENTION_KIND_CERTIFICATE_ENDING,
+    # Without a valid certificate, a machine is locked out, and nothing else warns of it.
+    weight=15,
+    group="{count} certificates end soon or are not renewed in {domain}",
+    group_step="attention --kind certificate-ending --domain {domain}",
+    from_log=False,
+)
+
+#: A certificate expires soon when less than this share of its lifetime is left: half of the last third, in which the
+#: renewal is attempted.
+NOTICE_SHARE = 1 / 6
+
+
+@probe(slow=True)
+def probe_certificates(context: ProbeContext) -> Iterator[Condition]:
+    """Checks all certificates in use. The shortest notice is hours, and ten thousand links take some milliseconds."""
+    return check_certificates(context.signals.read(HeldCertificate), context.limits, context.now_ms)
+
+
+def check_certificates(
+    certificates: Iterable[HeldCertificate], limits: Limits, now_ms: int
+) -> Iterator[Condition]:
+    """Yields the certificates that expire soon, and those whose renewal fails, even if they are valid for long."""
+    for each in certificates:
+        begin_ms, end_ms = _ms(each.not_before), _ms(each.not_after)
+        notice_ms = min(limits.certificate_notice_s * 1000, (end_ms - begin_ms) * NOTICE_SHARE)
+        due_ms = int(end_ms - notice_ms)
+        if now_ms < due_ms and not each.problem:
+            continue
+        ends = "ended" if now_ms >= end_ms else "ends"
+        message = f"the certificate {ends} at {each.not_after:%Y-%m-%dT%H:%M:%SZ}"
+        yield Condition(
+            CERTIFICATE_ENDING,
+            each.domain,
+            each.subject,
+            Severity.CRITICAL if now_ms >= end_ms else Severity.HIGH,
+            min(due_ms, now_ms),
+            f"{message}, and cannot be renewed: {each.problem}" if each.problem else message,
+            each.next_step,
+            nodes=int(each.subject.startswith("nodes/")),
+        )
+
+
+def _ms(time: datetime) -> int:
+    return int(time.timestamp() * 1000)
+
+
+REVOKED_CALLER = AttentionKind(
+    attention_pb2.ATTENTION_KIND_REVOKED_CALLER,
+    weight=15,
+    group="{count} callers present revoked certificates in {domain}",
+    group_step="attention --kind revoked-caller --domain {domain}",
+    dated=False,
+    from_log=False,
+)
+
+
+@probe()
+def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
+    """Yields the callers that have recently presented a revoked certificate."""
+    for caller in context.signals.read(RevokedCaller):
+        kind, _, name = caller.principal.partition(":")
+        yield Condition(
+            REVOKED_CALLER,
+            context.domain,
+            f"{kind}s/{name}",
+            Severity.HIGH,
+            caller.first_ms,
+            f"{caller.principal} goes on calling: {caller.message}",
+            f"souverixctl certificate revocations --domain {caller.domain}",
+            nodes=int(kind == "node"),
+        )
+
+
+ROOT_SUPERSEDED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_ROOT_SUPERSEDED,
+    weight=10,
+    group="{count} controllers trust a superseded root key in {domain}",
+    group_step="root chain",
+    dated=False,
+    from_log=False,
+)
+
+
+@probe()
+def probe_root(context: ProbeContext) -> Iterator[Condition]:
+    """Checks the configured root of signatures."""
+    return check_root(context.replica.state, context.controller, context.domain, context.now_ms)
+
+
+def check_root(state: State, controller: str, domain: str, now_ms: int) -> Iterator[Condition]:
+    """Yields a condition if the configured root of signatures has been succeeded by another one."""
+    roots = state.keys.roots
+    if roots.current != roots.root_key:
+        yield Condition(
+            ROOT_SUPERSEDED,
+            domain,
+            f"controllers/{controller}",
+            Severity.MEDIUM,
+            now_ms,
+            f"its configuration trusts root {key_id_of(roots.root_key)}, which root {key_id_of(roots.current)} has "
+            "followed",
+            "souverixctl root chain --out root-chain.bin",
+        )

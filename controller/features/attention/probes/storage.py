@@ -1,0 +1,113 @@
+"""Full disks, and backups that are missing."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from controller.eventlog.disk import space_at
+from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.probe import ProbeContext, probe
+from controller.fleet.attention.rules import Severity
+from controller.fleet.attention.signals import BackupSignal
+from souverix.v1 import attention_pb2
+
+DISK_FULL = AttentionKind(
+    attention_pb2.ATTENTION_KIND_DISK_FULL,
+    weight=20,
+    group="{count} disks and stores of controllers are full in {domain}",
+    group_step="federation status",
+    dated=False,
+    from_log=False,
+)
+
+#: A disk is almost full when less than this share is free. A disk with more than AMPLE_BYTES free never counts.
+LOW_SHARE = 0.1
+AMPLE_BYTES = 1024**3
+
+#: Share of the log's disk limit from which on it is an item.
+LOG_NOTICE_SHARE = 0.8
+
+_STATUS = "souverixctl federation status"
+
+
+class DiskSignal(NamedTuple):
+    """Free space on the disk of a controller's data, and why the disk or the log's store accepts no writes."""
+
+    free_bytes: int
+    total_bytes: int
+    disk_refusal: str = ""
+    log_refusal: str = ""
+    #: How much of its disk limit the log uses; 0 without a limit.
+    log_share: float = 0.0
+
+
+@probe()
+def probe_disk(context: ProbeContext) -> Iterator[Condition]:
+    """Measures the disk of the data directory, and the store of the log."""
+    storage = context.replica.log_storage
+    log = (storage.store.refusal, storage.used_share) if storage is not None else ("", 0.0)
+    with contextlib.suppress(OSError):
+        space = space_at(context.replica.config.controller.data_dir)
+        disk = DiskSignal(space.free_bytes, space.total_bytes, space.refusal(), *log)
+        yield from check_disk(context.controller, context.domain, disk, context.now_ms)
+
+
+def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> Iterator[Condition]:
+    """Yields what is full, or almost full."""
+    kind, subject, severity = DISK_FULL, f"controllers/{controller}", Severity.CRITICAL
+    if disk.disk_refusal:
+        message = f"its data directory takes no writes: {disk.disk_refusal}"
+        yield Condition(kind, domain, subject, severity, now_ms, message, _STATUS)
+    elif disk.free_bytes < min(LOW_SHARE * disk.total_bytes, AMPLE_BYTES):
+        # Whole percents, so that small changes do not update the item.
+        left = f"{100 * disk.free_bytes // max(1, disk.total_bytes) + 1} % left"
+        message = f"the disk of its data directory has less than {left}: make room before writes are refused"
+        yield Condition(kind, domain, subject, Severity.HIGH, now_ms, message, _STATUS)
+    if disk.log_refusal:
+        message = f"its event log takes no writes: {disk.log_refusal}"
+        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS)
+    elif disk.log_share >= LOG_NOTICE_SHARE:
+        message = (
+            f"its event log uses {10 * int(10 * disk.log_share)} % of history.max_gib or more: history is kept for a "
+            "shorter time; reports are refused at 95 %, and all writes at 100 %"
+        )
+        severity = Severity.CRITICAL if disk.log_share >= 1 else Severity.HIGH
+        yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS)
+
+
+BACKUP_OVERDUE = AttentionKind(
+    attention_pb2.ATTENTION_KIND_BACKUP_OVERDUE,
+    weight=15,
+    group="{count} controllers have no recent backup in {domain}",
+    group_step="attention --kind backup-overdue --domain {domain}",
+    dated=False,
+    from_log=False,
+)
+
+#: Time in seconds that a backup and its trial may take. Until then, the next one is not overdue.
+BACKUP_TAKES_S = 6 * 3600.0
+
+
+@probe()
+def probe_backups(context: ProbeContext) -> Iterator[Condition]:
+    """Checks the scheduled backups, if there is a schedule."""
+    for backups in context.signals.read(BackupSignal):
+        yield from check_backups(context.controller, context.domain, backups, context.now_ms)
+
+
+def check_backups(
+    controller: str, domain: str, backups: BackupSignal, now_ms: int
+) -> Iterator[Condition]:
+    """Yields that the last backup failed, or that none was made for long."""
+    newest_s, interval_s, problem = backups
+    message = f"its last backup failed: {problem}" if problem else ""
+    due_s = newest_s + interval_s if newest_s is not None else math.inf
+    if not problem and now_ms / 1000 > due_s + BACKUP_TAKES_S:
+        message = "its next backup has been due for hours: look for `backup` in its log"
+    if message:
+        subject = f"controllers/{controller}"
+        step = "souverixctl backup create"
+        yield Condition(BACKUP_OVERDUE, domain, subject, Severity.HIGH, now_ms, message, step)

@@ -1,0 +1,52 @@
+"""What other parts of a controller measure for the attention queue, without knowing its checks."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, NamedTuple, TypeVar
+
+S = TypeVar("S")
+
+
+class Signals:
+    """The providers of signals, by the type of their signals."""
+
+    def __init__(self) -> None:
+        self._providers: dict[type, list[Callable[[], Iterable[Any]]]] = defaultdict(list)
+
+    def provide(self, signal_type: type[S], read: Callable[[], Iterable[S]]) -> None:
+        """Adds a provider. `read` returns its current signals, and must not block."""
+        self._providers[signal_type].append(read)
+
+    def read(self, signal_type: type[S]) -> Iterator[S]:
+        """Yields the current signals of a type; none if nothing provides them."""
+        for read in self._providers[signal_type]:
+            yield from read()
+
+
+class BackupSignal(NamedTuple):
+    """The scheduled backups of a replica. Only those count that were restored on trial."""
+
+    #: When the newest one was begun, in seconds since the epoch; None if there is none.
+    newest_s: float | None
+    interval_s: float
+    #: Why the last attempt failed. Empty: it did not.
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class HeldCertificate:
+    """A certificate that a controller depends on, or that a connected machine presents."""
+
+    domain: str
+    #: The owner, such as "controllers/region-a-control", "nodes/n1", "authorities/region-a" or "roots/global".
+    subject: str
+    not_before: datetime
+    not_after: datetime
+    #: A command that shows more.
+    next_step: str
+    #: Why the renewal fails. Empty: no known problem.
+    problem: str = ""
