@@ -164,7 +164,9 @@ class Verb(click.Command):
         ]
 
     def invoke(self, ctx: click.Context) -> None:
-        """Runs the verb. Afterwards raises WaitedTooLong if a write was not durable in time."""
+        """Runs the verb. Raises `BadInput` for a format that it does not have, and afterwards `WaitedTooLong` if a
+        write was not durable in time.
+        """
         verb: Any = self.callback
         format = settings_of(ctx).get("output")
         if format in LIST_FORMATS and not self._prints_rows:

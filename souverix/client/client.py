@@ -24,16 +24,16 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
 from souverix.client.contexts import Context
-from souverix.client.errors import ClientError, Refused, WaitedTooLong, advice
+from souverix.client.errors import ClientError, Refused, WaitedTooLong, diagnose
 from souverix.v1 import command_pb2
 
 T = TypeVar("T")
 Reply = TypeVar("Reply", covariant=True)
 
-FIRST_PAUSE_S = 0.25
-MAX_PAUSE_S = 0.5
+INITIAL_BACKOFF_S = 0.25
+MAX_BACKOFF_S = 0.5
 # The longest pause that a controller can request.
-MAX_REQUESTED_PAUSE_S = 5.0
+MAX_RETRY_AFTER_S = 5.0
 # Consecutive streams without a reply, before a watch fails. Each one already tries every address several times.
 MAX_EMPTY_STREAMS = 5
 # The largest page that a controller returns.
@@ -53,9 +53,13 @@ _CHANNEL_OPTIONS = (
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
 )
-_OPEN_AGAIN = {StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED, StatusCode.DEADLINE_EXCEEDED}
+_RESUMABLE_CODES = {
+    StatusCode.UNAVAILABLE,
+    StatusCode.RESOURCE_EXHAUSTED,
+    StatusCode.DEADLINE_EXCEEDED,
+}
 # Why an answer may be old, by the cause that the controller names.
-_CAUSES = {
+_STALE_CAUSES = {
     "log": "it cannot reach its log",
     "schedule": "a link is closed until the next sync",
 }
@@ -95,9 +99,9 @@ class AsyncClient:
         self.context = Context.load() if context is None else context
         self._credentials = self.context.credentials()
         self._addresses = self.context.addresses()
-        self._at = 0
+        self._address_index = 0
         self._channels: dict[str, Any] = {}
-        self._old: set[str] = set()
+        self._stale_addresses: set[str] = set()
         self._note = note
 
     async def __aenter__(self) -> Self:
@@ -109,13 +113,13 @@ class AsyncClient:
     async def close(self) -> None:
         """Closes all channels."""
         for channel in self._channels.values():
-            await _settled(channel.close())
+            await _awaited(channel.close())
         self._channels.clear()
 
     @property
     def address(self) -> str:
         """The address in use."""
-        return self._addresses[self._at]
+        return self._addresses[self._address_index]
 
     async def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
         """Sends a request and returns the reply. Raises Refused.
@@ -151,10 +155,10 @@ class AsyncClient:
         position, it starts again with the present state. `opened` is called before each stream.
         """
         sent = _copy(request)
-        end_s = time.monotonic() + (float("inf") if limit_s is None else limit_s)
+        deadline_s = time.monotonic() + (float("inf") if limit_s is None else limit_s)
         failures = 0
         while True:
-            left_s = None if limit_s is None else end_s - time.monotonic()
+            left_s = None if limit_s is None else deadline_s - time.monotonic()
             opened()
             try:
                 async with aclosing(self._replies(sent, left_s)) as replies:
@@ -167,19 +171,19 @@ class AsyncClient:
                     StatusCode.UNAVAILABLE, "the stream ended", type(sent).__name__, self.address
                 )
             except Refused as refused:
-                if time.monotonic() >= end_s:
+                if time.monotonic() >= deadline_s:
                     return
                 failures += 1
-                goes_on = _resume_token(sent)
-                if refused.code is StatusCode.OUT_OF_RANGE and goes_on:
-                    sent.resume_token = goes_on = (
+                resume_token = _resume_token(sent)
+                if refused.code is StatusCode.OUT_OF_RANGE and resume_token:
+                    sent.resume_token = resume_token = (
                         ""  # The controller no longer knows this position.
                     )
-                elif refused.code not in _OPEN_AGAIN or failures >= MAX_EMPTY_STREAMS:
+                elif refused.code not in _RESUMABLE_CODES or failures >= MAX_EMPTY_STREAMS:
                     raise
-                then = "continuing" if goes_on else "starting again; changes may be missing"
+                then = "continuing" if resume_token else "starting again; changes may be missing"
                 self._note(f"{refused.address}: {refused.message}; the watch is {then}")
-            await _settled(self._sleep(FIRST_PAUSE_S))
+            await _awaited(self._sleep(INITIAL_BACKOFF_S))
 
     async def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
         """Fetches the pages of a list, up to `limit` entries (0: all), and returns them as one reply. Raises Refused.
@@ -189,9 +193,9 @@ class AsyncClient:
         Raises `ClientError` if the controller repeats a page token.
         """
         sent = _copy(request)
-        whole: Any = None
+        merged: Any = None
         count = 0
-        while whole is None or (whole.next_page_token and (not limit or count < limit)):
+        while merged is None or (merged.next_page_token and (not limit or count < limit)):
             sent.page_size = min(MAX_PAGE_SIZE, limit - count) if limit else MAX_PAGE_SIZE
             page: Any = await self.call(sent)
             if page.next_page_token and page.next_page_token == sent.page_token:
@@ -199,16 +203,16 @@ class AsyncClient:
                     "the controller returned the same page token twice: the list is incomplete"
                 )
             sent.page_token = page.next_page_token
-            if whole is None:
-                whole = page
+            if merged is None:
+                merged = page
             else:
-                whole.MergeFrom(page)
-                whole.next_page_token = page.next_page_token
+                merged.MergeFrom(page)
+                merged.next_page_token = page.next_page_token
             items = next(field.name for field in page.DESCRIPTOR.fields if field.is_repeated)
-            count = len(getattr(whole, items))
-        if whole.next_page_token:
+            count = len(getattr(merged, items))
+        if merged.next_page_token:
             self._note(f"the list is longer than {count}; `limit` 0 shows all")
-        found: T = whole
+        found: T = merged
         return found
 
     async def command(self, request: command_pb2.IssueCommandRequest) -> AsyncCommand:
@@ -222,18 +226,18 @@ class AsyncClient:
             request = _copy(request)
             request.request_id = uuid.uuid4().hex
         request_id = getattr(request, "request_id", "")
-        end_s = time.monotonic() + self.context.retry_for_s
+        deadline_s = time.monotonic() + self.context.retry_for_s
         timed_out = False
-        doubtful: Refused | None = None
+        ambiguous: Refused | None = None
         for attempt in itertools.count(1):
             address, answered = self.address, False
             method, call = self._start(address, sample, request, limit_s)
-            replies = _each(call)
+            replies = _iterate(call)
             try:
                 async for reply in replies:
                     if not answered:
                         answered = True
-                        self._note_age(address, await _settled(call.initial_metadata()))
+                        self._note_if_stale(address, await _awaited(call.initial_metadata()))
                     yield reply
                 return
             except grpc.RpcError as error:
@@ -244,25 +248,25 @@ class AsyncClient:
                 call.cancel()
                 await replies.aclose()
             if refused.outcome_unknown:
-                doubtful = refused
+                ambiguous = refused
             if refused.code is StatusCode.DEADLINE_EXCEEDED:
                 # A write that timed out is repeated once. The controller answers the repeat with the first outcome.
                 if timed_out or not request_id:
                     break
                 timed_out = True
-            elif not refused.elsewhere:
+            elif not refused.is_retryable_elsewhere:
                 raise refused  # This controller knows the outcome of earlier attempts.
-            if not await self._move_on(refused, attempt, end_s):
+            if not await self._fail_over(refused, attempt, deadline_s):
                 break
         if refused.code is StatusCode.UNAVAILABLE and not refused.reason:
             # No controller answered. The advice depends on what listens at the address.
-            by_tls = self._credentials is not None
-            found, nothing_was_sent = await _settled(self._run(advice, refused.address, by_tls))
+            uses_tls = self._credentials is not None
+            found, nothing_was_sent = await _awaited(self._run(diagnose, refused.address, uses_tls))
             refused.next_step = found or refused.next_step
             if nothing_was_sent:
                 raise refused
-        if request_id and doubtful is not None:
-            refused = doubtful
+        if request_id and ambiguous is not None:
+            refused = ambiguous
             refused.next_step += (
                 f"; it is unknown whether the write was carried out: repeat it with `request_id` {request_id}, which"
                 " carries it out at most once"
@@ -297,29 +301,29 @@ class AsyncClient:
         sent = request() if callable(request) else request
         return method, start(sent, timeout=limit_s, metadata=self.context.metadata())
 
-    async def _move_on(self, refused: Refused, attempts: int, end_s: float) -> bool:
+    async def _fail_over(self, refused: Refused, attempts: int, deadline_s: float) -> bool:
         """Chooses the next address, after a pause if all were tried. Returns False if it is too late."""
         rounds, rest = divmod(attempts, len(self._addresses))
         if rest == 0:
-            pause_s = min(FIRST_PAUSE_S * 2 ** (rounds - 1), MAX_PAUSE_S)
-            pause_s = max(pause_s, min(refused.retry_after_s or 0.0, MAX_REQUESTED_PAUSE_S))
-            if time.monotonic() + pause_s > end_s:
+            backoff_s = min(INITIAL_BACKOFF_S * 2 ** (rounds - 1), MAX_BACKOFF_S)
+            backoff_s = max(backoff_s, min(refused.retry_after_s or 0.0, MAX_RETRY_AFTER_S))
+            if time.monotonic() + backoff_s > deadline_s:
                 return False
-            await _settled(self._sleep(pause_s))
+            await _awaited(self._sleep(backoff_s))
         # Another call may have moved on meanwhile.
         if self.address == refused.address and len(self._addresses) > 1:
-            self._at = (self._at + 1) % len(self._addresses)
+            self._address_index = (self._address_index + 1) % len(self._addresses)
             cause = refused.reason or refused.code.name
             self._note(f"{refused.address}: {cause}; trying {self.address}")
         return True
 
-    def _note_age(self, address: str, metadata: Any) -> None:
+    def _note_if_stale(self, address: str, metadata: Any) -> None:
         """Tells the user, once for each address, if an answer may be old."""
         fields = dict(metadata or ())
         as_of = fields.get("souverix-as-of")
-        if as_of is not None and address not in self._old:
-            self._old.add(address)
-            cause = _CAUSES.get(fields.get("souverix-as-of-cause", ""), "a link is down")
+        if as_of is not None and address not in self._stale_addresses:
+            self._stale_addresses.add(address)
+            cause = _STALE_CAUSES.get(fields.get("souverix-as-of-cause", ""), "a link is down")
             self._note(
                 f"some of this may be old: {address} knows the state only up to {as_of}, because {cause}; `current`"
                 " refuses such answers"
@@ -376,11 +380,11 @@ class Client:
 
     def close(self) -> None:
         """Closes all channels."""
-        _finish(self._calls.close())
+        _run_blocking(self._calls.close())
 
     def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
         """See `AsyncClient.call`."""
-        return _finish(self._calls.call(request))
+        return _run_blocking(self._calls.call(request))
 
     def stream(
         self,
@@ -388,7 +392,7 @@ class Client:
         limit_s: float | None = None,
     ) -> Iterator[T]:
         """See `AsyncClient.stream`."""
-        return _each_finished(self._calls.stream(request, limit_s))
+        return _iterate_blocking(self._calls.stream(request, limit_s))
 
     def watch(
         self,
@@ -397,15 +401,15 @@ class Client:
         opened: Callable[[], object] = lambda: None,
     ) -> Iterator[T]:
         """See `AsyncClient.watch`."""
-        return _each_finished(self._calls.watch(request, limit_s, opened))
+        return _iterate_blocking(self._calls.watch(request, limit_s, opened))
 
     def fetch_all(self, request: Unary[T], limit: int = 0) -> T:
         """See `AsyncClient.fetch_all`."""
-        return _finish(self._calls.fetch_all(request, limit))
+        return _run_blocking(self._calls.fetch_all(request, limit))
 
     def command(self, request: command_pb2.IssueCommandRequest) -> Command:
         """See `AsyncClient.command`."""
-        return Command(_finish(self._calls.command(request)))
+        return Command(_run_blocking(self._calls.command(request)))
 
 
 class Command:
@@ -416,7 +420,7 @@ class Command:
 
     def wait(self, limit_s: float | None = None) -> command_pb2.Command:
         """See `AsyncCommand.wait`."""
-        return _finish(self._command.wait(limit_s))
+        return _run_blocking(self._command.wait(limit_s))
 
 
 @cache
@@ -441,7 +445,7 @@ def _copy(request: Any) -> Any:
     return sent
 
 
-async def _each(call: Any) -> AsyncGenerator[Any, None]:
+async def _iterate(call: Any) -> AsyncGenerator[Any, None]:
     """Yields the replies of a call over a channel of either kind."""
     if isinstance(call, AsyncIterable):
         async for reply in call:
@@ -451,12 +455,12 @@ async def _each(call: Any) -> AsyncGenerator[Any, None]:
             yield reply
 
 
-async def _settled(value: Any) -> Any:
+async def _awaited(value: Any) -> Any:
     """Returns the value itself, which a blocking call has at once and an asynchronous one later."""
     return await value if inspect.isawaitable(value) else value
 
 
-def _finish(calls: Awaitable[T]) -> T:
+def _run_blocking(calls: Awaitable[T]) -> T:
     """Runs a coroutine that never waits for an event loop."""
     try:
         calls.__await__().send(None)
@@ -466,11 +470,11 @@ def _finish(calls: Awaitable[T]) -> T:
     raise RuntimeError("a blocking call waited for an event loop")
 
 
-def _each_finished(replies: AsyncGenerator[T, None]) -> Iterator[T]:
+def _iterate_blocking(replies: AsyncGenerator[T, None]) -> Iterator[T]:
     try:
         while True:
-            yield _finish(anext(replies))
+            yield _run_blocking(anext(replies))
     except StopAsyncIteration:
         return
     finally:
-        _finish(replies.aclose())
+        _run_blocking(replies.aclose())

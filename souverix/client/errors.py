@@ -51,7 +51,7 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
 }
 
 #: Enough for a listener to answer; advice is not worth a longer wait.
-LOOK_TIMEOUT_S = 2.0
+PROBE_TIMEOUT_S = 2.0
 #: OpenSSL's errors for an answer that is not TLS.
 _NO_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
 
@@ -119,7 +119,7 @@ class Refused(ClientError):
                 self.retry_after_s = retry.retry_delay.ToMicroseconds() / 1e6
 
     @property
-    def elsewhere(self) -> bool:
+    def is_retryable_elsewhere(self) -> bool:
         """True if another replica may answer."""
         if self.reason == POLICIES_NOT_CURRENT:
             return False
@@ -136,7 +136,7 @@ class Refused(ClientError):
         return self.code is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
-def advice(address: str, by_tls: bool) -> tuple[str, bool]:
+def diagnose(address: str, uses_tls: bool) -> tuple[str, bool]:
     """Returns advice after a failed call, or "", and whether it is certain that no request arrived.
 
     To find out what listens there, it makes one TLS handshake without certificate checks, and sends no data.
@@ -147,15 +147,15 @@ def advice(address: str, by_tls: bool) -> tuple[str, bool]:
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), LOOK_TIMEOUT_S) as plain:
+        with socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S) as plain:
             context.wrap_socket(plain).close()
     except ssl.SSLError as error:
         if error.reason in _NO_TLS:
             text = f"{address} does not use TLS: remove `tls` and the other TLS options"
-            return (text, True) if by_tls else ("", False)
+            return (text, True) if uses_tls else ("", False)
     except OSError:
         return "", False
-    if by_tls:
+    if uses_tls:
         return (
             f"{address} uses TLS, but one side may not accept the other's certificate: `souverixctl pki inspect DIR`"
             " shows whether your certificate is valid and which roots you trust; if the controller has another name"

@@ -27,7 +27,7 @@ MAX_NODES = 1000
 Form = Mapping[str, str]
 
 #: Makes the writes of an action from the fields of its form. Raises `ValueError` and `ClientError`.
-MakeWrites = Callable[[AsyncClient, Form], Awaitable[Sequence[Any]]]
+WriteBuilder = Callable[[AsyncClient, Form], Awaitable[Sequence[Any]]]
 
 
 class Field(NamedTuple):
@@ -46,8 +46,8 @@ class Action(NamedTuple):
 
     title: str
     #: What it does, for people who see it for the first time.
-    about: str
-    writes: MakeWrites
+    description: str
+    writes: WriteBuilder
     fields: tuple[Field, ...] = ()
     needs_reason: bool = False
 
@@ -57,19 +57,19 @@ class Offer(NamedTuple):
 
     action: str
     #: Why it is not possible now. Empty: it is.
-    obstacle: str
+    disabled_reason: str
 
 
-async def find_obstacle(client: AsyncClient, method: str, domain: str) -> str:
+async def denial_reason(client: AsyncClient, method: str, domain: str) -> str:
     """Returns why the person may not call a method in a domain, or an empty text.
 
-    Unlike a trial of the call, this leaves no refusal in the audit log, so that pages can ask again and again.
+    Unlike a dry run of the call, this leaves no refusal in the audit log, so that pages can ask again and again.
     """
     request = access_pb2.CheckAccessRequest(method=f"souverix.v1.{method}", domain=domain)
     return (await client.call(request)).reason
 
 
-def _one(make: Callable[[Form], Any]) -> MakeWrites:
+def _single_write(make: Callable[[Form], Any]) -> WriteBuilder:
     """For actions that need nothing but their form."""
 
     async def writes(client: AsyncClient, form: Form) -> Sequence[Any]:
@@ -78,8 +78,10 @@ def _one(make: Callable[[Form], Any]) -> MakeWrites:
     return writes
 
 
-def _steer(action: rollout_pb2.RolloutAction) -> MakeWrites:
-    return _one(lambda form: rollout_pb2.ControlRolloutRequest(name=form["name"], action=action))
+def _control_rollout(action: rollout_pb2.RolloutAction) -> WriteBuilder:
+    return _single_write(
+        lambda form: rollout_pb2.ControlRolloutRequest(name=form["name"], action=action)
+    )
 
 
 def _approval(form: Form) -> rollout_pb2.ControlRolloutRequest:
@@ -102,7 +104,7 @@ async def _undo(client: AsyncClient, form: Form) -> Sequence[Any]:
     return [request]
 
 
-def _command(make: Callable[[Form], command_pb2.Action]) -> MakeWrites:
+def _command(make: Callable[[Form], command_pb2.Action]) -> WriteBuilder:
     """A command to one node, or to all that match a filter."""
 
     def request(form: Form) -> command_pb2.IssueCommandRequest:
@@ -114,17 +116,17 @@ def _command(make: Callable[[Form], command_pb2.Action]) -> MakeWrites:
             )
         return command_pb2.IssueCommandRequest(targets=targets, action=make(form))
 
-    return _one(request)
+    return _single_write(request)
 
 
 def _transition(
     transition: lifecycle_pb2.LifecycleTransition,
     detail: Callable[[Form], Mapping[str, Any]] = lambda form: {},
-) -> MakeWrites:
+) -> WriteBuilder:
     """A step in the life of one node, or of all that match a filter."""
 
     async def writes(client: AsyncClient, form: Form) -> Sequence[Any]:
-        names = [form["name"]] if "name" in form else await _matching(client, form)
+        names = [form["name"]] if "name" in form else await _matching_nodes(client, form)
         return [
             node_pb2.TransitionNodeRequest(name=name, transition=transition, **detail(form))
             for name in names
@@ -133,7 +135,7 @@ def _transition(
     return writes
 
 
-async def _matching(client: AsyncClient, form: Form) -> list[str]:
+async def _matching_nodes(client: AsyncClient, form: Form) -> list[str]:
     request = node_pb2.ListNodesRequest(
         domain=form["domain"], include_subtree=True, filter=form["filter"]
     )
@@ -149,22 +151,22 @@ async def _matching(client: AsyncClient, form: Form) -> list[str]:
     return [node.name for node in found.nodes]
 
 
-def _transfer(*, force: bool) -> MakeWrites:
-    return _one(
+def _transfer(*, force: bool) -> WriteBuilder:
+    return _single_write(
         lambda form: domain_pb2.TransferAuthorityRequest(
             domain=form["name"].removeprefix("domains/"), to_controller=form["to"], force=force
         )
     )
 
 
-def _mark(state: attention_pb2.AttentionState, snooze_s: int = 0) -> MakeWrites:
+def _mark(state: attention_pb2.AttentionState, snooze_s: int = 0) -> WriteBuilder:
     def request(form: Form) -> attention_pb2.MarkAttentionItemRequest:
         marked = attention_pb2.MarkAttentionItemRequest(name=form["name"], state=state)
         if snooze_s:
             marked.snooze.FromSeconds(snooze_s)
         return marked
 
-    return _one(request)
+    return _single_write(request)
 
 
 def _end_of_maintenance(form: Form) -> Mapping[str, Any]:
@@ -192,21 +194,23 @@ ACTIONS = {
     "approve-rollout": Action(
         "Approve rollout",
         "It goes on as the page showed it, until it is edited. Those who have written it cannot approve it.",
-        _one(_approval),
+        _single_write(_approval),
     ),
     "pause-rollout": Action(
         "Pause rollout",
-        "No further node is updated. Updates that have begun are completed. Domains that are cut off do not hear of it,"
-        " and continue with the places that they have.",
-        _steer(rollout_pb2.ROLLOUT_ACTION_PAUSE),
+        "No further node is updated. Updates that have begun are completed. Domains that are cut off do not learn of"
+        " it, and continue with the slots that they have.",
+        _control_rollout(rollout_pb2.ROLLOUT_ACTION_PAUSE),
     ),
     "resume-rollout": Action(
-        "Resume rollout", "It continues where it was.", _steer(rollout_pb2.ROLLOUT_ACTION_RESUME)
+        "Resume rollout",
+        "It continues where it was.",
+        _control_rollout(rollout_pb2.ROLLOUT_ACTION_RESUME),
     ),
     "abort-rollout": Action(
         "Abort rollout",
         "It ends for good. Nodes keep what they have.",
-        _steer(rollout_pb2.ROLLOUT_ACTION_ABORT),
+        _control_rollout(rollout_pb2.ROLLOUT_ACTION_ABORT),
     ),
     "undo-rollout": Action(
         "Undo rollout",
@@ -216,7 +220,7 @@ ACTIONS = {
     "restore-value": Action(
         "Restore this value",
         "This value replaces the one that won. Nodes get it like any other change.",
-        _one(
+        _single_write(
             lambda form: conflict_pb2.RestoreConflictValueRequest(
                 name=form["name"], controller=form["controller"], sequence=int(form["sequence"])
             )
@@ -259,7 +263,7 @@ ACTIONS = {
     "cancel-command": Action(
         "Cancel command",
         "Nodes that do not have it yet do not get it. Others are asked to stop, and may still finish.",
-        _one(lambda form: command_pb2.CancelCommandRequest(name=form["name"])),
+        _single_write(lambda form: command_pb2.CancelCommandRequest(name=form["name"])),
     ),
     "enter-maintenance": Action(
         "Enter maintenance",

@@ -1,6 +1,4 @@
-"""The console of one person: addresses, rendering and actions. `souverix.console.doors` decides who comes to which
-console.
-"""
+"""The console of one user: its pages, their rendering, and actions."""
 
 from __future__ import annotations
 
@@ -19,9 +17,9 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Match, Route
 
 from souverix.client import AsyncClient, BadInput, ClientError, Refused, StatusCode
-from souverix.console import words
+from souverix.console import display
 from souverix.console.actions import ACTIONS
-from souverix.console.effects import carry_out
+from souverix.console.execution import execute
 from souverix.console.live import LivePages
 from souverix.console.pages import (
     attention,
@@ -37,9 +35,10 @@ from souverix.console.pages import (
     topology,
 )
 from souverix.console.past import in_present, keep_time
-from souverix.console.view import Gather, View
+from souverix.console.view import PageLoader, View
+from souverix.formatting import format_whole_duration
 
-PAGES: Mapping[str, Gather] = {
+PAGES: Mapping[str, PageLoader] = {
     "/": domains.show_fleet,
     "/domains/{domain}": domains.show_domain,
     "/domains/{domain}/nodes": nodes.list_nodes,
@@ -57,7 +56,7 @@ PAGES: Mapping[str, Gather] = {
 }
 
 #: Pages that can show a past time.
-WITH_PAST = {
+PAGES_WITH_PAST = {
     "/",
     "/domains/{domain}",
     "/domains/{domain}/nodes",
@@ -70,7 +69,7 @@ WITH_PAST = {
 #: Reason of a refusal: a domain had too many nodes to be read back.
 PAST_TOO_WIDE = "PAST_TOO_WIDE"
 
-_REFUSALS = {
+_ERROR_PAGES = {
     StatusCode.UNIMPLEMENTED: ("This controller is of an earlier release", 404),
     StatusCode.NOT_FOUND: ("Not found", 404),
     StatusCode.INVALID_ARGUMENT: ("Not understood", 400),
@@ -80,10 +79,10 @@ _REFUSALS = {
 }
 
 #: Pages whose last content is kept: more than a person has open at once.
-MAX_KNOWN = 16
+MAX_CACHED_PAGES = 16
 
-#: Pages of one person that are made at once. Others hardly notice if somebody opens hundreds.
-MAX_MADE = 8
+#: Pages of one person that are loaded at once. Others hardly notice if somebody opens hundreds.
+MAX_CONCURRENT_LOADS = 8
 
 #: Most fields of a form, and the longest one: an address to go back to, with a long filter.
 MAX_FIELDS = 16
@@ -108,25 +107,24 @@ class Renderer:
         )
         self._templates.globals |= {
             "STYLE": STYLE,
-            "MODES": words.MODES,
+            "MODES": display.MODES,
             "ACTIONS": ACTIONS,
-            "spectrum": charts.spectrum,
-            "ledger_bar": charts.ledger,
+            "mode_bar": charts.mode_bar,
+            "timeline_bar": charts.timeline_bar,
             "progress": charts.progress,
             "share": charts.share,
             "replay_bar": charts.replay,
-            "percent": words.percent,
-            "word": words.word,
-            "word_of": words.word_of,
+            "percent": display.format_percent,
+            "label": display.label,
             "format_action": commands.format_action,
             "answer": commands.answer_of,
-            "span": words.span,
+            "duration": format_whole_duration,
         }
         self._templates.filters |= {
-            "ago": _ago,
-            "exact": words.exact,
+            "age": _age,
+            "rfc3339": display.format_time,
             "in_present": in_present,
-            "number": words.number,
+            "number": display.format_number,
             "query": urlencode,
         }
 
@@ -173,9 +171,9 @@ class Console:
         self.form_token = secrets.token_hex()
         self._renderer = renderer
         self._live = LivePages(self._content)
-        self._making = asyncio.Semaphore(MAX_MADE)
-        #: The last content of the pages seen last, for when the controller is not heard.
-        self._known: dict[str, str] = {}
+        self._load_limit = asyncio.Semaphore(MAX_CONCURRENT_LOADS)
+        #: The last content of the pages seen last, for when the controller is unreachable.
+        self._last_content: dict[str, str] = {}
 
     # Pages.
 
@@ -183,61 +181,63 @@ class Console:
         """Shows the page at an address."""
         address = address_of(request)
         try:
-            view = await self._gather(address)
+            view = await self._load(address)
         except ClientError as error:
-            return self._page(request, *_trouble(error))
-        changes = view.is_live and not request.query_params.get("at")
-        return self._page(request, view, live=address if changes else "")
+            return self._page(request, *_error_page(error))
+        is_live = view.is_live and not request.query_params.get("at")
+        return self._page(request, view, live=address if is_live else "")
 
-    async def _gather(self, address: str) -> View:
+    async def _load(self, address: str) -> View:
         """Returns the page at an address. Raises `ClientError`."""
         parts = urlsplit(address)
         scope = {"type": "http", "method": "GET", "path": parts.path}
-        for route, gather in _ROUTES:
+        for route, load in _ROUTES:
             match, found = route.matches(scope)
             if match is Match.FULL:
                 query = dict(parse_qsl(parts.query))
-                if query.get("at") and route.path not in WITH_PAST:
+                if query.get("at") and route.path not in PAGES_WITH_PAST:
                     return View("no-past", "Only known of now", {})
                 try:
-                    async with self._making:
-                        return await gather(self.client, found["path_params"], query)
+                    async with self._load_limit:
+                        return await load(self.client, found["path_params"], query)
                 except ValueError as error:
                     raise BadInput(str(error)) from error
                 except Refused as refused:
                     if refused.reason != PAST_TOO_WIDE:
                         raise
                     domain = found["path_params"].get("domain", "")
-                    return await domains.lead_below(
+                    return await domains.show_children(
                         self.client, domain, query["at"], refused.message
                     )
         return View("empty", "Not found", {})
 
     async def _content(self, address: str) -> str:
-        """Renders the changing part of a page. If the controller is not heard, it shows what was known, and says so."""
+        """Renders the changing part of a page. If the controller is unreachable, it shows what was known, and says so."""
         try:
-            view = await self._gather(address)
+            view = await self._load(address)
         except ClientError as error:
-            trouble, status = _trouble(error)
+            error_page, status = _error_page(error)
             if status < 500:
                 # Who may not see the page any more does not see it when the controller is gone, either.
-                self._known.pop(address, None)
-                return self._renderer.render(trouble)
-            known = self._known.get(address, "")
-            return self._renderer.render(View("unheard", "", {"error": str(error), "known": known}))
-        return self._remembered(address, self._renderer.render(view))
+                self._last_content.pop(address, None)
+                return self._renderer.render(error_page)
+            last_content = self._last_content.get(address, "")
+            return self._renderer.render(
+                View("unreachable", "", {"error": str(error), "last_content": last_content})
+            )
+        return self._cached(address, self._renderer.render(view))
 
-    def _remembered(self, address: str, content: str) -> str:
-        self._known.pop(address, None)
-        self._known[address] = content
-        if len(self._known) > MAX_KNOWN:
-            del self._known[next(iter(self._known))]
+    def _cached(self, address: str, content: str) -> str:
+        self._last_content.pop(address, None)
+        self._last_content[address] = content
+        if len(self._last_content) > MAX_CACHED_PAGES:
+            del self._last_content[next(iter(self._last_content))]
         return content
 
     def _page(self, request: Request, view: View, status: int = 200, live: str = "") -> Response:
         content = self._renderer.render(view)
         if live:
-            self._remembered(live, content)
+            self._cached(live, content)
         return self._renderer.page(request, view, status, content, live, self)
 
     def follow(self, address: str) -> AsyncIterator[str]:
@@ -246,26 +246,26 @@ class Console:
 
     async def find(self, request: Request) -> Response:
         """Leads to the node or domain with this id, or to nodes whose ids contain it, or with this serial number."""
-        wanted, at = request.query_params.get("q", "").strip(), request.query_params.get("at", "")
+        search, at = request.query_params.get("q", "").strip(), request.query_params.get("at", "")
         time = {"at": at} if at else {}
         for kind in ("nodes", "domains"):
-            address = f"/{kind}/{wanted}?{urlencode(time)}".removesuffix("?")
+            address = f"/{kind}/{search}?{urlencode(time)}".removesuffix("?")
             try:
-                await self._gather(address)
+                await self._load(address)
             except ClientError:
                 continue
             return RedirectResponse(address, 303)
         try:
-            top = await self._gather("/")
+            top = await self._load("/")
         except ClientError as error:
-            return self._page(request, *_trouble(error))
-        text = wanted.replace('"', "").replace("*", "")
+            return self._page(request, *_error_page(error))
+        text = search.replace('"', "").replace("*", "")
         query = urlencode({"filter": f'id = "*{text}*" OR hardware.serial = "{text}"', **time})
         return RedirectResponse(f"/domains/{top.title}/nodes?{query}", 303)
 
     # Actions.
 
-    def has_sent(self, form: Mapping[str, object]) -> bool:
+    def has_valid_token(self, form: Mapping[str, object]) -> bool:
         """Tells whether a form comes from one of these pages."""
         return hmac.compare_digest(str(form.get("token", "")).encode(), self.form_token.encode())
 
@@ -274,24 +274,24 @@ class Console:
         action = ACTIONS.get(request.path_params["action"])
         given = request.query_params if request.method == "GET" else await read_form(request)
         form = {name: str(value) for name, value in given.items()}
-        back = local(form.get("back", ""))
+        back = local_address(form.get("back", ""))
         if action is None:
             return self._page(request, View("empty", "Not found", {}), 404)
-        is_confirmed = request.method == "POST" and self.has_sent(form)
-        refused, effect = "", None
+        is_confirmed = request.method == "POST" and self.has_valid_token(form)
+        refused, outcome = "", None
         try:
-            effect = await carry_out(self.client, action, form, is_confirmed=is_confirmed)
+            outcome = await execute(self.client, action, form, is_confirmed=is_confirmed)
         except (ClientError, ValueError) as error:
             refused = str(error)
-        if effect and effect.is_done and not effect.refused:
-            response = RedirectResponse(effect.page or back, 303)
+        if outcome and outcome.is_done and not outcome.refused:
+            response = RedirectResponse(outcome.page or back, 303)
             response.set_cookie("accepted", request.path_params["action"], samesite="strict")
             return response
         values = {
             "action": action,
             "form": form,
             "refused": refused,
-            "effect": effect,
+            "outcome": outcome,
             "token": self.form_token,
             "back": back,
         }
@@ -299,10 +299,10 @@ class Console:
 
 
 @jinja2.pass_context
-def _ago(context: jinja2.runtime.Context, time: Timestamp) -> str:
+def _age(context: jinja2.runtime.Context, time: Timestamp) -> str:
     """Returns how long ago a time was, as seen from the time that the page shows."""
     past = context.get("past")
-    return words.ago(time, past.ToDatetime(UTC) if past else None)
+    return display.format_age(time, past.ToDatetime(UTC) if past else None)
 
 
 def address_of(request: Request) -> str:
@@ -311,7 +311,7 @@ def address_of(request: Request) -> str:
     return f"{request.url.path}?{query}" if query else request.url.path
 
 
-def local(address: str) -> str:
+def local_address(address: str) -> str:
     """Returns the address if it leads to this console, and the first page otherwise."""
     # Browsers leave out tabs and line ends, and read "\" as "/": both could make it the address of another host.
     is_local = address[:1] == "/" and address[1:2].isprintable() and address[1:2] not in ("/", "\\")
@@ -323,14 +323,14 @@ async def read_form(request: Request) -> Mapping[str, object]:
     return await request.form(max_files=0, max_fields=MAX_FIELDS, max_part_size=MAX_FIELD_BYTES)
 
 
-def _trouble(error: ClientError) -> tuple[View, int]:
+def _error_page(error: ClientError) -> tuple[View, int]:
     """Returns the page for an error of the client, and the HTTP status."""
     title, status = "The controller does not answer", 502
     if isinstance(error, BadInput):
-        title, status = _REFUSALS[StatusCode.INVALID_ARGUMENT]
+        title, status = _ERROR_PAGES[StatusCode.INVALID_ARGUMENT]
     elif isinstance(error, Refused):
-        title, status = _REFUSALS.get(error.code, (title, status))
-    return View("trouble", title, {"error": str(error)}), status
+        title, status = _ERROR_PAGES.get(error.code, (title, status))
+    return View("error", title, {"error": str(error)}), status
 
 
 async def _no_endpoint(request: Request) -> Response:

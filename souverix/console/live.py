@@ -12,7 +12,7 @@ TICK_S = 1.0
 
 
 class _Rendering(NamedTuple):
-    begun_s: float
+    started_s: float
     html: asyncio.Future[str]
 
 
@@ -42,16 +42,18 @@ class LivePages:
     def _rendering(self, address: str) -> asyncio.Future[str]:
         now_s = time.monotonic()
         last = self._last.get(address)
-        if last is None or now_s - last.begun_s >= TICK_S:
+        if last is None or now_s - last.started_s >= TICK_S:
             self._last = {
-                name: each for name, each in self._last.items() if now_s - each.begun_s < 2 * TICK_S
+                name: each
+                for name, each in self._last.items()
+                if now_s - each.started_s < 2 * TICK_S
             }
             last = _Rendering(now_s, asyncio.ensure_future(self._render(address)))
             self._last[address] = last
         return last.html
 
 
-def event(html: str) -> str:
+def sse_event(html: str) -> str:
     """Returns the message for a browser. Without a change, it only shows that the console is there."""
     if not html:
         return "event: alive\ndata:\n\n"

@@ -20,7 +20,7 @@ from souverix.trust.passing_conditions import may_pass
 EXIT_CONFIG = 78
 
 #: Exit code for a start that should be repeated later, as in `sysexits.h`.
-EXIT_NOT_NOW = 75
+EXIT_TEMPFAIL = 75
 
 _config_option = option(
     "--config FILE",
@@ -48,17 +48,19 @@ def main() -> None:
 @_config_option
 def run(path: Path) -> None:
     """Serve the console until SIGTERM or SIGINT."""
-    _configured(path, lambda shared: asyncio.run(shared.serve()), passing_code=EXIT_NOT_NOW)
+    _with_console(path, lambda shared: asyncio.run(shared.serve()), transient_code=EXIT_TEMPFAIL)
 
 
 @main.command()
 @_config_option
 def check(path: Path) -> None:
     """Read the settings and their files, and say what is wrong."""
-    _configured(path, lambda shared: click.echo(f"{path}: {shared.settings.public_url}"))
+    _with_console(path, lambda shared: click.echo(f"{path}: {shared.settings.public_url}"))
 
 
-def _configured(path: Path, use: Callable[[Any], None], passing_code: int = EXIT_CONFIG) -> None:
+def _with_console(
+    path: Path, use: Callable[[Any], None], transient_code: int = EXIT_CONFIG
+) -> None:
     try:
         from souverix.console.serving import SharedConsole
     except ImportError as error:
@@ -69,7 +71,7 @@ def _configured(path: Path, use: Callable[[Any], None], passing_code: int = EXIT
         shared = SharedConsole(load_settings(path))
     except (ValueError, OSError, BadInput, TrustError) as error:
         click.echo(f"souverix-console: {error}", err=True)
-        sys.exit(passing_code if may_pass(error) else EXIT_CONFIG)
+        sys.exit(transient_code if may_pass(error) else EXIT_CONFIG)
     use(shared)
 
 

@@ -55,7 +55,7 @@ class Tokens(NamedTuple):
     person: str
     #: What the person is called.
     name: str
-    end_s: float
+    expires_s: float
 
 
 class _Endpoints(NamedTuple):
@@ -86,7 +86,7 @@ class Provider:
 
     async def sign_in_url(self, attempt: Attempt) -> str:
         """Returns the provider's page where the person signs in. Raises SignInFailed."""
-        page = (await self._found()).authorization
+        page = (await self._discover()).authorization
         challenge = urlsafe_b64encode(hashlib.sha256(attempt.verifier.encode()).digest())
         query = {
             "response_type": "code",
@@ -120,20 +120,20 @@ class Provider:
         return renewed._replace(refresh_token=renewed.refresh_token or tokens.refresh_token)
 
     async def _issue(self, nonce: str, **form: str) -> Tokens:
-        endpoints = await self._found()
+        endpoints = await self._discover()
         # Asked for each time, because providers replace their keys. And first, because a code or a refresh token is
         # accepted once: the answer must not be lost.
-        published = await self._ask("GET", endpoints.keys)
+        jwks = await self._request("GET", endpoints.keys)
         # Both are encoded before they are joined: RFC 6749, 2.3.1.
         auth = (quote(self._client_id, ""), quote(self._secret, "")) if self._secret else None
-        answer = _read_json(
-            await self._ask(
+        response = _read_json(
+            await self._request(
                 "POST", endpoints.token, data={**form, "client_id": self._client_id}, auth=auth
             )
         )
-        id_token = str(answer.get("id_token", ""))
+        id_token = str(response.get("id_token", ""))
         try:
-            key = parse_keys(published).of(jwt.get_unverified_header(id_token))
+            key = parse_keys(jwks).of(jwt.get_unverified_header(id_token))
             claims = jwt.decode(
                 id_token,
                 key,
@@ -150,32 +150,32 @@ class Provider:
         names = (claims.get(each) for each in ("preferred_username", "email", "name", "sub"))
         return Tokens(
             id_token,
-            str(answer.get("refresh_token", "")),
+            str(response.get("refresh_token", "")),
             f"at the provider: {claims['sub']}",
             str(next(filter(None, names))),
             float(claims["exp"]),
         )
 
-    async def _found(self) -> _Endpoints:
+    async def _discover(self) -> _Endpoints:
         """Returns the provider's addresses. They are asked for once."""
         if self._endpoints is None:
             url = f"{self._issuer.rstrip('/')}/.well-known/openid-configuration"
-            document = _read_json(await self._ask("GET", url))
+            document = _read_json(await self._request("GET", url))
             if document.get("issuer") != self._issuer:
                 raise SignInFailed(f"the provider calls itself {document.get('issuer')!r:.200}")
             names = ("authorization_endpoint", "token_endpoint", "jwks_uri")
             self._endpoints = _Endpoints(*(str(document.get(name, "")) for name in names))
         return self._endpoints
 
-    async def _ask(self, method: str, url: str, **request: Any) -> bytes:
+    async def _request(self, method: str, url: str, **request: Any) -> bytes:
         try:
-            answer = await self._http.request(method, url, **request)
+            response = await self._http.request(method, url, **request)
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             reason = str(error) or type(error).__name__
             raise SignInFailed(f"the provider does not answer: {reason}") from error
-        if not answer.is_success:
-            raise SignInFailed(f"the provider answers {answer.status_code}: {answer.text:.200}")
-        return answer.content
+        if not response.is_success:
+            raise SignInFailed(f"the provider answers {response.status_code}: {response.text:.200}")
+        return response.content
 
 
 def _read_json(text: bytes) -> dict[str, Any]:

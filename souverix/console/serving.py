@@ -12,12 +12,12 @@ import uvicorn
 
 from souverix.client import Context
 from souverix.console.app import Renderer
-from souverix.console.doors import application
-from souverix.console.hand_over import HandOver
+from souverix.console.login_codes import LoginCodes
 from souverix.console.oidc import Provider
+from souverix.console.routes import application
 from souverix.console.sessions import Sessions
 from souverix.console.settings import ConsoleSettings, TlsSection
-from souverix.console.sign_in import RETURN_PATH, SignInDoor
+from souverix.console.sign_in import RETURN_PATH, SignInAuthenticator
 
 #: Open pages keep a connection. It is cut after this time when the program ends.
 GRACE_S = 1
@@ -28,8 +28,8 @@ PROVIDER_TIMEOUT_S = 5
 #: For how long a page waits for a controller. Then it says so, and asks again each second.
 RETRY_FOR_S = 5
 
-#: Time between two looks at the certificate's files.
-LOOK_S = 60
+#: Time between two reads of the certificate's files.
+CERTIFICATE_RELOAD_INTERVAL_S = 60
 
 _log = logging.getLogger(__name__)
 
@@ -63,11 +63,13 @@ class SharedConsole:
         ) as http:
             provider = self._provider(http)
             sessions = Sessions(provider, self._context, renderer, session_s)
-            door = SignInDoor(url, provider, HandOver(self._context), sessions, renderer)
+            authenticator = SignInAuthenticator(
+                url, provider, LoginCodes(self._context), sessions, renderer
+            )
             host, _, port = self.settings.listen.rpartition(":")
             tls = self._tls
             config = uvicorn.Config(
-                application(door),
+                application(authenticator),
                 host.strip("[]"),
                 int(port),
                 # Addresses of requests are not logged: one of them has the provider's code.
@@ -75,7 +77,7 @@ class SharedConsole:
                 timeout_graceful_shutdown=GRACE_S,
                 ssl_context_factory=None if tls is None else lambda *_: tls,
             )
-            renewal = asyncio.create_task(self._renew_certificate())
+            renewal = asyncio.create_task(self._reload_certificate())
             try:
                 await uvicorn.Server(config).serve()
             finally:
@@ -91,16 +93,16 @@ class SharedConsole:
             http, sign_in.issuer, sign_in.client_id, self._secret, redirect_url, sign_in.scopes
         )
 
-    async def _renew_certificate(self) -> None:
+    async def _reload_certificate(self) -> None:
         """Uses a new certificate for new connections, without a restart."""
         while self._tls is not None and self.settings.tls is not None:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(CERTIFICATE_RELOAD_INTERVAL_S)
             try:
                 # Tried first: files that do not match would also spoil the certificate in use.
                 _read_certificate(self.settings.tls)
                 self._tls.load_cert_chain(self.settings.tls.certificate, self.settings.tls.key)
             except OSError as error:
-                _log.error("the certificate cannot be read again: %s", error)
+                _log.error("failed to reload the TLS certificate: %s", error)
 
 
 def _read_certificate(files: TlsSection) -> ssl.SSLContext:

@@ -16,10 +16,10 @@ from souverix.console.oidc import Provider, SignInFailed, Tokens
 MAX_SESSIONS = 1000
 
 #: Sessions of one person at once, so that nobody can sign out all others.
-MAX_OWN_SESSIONS = 20
+MAX_SESSIONS_PER_USER = 20
 
 #: Time between two attempts to renew a token.
-PAUSE_S = 30
+RENEW_RETRY_S = 30
 
 _log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ class _Session:
 
     console: Console
     tokens: Tokens
-    end_s: float
+    expires_s: float
     renew_s: float
     #: The last renewal. There is one at a time: a provider may accept a refresh token only once.
     renewal: asyncio.Task[None] | None = None
@@ -60,10 +60,10 @@ class Sessions:
         """Begins a session, and returns its key."""
         now_s = time.time()
         own = [key for key, each in self._sessions.items() if each.tokens.person == tokens.person]
-        if len(own) >= MAX_OWN_SESSIONS:
+        if len(own) >= MAX_SESSIONS_PER_USER:
             await self.end(own[0])
         for key, each in list(self._sessions.items()):  # The oldest first.
-            if each.end_s <= now_s or len(self._sessions) >= MAX_SESSIONS:
+            if each.expires_s <= now_s or len(self._sessions) >= MAX_SESSIONS:
                 await self.end(key)
         known = (
             each.console for each in self._sessions.values() if each.tokens.person == tokens.person
@@ -79,15 +79,15 @@ class Sessions:
     async def console_of(self, key: str) -> Console | None:
         """Returns the console of the person with this key, or None if nobody is signed in with it."""
         session = self._sessions.get(key)
-        if session is None or session.end_s <= time.time():
+        if session is None or session.expires_s <= time.time():
             return None
         is_due = session.tokens.refresh_token and session.renew_s <= time.time()
         if self._provider and is_due and (session.renewal is None or session.renewal.done()):
             # A task of its own: the new token must not be lost if the browser leaves the page meanwhile.
             session.renewal = asyncio.create_task(self._renew(self._provider, session))
-        if session.renewal is not None and session.tokens.end_s <= time.time():
+        if session.renewal is not None and session.tokens.expires_s <= time.time():
             await asyncio.shield(session.renewal)
-        return session.console if session.tokens.end_s > time.time() else None
+        return session.console if session.tokens.expires_s > time.time() else None
 
     async def end(self, key: str) -> None:
         """Ends a session, if there is one with this key."""
@@ -105,14 +105,14 @@ class Sessions:
             session.tokens = await provider.renew(session.tokens)
             session.renew_s = _renewal_s(session.tokens)
         except SignInFailed as error:
-            _log.warning("the token of %s is not renewed: %s", session.console.person, error)
-            session.renew_s = time.time() + PAUSE_S
+            _log.warning("failed to renew the token of %s: %s", session.console.person, error)
+            session.renew_s = time.time() + RENEW_RETRY_S
         self._use_newest_token(session.console)
 
     def _use_newest_token(self, console: Console) -> bool:
         """Returns False if the person has no session any more."""
         held = [each.tokens for each in self._sessions.values() if each.console is console]
-        newest = max(held, key=lambda tokens: tokens.end_s, default=None)
+        newest = max(held, key=lambda tokens: tokens.expires_s, default=None)
         token = newest.token if newest else ""
         console.client.context = replace(console.client.context, token=token)
         return bool(held)
@@ -121,4 +121,4 @@ class Sessions:
 def _renewal_s(tokens: Tokens) -> float:
     """Returns when to renew tokens: after two thirds of the time that is left."""
     now_s = time.time()
-    return now_s + (tokens.end_s - now_s) * 2 / 3
+    return now_s + (tokens.expires_s - now_s) * 2 / 3

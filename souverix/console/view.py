@@ -10,7 +10,7 @@ from souverix.client import AsyncClient, Refused, StatusCode
 T = TypeVar("T")
 
 #: Gathers what a page shows: the client, the parts of the path, and the query. Raises `ClientError`.
-Gather = Callable[[AsyncClient, Mapping[str, str], Mapping[str, str]], Awaitable["View"]]
+PageLoader = Callable[[AsyncClient, Mapping[str, str], Mapping[str, str]], Awaitable["View"]]
 
 
 class View(NamedTuple):
@@ -26,7 +26,7 @@ class View(NamedTuple):
     is_live: bool = True
 
 
-async def if_served(answer: Awaitable[T]) -> T | None:
+async def if_implemented(answer: Awaitable[T]) -> T | None:
     """Returns an answer, or None if the controller is of an earlier release that does not serve the call."""
     try:
         return await answer

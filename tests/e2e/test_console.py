@@ -98,7 +98,7 @@ def test_only_the_person_with_the_key_gets_in(running: Running) -> None:
         (f"/domains/{TOP}/topology", "2 nodes"),
         (f"/domains/{TOP}/software", "Who runs a package?"),
         (f"/domains/{TOP}/software?purl=pkg:deb/debian/openssl", "For 2 this is not known"),
-        (ROLLOUT_PAGE, "Places in the budget"),
+        (ROLLOUT_PAGE, "Slots in the budget"),
         ("/nodes/n1", "Desired and actual"),
         ("/nodes/n1/why?field=target_version", f"domains/{TOP}/policies/base"),
         ("/find?q=n2", "n2"),

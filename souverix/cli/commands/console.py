@@ -70,12 +70,13 @@ async def _serve(context: Context, key: str, listener: socket.socket) -> None:
         import uvicorn
 
         from souverix.console.app import Console, Renderer
-        from souverix.console.doors import KeyDoor, application
+        from souverix.console.authentication import KeyAuthenticator
+        from souverix.console.routes import application
     async with AsyncClient(context) as client:
         renderer = Renderer()
-        door = KeyDoor(Console(client, renderer), renderer, key)
+        authenticator = KeyAuthenticator(Console(client, renderer), renderer, key)
         config = uvicorn.Config(
-            application(door), log_level="warning", timeout_graceful_shutdown=GRACE_S
+            application(authenticator), log_level="warning", timeout_graceful_shutdown=GRACE_S
         )
         await uvicorn.Server(config).serve(sockets=[listener])
 
@@ -103,10 +104,10 @@ def login(session: Session, url: str) -> None:
     status = session.connection.call(controller_pb2.GetStatusRequest())
     token = sign_token(files.read(), status.domain, datetime.now(UTC))
     url = url.rstrip("/")
-    session.output.line(f"{url}/enter?code={_hand_over(url, token)}")
+    session.output.line(f"{url}/enter?code={_request_login_code(url, token)}")
 
 
-def _hand_over(url: str, token: str) -> str:
+def _request_login_code(url: str, token: str) -> str:
     """Gives a token to a shared console, and returns the code for the browser. Raises BadInput."""
     with _console_installed():
         import httpx

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient
+from souverix.console.display import parse_time
 from souverix.console.view import View
-from souverix.console.words import moment
 from souverix.v1 import attention_pb2, conflict_pb2
 
 #: Entries on a page.
@@ -23,7 +23,7 @@ async def list_items(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> View:
     """Shows what needs attention in a domain and below, the most urgent first, and then what was put aside."""
-    past = moment(query.get("at", ""))
+    past = parse_time(query.get("at", ""))
     reply, marked = await asyncio.gather(*(
         client.call(
             attention_pb2.ListAttentionItemsRequest(
@@ -44,7 +44,7 @@ async def list_conflicts(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> View:
     """Shows the open conflicts of a domain, with all values side by side."""
-    past = moment(query.get("at", ""))
+    past = parse_time(query.get("at", ""))
     request = conflict_pb2.ListConflictsRequest(
         domain=path["domain"],
         states=[conflict_pb2.CONFLICT_STATE_OPEN],

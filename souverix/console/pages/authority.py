@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 
 from souverix.client import AsyncClient
-from souverix.console.actions import Offer, find_obstacle
+from souverix.console.actions import Offer, denial_reason
 from souverix.console.view import View
 from souverix.v1 import audit_pb2, domain_pb2
 
@@ -22,9 +22,11 @@ async def show_authority(
     request = domain_pb2.GetDomainRequest(name=name, view=domain_pb2.DOMAIN_VIEW_SUMMARY)
     domain = (await client.call(request)).domain
     record = domain.authority.record
-    obstacle = "this is the root, whose authority cannot be handed over"
+    disabled_reason = "this is the root, whose authority cannot be handed over"
     if record.parent:
-        obstacle = await find_obstacle(client, "DomainService/TransferAuthority", record.parent)
+        disabled_reason = await denial_reason(
+            client, "DomainService/TransferAuthority", record.parent
+        )
     above = await asyncio.gather(
         *(
             client.call(domain_pb2.GetDomainRequest(name=f"domains/{each}"))
@@ -38,11 +40,13 @@ async def show_authority(
     )
     master = record.next_master or record.master_of_record
     offers = {
-        each: [Offer(action, obstacle) for action in ("transfer-authority", "force-transfer")]
+        each: [
+            Offer(action, disabled_reason) for action in ("transfer-authority", "force-transfer")
+        ]
         for each in candidates
         if each and each != master
     }
-    values = {"domain": domain, "record": record, "offers": offers, "obstacle": obstacle}
+    values = {"domain": domain, "record": record, "offers": offers, "obstacle": disabled_reason}
     return View("authority", "Who decides", values, tuple(domain.path))
 
 

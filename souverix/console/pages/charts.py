@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from markupsafe import Markup, escape
 
-from souverix.console.words import MODES, percent
+from souverix.console.display import MODES, format_percent
 from souverix.v1.domain_pb2 import ModeCount
 
 #: Width of each chart in its own units. The browser scales it.
@@ -18,10 +18,10 @@ WIDTH = 1000
 HEIGHT = 100
 
 #: Least width of a part, so that a few of many are seen.
-LEAST_WIDTH = 4
+MIN_WIDTH = 4
 
 
-class Stretch(NamedTuple):
+class ModePeriod(NamedTuple):
     """A time in which a node was in one connectivity mode."""
 
     mode: int
@@ -29,24 +29,24 @@ class Stretch(NamedTuple):
     end: datetime
 
 
-def spectrum(counts: Iterable[ModeCount]) -> Markup:
+def mode_bar(counts: Iterable[ModeCount]) -> Markup:
     """Draws the nodes by connectivity mode as one bar. Its label has the numbers."""
     by_mode: dict[int, int] = {each.mode: each.node_count for each in counts if each.node_count}
     shown = [(mode, by_mode[mode]) for mode in MODES if mode in by_mode]
     total = sum(by_mode.values())
-    text = ", ".join(f"{MODES[mode].word} {percent(count, total)}" for mode, count in shown)
+    text = ", ".join(f"{MODES[mode].label} {format_percent(count, total)}" for mode, count in shown)
     return _bar([(_style(mode), count, "") for mode, count in shown], text or "no nodes")
 
 
-def ledger(stretches: Sequence[Stretch]) -> Markup:
+def timeline_bar(periods: Sequence[ModePeriod]) -> Markup:
     """Draws the connectivity of one node over time."""
     parts = [
         (
             _style(each.mode),
             (each.end - each.begin).total_seconds(),
-            f"{MODES[each.mode].word} from {each.begin:%d %b %H:%M} to {each.end:%d %b %H:%M} UTC",
+            f"{MODES[each.mode].label} from {each.begin:%d %b %H:%M} to {each.end:%d %b %H:%M} UTC",
         )
-        for each in stretches
+        for each in periods
     ]
     return _bar(parts, "; ".join(title for _, _, title in parts) or "nothing is known")
 
@@ -74,13 +74,13 @@ def share(part: int, whole: int) -> Markup:
 def trend(
     parts: Sequence[tuple[datetime, datetime, int | None]],
     scales: Iterable[int],
-    show: Callable[[int], str],
+    format_value: Callable[[int], str],
     usual: int,
 ) -> Markup:
     """Draws a value over time as columns: begin, end and value of each. A time without a value is a grey area.
 
-    The upper end of the chart is the first of `scales` that fits. `show` formats values. A line marks the value `usual`
-    if it is not 0.
+    The upper end of the chart is the first of `scales` that fits. `format_value` formats values. A line marks the value
+    `usual` if it is not 0.
     """
     most = max((value for _, _, value in parts if value is not None), default=0)
     top = next((scale for scale in scales if scale >= most), most)
@@ -89,7 +89,7 @@ def trend(
     drawn = []
     for start, end, value in parts:
         height = HEIGHT if value is None else HEIGHT * value / top
-        text = "not known" if value is None else show(value)
+        text = "not known" if value is None else format_value(value)
         drawn.append(
             Markup(
                 '<rect class="{}" x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"><title>{}</title></rect>'
@@ -111,13 +111,15 @@ def trend(
     return Markup(
         '<div class="trend"><span>{}</span><svg viewBox="0 0 {} {}" preserveAspectRatio="none" role="img"'
         ' aria-label="{}">{}</svg><span>0</span></div>'
-    ).format(show(top), WIDTH, HEIGHT, f"at most {show(most)}", Markup("").join(drawn))
+    ).format(
+        format_value(top), WIDTH, HEIGHT, f"at most {format_value(most)}", Markup("").join(drawn)
+    )
 
 
 def _bar(parts: Sequence[tuple[str, float, str]], label: str) -> Markup:
     """Draws parts side by side: the style, the size and the title of each."""
     total = sum(size for _, size, _ in parts) or 1
-    wanted = [max(LEAST_WIDTH, WIDTH * size / total) if size else 0.0 for _, size, _ in parts]
+    wanted = [max(MIN_WIDTH, WIDTH * size / total) if size else 0.0 for _, size, _ in parts]
     scale = WIDTH / (sum(wanted) or WIDTH)
     drawn, at = [], 0.0
     for (style, _, title), width in zip(parts, wanted, strict=True):
@@ -134,4 +136,4 @@ def _bar(parts: Sequence[tuple[str, float, str]], label: str) -> Markup:
 
 
 def _style(mode: int) -> str:
-    return f"mode-{MODES[mode].word.replace(' ', '-')}"
+    return f"mode-{MODES[mode].label.replace(' ', '-')}"

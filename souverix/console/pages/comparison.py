@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from souverix.console.words import word
+from souverix.console.display import label
 from souverix.v1 import drift_pb2, node_pb2
 
 
@@ -27,7 +27,7 @@ class Row(NamedTuple):
     why: str = ""
 
 
-class Accepted(NamedTuple):
+class WaivedRow(NamedTuple):
     """A difference that somebody accepted for a time."""
 
     row: Row
@@ -38,7 +38,7 @@ class Comparison(NamedTuple):
     """All values of a node."""
 
     different: list[Row]
-    accepted: list[Accepted]
+    waived: list[WaivedRow]
     #: Values that are as they should be, or that nobody declares.
     same: list[Row]
     #: Further fields of the configuration that differ. The controller names only the first ones.
@@ -49,12 +49,12 @@ def compare(node: node_pb2.Node) -> Comparison:
     """Compares the desired with the actual state of a node."""
     sources = node.effective_desired_state.decided_by
     different = [_with_source(row, sources) for row in _differences(node)]
-    accepted = [
-        Accepted(_with_source(row, sources), each.waiver)
+    waived = [
+        WaivedRow(_with_source(row, sources), each.waiver)
         for each in node.drift.waived
-        for row in _waived(each)
+        for row in _waived_rows(each)
     ]
-    listed = {row.field for row in (*different, *(each.row for each in accepted))}
+    listed = {row.field for row in (*different, *(each.row for each in waived))}
     config = node.drift.config_drift
     more_count = max(0, config.objects - len(config.details))
     same = [
@@ -62,7 +62,7 @@ def compare(node: node_pb2.Node) -> Comparison:
         for row in _declared(node)
         if not _is_listed(row.field, listed) and (row.desired == row.actual or not more_count)
     ]
-    return Comparison(different, accepted, same, more_count)
+    return Comparison(different, waived, same, more_count)
 
 
 def _differences(node: node_pb2.Node) -> Iterator[Row]:
@@ -83,7 +83,7 @@ def _differences(node: node_pb2.Node) -> Iterator[Row]:
         yield _value(value)
 
 
-def _waived(waived: drift_pb2.WaivedDrift) -> Iterator[Row]:
+def _waived_rows(waived: drift_pb2.WaivedDrift) -> Iterator[Row]:
     kind = waived.WhichOneof("difference")
     if kind is not None:
         show: Any = {
@@ -97,11 +97,11 @@ def _waived(waived: drift_pb2.WaivedDrift) -> Iterator[Row]:
 
 
 def _version(version: drift_pb2.VersionDrift) -> Row:
-    return Row("version", version.desired, version.actual, word(version, "severity"))
+    return Row("version", version.desired, version.actual, label(version, "severity"))
 
 
 def _component(component: drift_pb2.ComponentDrift) -> Row:
-    severity = word(component, "severity")
+    severity = label(component, "severity")
     return Row(component.field, component.desired, component.actual, severity)
 
 
@@ -110,17 +110,17 @@ def _configuration(field: drift_pb2.ConfigDifference) -> Row:
         _text(MessageToDict(getattr(field, side))) if field.HasField(side) else "absent"
         for side in ("desired", "actual")
     )
-    return Row(f"configuration.{field.field}", desired, actual, word(field, "severity"))
+    return Row(f"configuration.{field.field}", desired, actual, label(field, "severity"))
 
 
 def _policy(policy: drift_pb2.PolicyDrift) -> Row:
     desired = f"{policy.policy} {policy.policy_version}".strip()
     actual = f"{policy.actual_policy} {policy.actual_version}".strip()
-    return Row("policy", desired, actual, word(policy, "severity"), why="governing_policy")
+    return Row("policy", desired, actual, label(policy, "severity"), why="governing_policy")
 
 
 def _value(value: drift_pb2.ValueDrift) -> Row:
-    return Row(value.value, value.limit, value.actual, word(value, "severity"), value.policy)
+    return Row(value.value, value.limit, value.actual, label(value, "severity"), value.policy)
 
 
 def _declared(node: node_pb2.Node) -> Iterator[Row]:

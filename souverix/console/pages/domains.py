@@ -9,14 +9,14 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
-from souverix.console.pages.lag import WINDOWS, gather_lag
-from souverix.console.view import View, if_served
-from souverix.console.words import MODES, moment, number
+from souverix.console.display import MODES, format_number, parse_time
+from souverix.console.pages.lag import WINDOWS, load_lag
+from souverix.console.view import View, if_implemented
 from souverix.v1 import attention_pb2, conflict_pb2, domain_pb2, rollout_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 
 #: Most rows of each list on the page. Each list links to the whole one.
-FEW = 8
+PREVIEW_ROWS = 8
 
 #: Most domains in the table. With more, only those directly below are shown.
 MAX_ROWS = 40
@@ -42,8 +42,8 @@ async def show_domain(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> View:
     """Shows one domain, those below it, and what needs attention there."""
-    name, past = path["domain"], moment(query.get("at", ""))
-    (domains, is_whole), problems, present = await asyncio.gather(
+    name, past = path["domain"], parse_time(query.get("at", ""))
+    (domains, is_complete), problems, present = await asyncio.gather(
         _domains(client, name, past),
         _problems(client, name, past),
         _present(client, name, query.get("window", "day")) if past is None else _nothing(),
@@ -57,7 +57,7 @@ async def show_domain(
         "modes": [counts[mode] for mode in MODES if mode in counts and counts[mode].node_count],
         "below": below,
         "unusual": unusual,
-        "is_whole": is_whole,
+        "is_complete": is_complete,
         "past": past,
         "problems": problems,
         "present": present,
@@ -74,7 +74,7 @@ def unusual(domain: domain_pb2.Domain) -> list[str]:
     absent = sum(each.node_count for each in domain.summary.modes if each.mode in _ABSENT)
     drifting = domain.summary.drift.drifting_node_count
     return [
-        f"{number(count)} nodes {what}, usually at most {number(most)}"
+        f"{format_number(count)} nodes {what}, usually at most {format_number(most)}"
         for count, most, what in (
             (absent, usual.absent_node_count, "are absent"),
             (drifting, usual.drifting_node_count, "are off their desired state"),
@@ -103,14 +103,18 @@ async def _problems(client: AsyncClient, name: str, past: Timestamp | None) -> d
     attention, conflicts = await asyncio.gather(
         client.call(
             attention_pb2.ListAttentionItemsRequest(
-                domain=name, include_subtree=True, states=[_OPEN], page_size=FEW, as_of_time=past
+                domain=name,
+                include_subtree=True,
+                states=[_OPEN],
+                page_size=PREVIEW_ROWS,
+                as_of_time=past,
             )
         ),
         client.call(
             conflict_pb2.ListConflictsRequest(
                 domain=name,
                 states=[conflict_pb2.CONFLICT_STATE_OPEN],
-                page_size=FEW,
+                page_size=PREVIEW_ROWS,
                 as_of_time=past,
             )
         ),
@@ -120,9 +124,11 @@ async def _problems(client: AsyncClient, name: str, past: Timestamp | None) -> d
 
 async def _present(client: AsyncClient, name: str, window: str) -> dict[str, Any]:
     """Returns what is only known of the present: rollouts, and how far the domain is behind."""
-    request = rollout_pb2.ListRolloutsRequest(domain=name, include_subtree=True, page_size=FEW)
+    request = rollout_pb2.ListRolloutsRequest(
+        domain=name, include_subtree=True, page_size=PREVIEW_ROWS
+    )
     rollouts, lag = await asyncio.gather(
-        if_served(client.call(request)), if_served(gather_lag(client, name, window))
+        if_implemented(client.call(request)), if_implemented(load_lag(client, name, window))
     )
     return {"rollouts": rollouts, "lag": lag}
 
@@ -131,13 +137,13 @@ async def _nothing() -> None:
     """The past has none of these."""
 
 
-async def lead_below(client: AsyncClient, name: str, at: str, problem: str) -> View:
-    """Leads to the domains below one that had too many nodes to be shown as it was. Without a name, it is the topmost
+async def show_children(client: AsyncClient, name: str, at: str, reason: str) -> View:
+    """Lists the domains below one that had too many nodes to be shown as it was. Without a name, it is the topmost
     one.
     """
-    past = moment(at)
+    past = parse_time(at)
     reply = await client.call(domain_pb2.ListDomainsRequest(domain=name, as_of_time=past))
     domain, *others = reply.domains
     below = [each for each in others if each.parent == domain.id]
-    values = {"domain": domain, "below": below, "problem": problem, "past": past}
-    return View("too-wide", domain.id, values, tuple(domain.path))
+    values = {"domain": domain, "below": below, "reason": reason, "past": past}
+    return View("past-too-large", domain.id, values, tuple(domain.path))

@@ -10,8 +10,9 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from souverix.client import AsyncClient
+from souverix.console.display import format_number
 from souverix.console.pages.charts import trend
-from souverix.console.words import number, span
+from souverix.formatting import format_whole_duration
 from souverix.v1 import domain_pb2
 
 
@@ -31,11 +32,22 @@ WINDOWS = {
 }
 
 #: Upper ends of the charts. The smallest one that fits is taken, so small values look small.
-SPANS_S = (60, 300, 900, 3600, 3 * 3600, 12 * 3600, 86_400, 3 * 86_400, 10 * 86_400, 30 * 86_400)
-COUNTS = tuple(digit * 10**power for power in range(1, 9) for digit in (1, 2, 5))
+LAG_SCALES_S = (
+    60,
+    300,
+    900,
+    3600,
+    3 * 3600,
+    12 * 3600,
+    86_400,
+    3 * 86_400,
+    10 * 86_400,
+    30 * 86_400,
+)
+BACKLOG_SCALES = tuple(digit * 10**power for power in range(1, 9) for digit in (1, 2, 5))
 
 
-class Stretch(NamedTuple):
+class LagPeriod(NamedTuple):
     """A time in which the values stayed the same. None: not known."""
 
     begin: datetime
@@ -48,7 +60,7 @@ class LagView(NamedTuple):
     """What the page shows."""
 
     window: str
-    stretches: list[Stretch]
+    periods: list[LagPeriod]
     behind: Markup
     #: Empty if it is never known how many events wait.
     waiting: Markup
@@ -63,7 +75,7 @@ class LagView(NamedTuple):
         return is_behind or (is_counted and now.waiting_events > usual.waiting_events)
 
 
-async def gather_lag(client: AsyncClient, domain: str, window: str) -> LagView:
+async def load_lag(client: AsyncClient, domain: str, window: str) -> LagView:
     """Returns how far a domain was behind. Raises `ClientError`, and `ValueError` for an unknown window."""
     if window not in WINDOWS:
         raise ValueError(f"{window} is none of {', '.join(WINDOWS)}")
@@ -73,25 +85,25 @@ async def gather_lag(client: AsyncClient, domain: str, window: str) -> LagView:
     request = domain_pb2.GetDomainLagRequest(domain=domain, max_points=part_count)
     request.start_time.FromSeconds(begin_s)
     reply = await client.call(request)
-    found = list(stretches(reply, begin_s, end_s))
+    found = list(periods(reply, begin_s, end_s))
     usual = reply.usual
     behind = trend(
         [(each.begin, each.end, each.behind_s) for each in found],
-        SPANS_S,
-        span,
+        LAG_SCALES_S,
+        format_whole_duration,
         usual.behind.seconds,
     )
     waiting = Markup()
     if any(each.waiting_events is not None for each in found):
         counted = [(each.begin, each.end, each.waiting_events) for each in found]
-        waiting = trend(counted, COUNTS, number, usual.waiting_events)
+        waiting = trend(counted, BACKLOG_SCALES, format_number, usual.waiting_events)
     return LagView(window, found, behind, waiting, usual)
 
 
-def stretches(
+def periods(
     reply: domain_pb2.GetDomainLagResponse, begin_s: int, end_s: int
-) -> Iterator[Stretch]:
-    """Yields the whole time in order. What was not measured is a stretch without values."""
+) -> Iterator[LagPeriod]:
+    """Yields the whole time in order. What was not measured is a period without values."""
     part_s = reply.interval.seconds
     points = {point.start_time.seconds: point for point in reply.points}
     parts = list(range(-(-begin_s // part_s) * part_s, end_s, part_s))
@@ -109,4 +121,4 @@ def stretches(
         begins = list(same)
         times = begins[0], min(begins[-1] + part_s, end_s)
         begin, end = (datetime.fromtimestamp(at, UTC) for at in times)
-        yield Stretch(begin, end, behind_s, waiting_events)
+        yield LagPeriod(begin, end, behind_s, waiting_events)

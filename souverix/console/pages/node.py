@@ -12,12 +12,12 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
 from souverix.client.aspects import UNKNOWN_ASPECTS
-from souverix.console.actions import COMMANDS, TRANSITIONS, Offer, find_obstacle
-from souverix.console.pages.charts import Stretch
+from souverix.console.actions import COMMANDS, TRANSITIONS, Offer, denial_reason
+from souverix.console.display import label, parse_time
+from souverix.console.pages.charts import ModePeriod
 from souverix.console.pages.comparison import compare
 from souverix.console.pages.rollouts import FINISHED
-from souverix.console.view import View, if_served
-from souverix.console.words import moment, word
+from souverix.console.view import View, if_implemented
 from souverix.v1 import (
     command_pb2,
     connectivity_pb2,
@@ -31,13 +31,13 @@ from souverix.v1 import (
 )
 
 #: Entries of each list on the page.
-EVENTS = 20
+MAX_EVENTS = 20
 
 #: Most rollouts of the fleet that are looked through.
-ROLLOUTS = 1000
+MAX_ROLLOUTS = 1000
 
 #: What people, policies and controllers changed. Connectivity, lifecycle and the node's own events are shown apart.
-DECLARED = (
+DECLARED_ASPECTS = (
     "existence",
     "placement",
     "node_spec",
@@ -65,10 +65,10 @@ class Present(NamedTuple):
 
 async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]) -> View:
     """Shows one node, now or in the past."""
-    name, past = f"nodes/{path['node']}", moment(query.get("at", ""))
+    name, past = f"nodes/{path['node']}", parse_time(query.get("at", ""))
     (node, present), declared, stages, links, local_events = await asyncio.gather(
         _node(client, name, past),
-        _events(client, name, DECLARED, past),
+        _events(client, name, DECLARED_ASPECTS, past),
         _events(client, name, ("lifecycle",), past),
         _events(client, name, ("link_state",), past),
         _events(client, name, ("local_event",), past),
@@ -82,7 +82,7 @@ async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping
         "events": [event_row(event) for event in declared],
         "stages": [(each, _content(each, lifecycle_pb2.LifecycleState())) for each in stages],
         "local_events": [_content(each, observation_pb2.LocalEvent()) for each in local_events],
-        "ledger": ledger_of(
+        "timeline": mode_periods(
             links,
             past.ToDatetime(UTC) if past else datetime.now(UTC),
             node.connectivity.unreachable_since_time,
@@ -100,22 +100,22 @@ async def _node(
         return found.node, None
     node = found.node
     # The role that changes the lifecycle of nodes can also send them commands.
-    obstacle, commands, replays, rollouts = await asyncio.gather(
-        find_obstacle(client, "NodeService/TransitionNode", node.domain),
+    disabled_reason, commands, replays, rollouts = await asyncio.gather(
+        denial_reason(client, "NodeService/TransitionNode", node.domain),
         client.call(
-            command_pb2.ListCommandsRequest(domain=node.domain, node=node.id, page_size=EVENTS)
+            command_pb2.ListCommandsRequest(domain=node.domain, node=node.id, page_size=MAX_EVENTS)
         ),
         client.call(node_pb2.ListReconnectsRequest(domain=node.domain, node=node.id)),
         _rollouts(client, node),
     )
     replay = next(iter(replays.reconnects), None)
-    return node, Present(_offers(found, obstacle), list(commands.commands), replay, rollouts)
+    return node, Present(_offers(found, disabled_reason), list(commands.commands), replay, rollouts)
 
 
 async def _rollouts(client: AsyncClient, node: node_pb2.Node) -> list[rollout_pb2.Rollout]:
     """Returns the rollouts that may still change what a node should have."""
     listed, placed = await asyncio.gather(
-        if_served(client.call(rollout_pb2.ListRolloutsRequest(page_size=ROLLOUTS))),
+        if_implemented(client.call(rollout_pb2.ListRolloutsRequest(page_size=MAX_ROLLOUTS))),
         client.call(domain_pb2.ListDomainsRequest(domain=node.domain, page_size=1)),
     )
     above = {domain for each in placed.domains for domain in each.path}
@@ -126,20 +126,20 @@ async def _rollouts(client: AsyncClient, node: node_pb2.Node) -> list[rollout_pb
         if each.domain in above
         and each.name not in done
         and not each.spec.HasField("action")
-        and word(each, "state") not in FINISHED
+        and label(each, "state") not in FINISHED
     ]
 
 
-def _offers(found: node_pb2.GetNodeResponse, obstacle: str) -> list[Offer]:
-    """Returns the actions on a node. `obstacle` is why the person may do none of them, or empty."""
-    phase = f"not while it is {word(found.node.lifecycle, 'phase') or 'new'}"
-    offers = [Offer(action, obstacle) for action in COMMANDS]
+def _offers(found: node_pb2.GetNodeResponse, disabled_reason: str) -> list[Offer]:
+    """Returns the actions on a node. `disabled_reason` is why the person may do none of them, or empty."""
+    phase = f"not while it is {label(found.node.lifecycle, 'phase') or 'new'}"
+    offers = [Offer(action, disabled_reason) for action in COMMANDS]
     for action in TRANSITIONS:
         constant = f"LIFECYCLE_TRANSITION_{action.upper().replace('-', '_')}"
         transition = lifecycle_pb2.LifecycleTransition.Value(constant)
         # Older controllers do not tell which are allowed.
         is_allowed = not found.allowed_transitions or transition in found.allowed_transitions
-        offers.append(Offer(action, obstacle or ("" if is_allowed else phase)))
+        offers.append(Offer(action, disabled_reason or ("" if is_allowed else phase)))
     return offers
 
 
@@ -148,7 +148,7 @@ async def _events(
 ) -> list[history_pb2.NodeEvent]:
     """Returns the newest events of a node, as known now or in the past."""
     request = node_pb2.ListNodeEventsRequest(
-        name=name, aspects=aspects, end_time=past, page_size=EVENTS
+        name=name, aspects=aspects, end_time=past, page_size=MAX_EVENTS
     )
     return list((await client.call(request)).events)
 
@@ -164,28 +164,28 @@ async def explain_value(
         "node": path["node"],
         "reply": reply,
         "value": MessageToDict(reply.value) if reply.HasField("value") else "not set",
-        "chain": [(word(each, "role"), event_row(each.event), each.note) for each in reply.chain],
+        "chain": [(label(each, "role"), event_row(each.event), each.note) for each in reply.chain],
     }
     return View("why", "Why", values)
 
 
-def ledger_of(
-    events: Iterable[history_pb2.NodeEvent], now: datetime, unheard_since: Timestamp
-) -> list[Stretch]:
+def mode_periods(
+    events: Iterable[history_pb2.NodeEvent], now: datetime, unreachable_since: Timestamp
+) -> list[ModePeriod]:
     """Returns the connectivity of a node over time from its events, which come newest first. It is unknown since its
-    controller is not heard, if `unheard_since` is set.
+    controller is unreachable, if `unreachable_since` is set.
     """
-    stretches: list[Stretch] = []
+    periods: list[ModePeriod] = []
     end = now
-    if unheard_since.seconds:
-        end = min(unheard_since.ToDatetime(tzinfo=UTC), now)
-        stretches.append(Stretch(connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED, end, now))
+    if unreachable_since.seconds:
+        end = min(unreachable_since.ToDatetime(tzinfo=UTC), now)
+        periods.append(ModePeriod(connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED, end, now))
     for event in events:
         state = _content(event, connectivity_pb2.LinkState())
         begin = min(event.write_time.ToDatetime(tzinfo=UTC), end)
-        stretches.append(Stretch(state.mode, begin, end))
+        periods.append(ModePeriod(state.mode, begin, end))
         end = begin
-    return stretches[::-1]
+    return periods[::-1]
 
 
 def _content(event: history_pb2.NodeEvent, message: Any) -> Any:
@@ -196,11 +196,11 @@ def _content(event: history_pb2.NodeEvent, message: Any) -> Any:
 def event_row(event: history_pb2.NodeEvent) -> dict[str, Any]:
     """Returns what a row about an event shows."""
     content = MessageToDict(event.document)
-    return {"event": event, "text": _sentence(event.aspect, content)}
+    return {"event": event, "text": _summary(event.aspect, content)}
 
 
-def _sentence(aspect: str, content: Mapping[str, Any]) -> str:
-    """Tells an event in a few words."""
+def _summary(aspect: str, content: Mapping[str, Any]) -> str:
+    """Summarises an event in a few words."""
     match aspect:
         case "existence":
             return "it was registered" if content.get("exists") else "it was deleted"
@@ -223,9 +223,9 @@ def _sentence(aspect: str, content: Mapping[str, Any]) -> str:
 
 
 def _format_field(name: str, value: object) -> str:
-    """Tells a field of an event. Of nested values, only the name."""
-    label = name.replace("_", " ")
+    """Formats a field of an event. Of nested values, only the name."""
+    field_name = name.replace("_", " ")
     if not isinstance(value, str):
-        return label
+        return field_name
     constant = value.isupper() and "_" in value
-    return f"{label} {value.rpartition('_')[2].lower() if constant else value}"
+    return f"{field_name} {value.rpartition('_')[2].lower() if constant else value}"

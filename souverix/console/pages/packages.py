@@ -14,8 +14,8 @@ from souverix.v1 import node_pb2
 #: Largest SBOM that is read. One of a whole host has about 1 MiB.
 MAX_BYTES = 8 * 1024 * 1024
 
-#: SBOMs that are kept for the next look. They have their digest as name, so they never change.
-MAX_KEPT = 4
+#: SBOMs that are cached. They have their digest as name, so they never change.
+MAX_CACHED = 4
 
 #: Most packages on the page.
 MAX_ROWS = 200
@@ -29,7 +29,7 @@ class Package(NamedTuple):
     purl: str
 
 
-_kept: dict[str, list[Package]] = {}
+_cache: dict[str, list[Package]] = {}
 
 
 async def find_packages(
@@ -53,20 +53,20 @@ async def find_packages(
 
 async def _packages(client: AsyncClient, digest: str) -> list[Package]:
     """Returns the packages in an SBOM. Raises `ClientError`, and `ValueError` if it cannot be used."""
-    if digest not in _kept:
+    if digest not in _cache:
         content = bytearray()
-        async for piece in client.stream(node_pb2.DownloadBlobRequest(digest=digest)):
-            content += piece.data
-            if piece.size_bytes > MAX_BYTES:
+        async for chunk in client.stream(node_pb2.DownloadBlobRequest(digest=digest)):
+            content += chunk.data
+            if chunk.size_bytes > MAX_BYTES:
                 raise ValueError(
                     "The SBOM is too large for this page. Get it with souverixctl values download."
                 )
         if f"sha256:{hashlib.sha256(content).hexdigest()}" != digest:
             raise ValueError("The SBOM is damaged: it does not match its digest.")
-        _kept[digest] = _read(bytes(content))
-        if len(_kept) > MAX_KEPT:
-            del _kept[next(iter(_kept))]
-    return _kept[digest]
+        _cache[digest] = _read(bytes(content))
+        if len(_cache) > MAX_CACHED:
+            del _cache[next(iter(_cache))]
+    return _cache[digest]
 
 
 def _read(content: bytes) -> list[Package]:

@@ -9,19 +9,19 @@ from collections.abc import Iterable, Mapping
 from google.protobuf.json_format import MessageToDict
 
 from souverix.client import AsyncClient
-from souverix.console.actions import Offer, find_obstacle
+from souverix.console.actions import Offer, denial_reason
+from souverix.console.display import label
 from souverix.console.view import View
-from souverix.console.words import word
 from souverix.v1 import rollout_pb2
 
 #: Most nodes that are shown, of those that are not updated.
-NODES = 50
+MAX_NODES = 50
 
 #: States in which a rollout changes nothing any more.
 FINISHED = ("completed", "aborted")
 
 #: In which states of a rollout each action makes sense.
-STATES = {
+ACTION_STATES = {
     "approve-rollout": ("waiting", "running", "paused", "tail", "completed"),
     "pause-rollout": ("running", "tail"),
     "resume-rollout": ("paused",),
@@ -35,12 +35,15 @@ async def show_rollout(
 ) -> View:
     """Shows the waves of a rollout, whether it is safe to go on, and which nodes are not updated."""
     name = f"domains/{path['domain']}/rollouts/{path['rollout']}"
-    found, report, obstacle = await asyncio.gather(
+    found, report, disabled_reason = await asyncio.gather(
         client.call(rollout_pb2.GetRolloutRequest(name=name)),
-        client.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=NODES)),
-        find_obstacle(client, "RolloutService/ControlRollout", path["domain"]),
+        client.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=MAX_NODES)),
+        denial_reason(client, "RolloutService/ControlRollout", path["domain"]),
     )
-    offers = [Offer(action, obstacle or _senseless(action, found.rollout)) for action in STATES]
+    offers = [
+        Offer(action, disabled_reason or _inapplicable_reason(action, found.rollout))
+        for action in ACTION_STATES
+    ]
     values = {
         "rollout": found.rollout,
         "report": report,
@@ -51,27 +54,27 @@ async def show_rollout(
             sort_keys=True,
         ),
         "offers": offers,
-        "unheard_count": may_begin_unheard(report.domains),
+        "unreachable_slots": free_slots_of_unreachable(report.domains),
     }
     return View("rollout", f"Rollout {path['rollout']}", values, (path["domain"],))
 
 
-def may_begin_unheard(domains: Iterable[rollout_pb2.RolloutDomain]) -> int:
-    """Returns how many nodes may still begin in domains that are not heard, also after the rollout was stopped."""
-    unheard = {each.domain: each for each in domains if each.unreachable}
+def free_slots_of_unreachable(domains: Iterable[rollout_pb2.RolloutDomain]) -> int:
+    """Returns how many nodes may still begin in domains that are unreachable, also after the rollout was stopped."""
+    unreachable = {each.domain: each for each in domains if each.unreachable}
     return sum(
         max(0, each.granted.unavailable - each.returned.unavailable - each.used.unavailable)
-        for each in unheard.values()
+        for each in unreachable.values()
         # The numbers of a domain include those below.
-        if each.parent not in unheard
+        if each.parent not in unreachable
     )
 
 
-def _senseless(action: str, rollout: rollout_pb2.Rollout) -> str:
+def _inapplicable_reason(action: str, rollout: rollout_pb2.Rollout) -> str:
     """Returns why an action makes no sense for a rollout as it is, or an empty text."""
     if action == "undo-rollout" and rollout.spec.HasField("action"):
         return "what its nodes did cannot be undone"
     if action == "approve-rollout" and not rollout.awaits_approval:
         return "it awaits no approval"
-    state = word(rollout, "state") or "new"
-    return "" if state in STATES[action] else f"not while it is {state}"
+    state = label(rollout, "state") or "new"
+    return "" if state in ACTION_STATES[action] else f"not while it is {state}"

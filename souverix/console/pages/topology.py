@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from souverix.client import AsyncClient
+from souverix.console.display import parse_time
 from souverix.console.view import View
-from souverix.console.words import moment
 from souverix.v1 import domain_pb2, graph_pb2
 
 #: Most domains in a picture. The levels that do not fit are left out, and counted.
@@ -19,7 +19,7 @@ MAX_DOMAINS = 150
 MAX_RELAYS = 1000
 
 
-class Place(NamedTuple):
+class Position(NamedTuple):
     """Where a domain is drawn. Columns and rows begin at 0; a row can lie between two others."""
 
     domain: domain_pb2.Domain
@@ -35,7 +35,7 @@ async def show_topology(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> View:
     """Draws a domain and those below it."""
-    name, past = path["domain"], moment(query.get("at", ""))
+    name, past = path["domain"], parse_time(query.get("at", ""))
     relays = graph_pb2.GetGraphRequest(
         root=f"domains/{name}",
         depth=32,
@@ -53,15 +53,16 @@ async def show_topology(
     )
     listed, graph = await asyncio.gather(client.fetch_all(summary), client.call(relays))
     closed = set(filter(None, query.get("closed", "").split(",")))
-    places = arrange(listed.domains, closed)
+    positions = arrange(listed.domains, closed)
     values = {
         "past": past,
-        "places": places,
-        "by_id": {place.domain.id: place for place in places},
+        "positions": positions,
+        "by_id": {position.domain.id: position for position in positions},
         "closed": closed,
         # What is closed after a click on a domain.
         "then_closed": {
-            place.domain.id: ",".join(sorted(closed ^ {place.domain.id})) for place in places
+            position.domain.id: ",".join(sorted(closed ^ {position.domain.id}))
+            for position in positions
         },
         "relays": Counter(
             each.domain for each in graph.vertices if each.kind == graph_pb2.VERTEX_KIND_RELAY
@@ -70,7 +71,7 @@ async def show_topology(
     return View("topology", "Topology", values, tuple(listed.domains[0].path))
 
 
-def arrange(domains: Iterable[domain_pb2.Domain], closed: Collection[str] = ()) -> list[Place]:
+def arrange(domains: Iterable[domain_pb2.Domain], closed: Collection[str] = ()) -> list[Position]:
     """Places a tree of domains, the root first: children are right of their parent, which is in the middle of them.
 
     What is below a closed domain is left out.
@@ -84,12 +85,12 @@ def arrange(domains: Iterable[domain_pb2.Domain], closed: Collection[str] = ()) 
     while levels[deepest + 1] and drawn + levels[deepest + 1] <= MAX_DOMAINS:
         deepest += 1
         drawn += levels[deepest]
-    places: list[Place] = []
+    positions: list[Position] = []
     next_row = 0
 
     def place(domain: domain_pb2.Domain) -> float:
         nonlocal next_row
-        column, at = len(domain.path) - len(root.path), len(places)
+        column, at = len(domain.path) - len(root.path), len(positions)
         below = children[domain.id]
         if below and len(domain.path) < deepest and domain.id not in closed:
             rows = [place(child) for child in below]
@@ -97,11 +98,11 @@ def arrange(domains: Iterable[domain_pb2.Domain], closed: Collection[str] = ()) 
         else:
             row, hidden_count = float(next_row), _count_below(domain.id, children)
             next_row += 1
-        places.insert(at, Place(domain, column, row, hidden_count, len(below)))
+        positions.insert(at, Position(domain, column, row, hidden_count, len(below)))
         return row
 
     place(root)
-    return places
+    return positions
 
 
 def _count_below(name: str, children: Mapping[str, list[domain_pb2.Domain]]) -> int:

@@ -1,8 +1,8 @@
-// Shows times in the zone of the reader, and says so when the console itself is not heard any more.
+// Shows times in the zone of the reader, and says so when the console itself is unreachable.
 "use strict";
 
-const LONGEST_SILENCE_MS = 5000;
-let heardAt = Date.now();
+const MAX_SILENCE_MS = 5000;
+let lastMessageAt = Date.now();
 
 function localTimes(root) {
   for (const time of root.querySelectorAll("time[datetime]:not([title])")) {
@@ -11,8 +11,8 @@ function localTimes(root) {
   }
 }
 
-function heard() {
-  heardAt = Date.now();
+function onMessage() {
+  lastMessageAt = Date.now();
   document.body.classList.remove("lost");
 }
 
@@ -25,14 +25,14 @@ document.addEventListener("DOMContentLoaded", () => {
   localTimes(document);
   const page = document.getElementById("page");
   if (!page || !page.hasAttribute("hx-sse:connect")) return;
-  page.addEventListener("alive", heard);
-  page.addEventListener("htmx:sse:after:message", () => { heard(); localTimes(page); });
+  page.addEventListener("alive", onMessage);
+  page.addEventListener("htmx:sse:after:message", () => { onMessage(); localTimes(page); });
   // Who may not see the page any more is told so by the page itself.
   const leave = (status) => { if (status === 403) location.reload(); };
   page.addEventListener("htmx:response:error", (event) => leave(event.detail.ctx.response.status)); // at first
   page.addEventListener("htmx:sse:error", (event) => leave(event.detail.status)); // when it connects again
   setInterval(() => {
-    if (!document.hidden && Date.now() - heardAt > LONGEST_SILENCE_MS) document.body.classList.add("lost");
+    if (!document.hidden && Date.now() - lastMessageAt > MAX_SILENCE_MS) document.body.classList.add("lost");
   }, 1000);
-  document.addEventListener("visibilitychange", () => { heardAt = Date.now(); });
+  document.addEventListener("visibilitychange", () => { lastMessageAt = Date.now(); });
 });

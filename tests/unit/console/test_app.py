@@ -9,7 +9,7 @@ import pytest
 
 from souverix.client import AsyncClient, Context, Refused, StatusCode
 from souverix.console import live
-from souverix.console.app import MAX_MADE, Console, Renderer, local
+from souverix.console.app import MAX_CONCURRENT_LOADS, Console, Renderer, local_address
 from souverix.v1 import conflict_pb2
 
 CONFLICTS = "/domains/global/conflicts"
@@ -19,8 +19,8 @@ CONFLICTS = "/domains/global/conflicts"
     "address", ["//evil.example", "/\\evil.example", "/\t/evil.example", "/\n\\evil.example", "x:"]
 )
 def test_the_way_back_does_not_lead_to_another_host(address: str) -> None:
-    assert local(address) == "/"
-    assert local(CONFLICTS) == CONFLICTS
+    assert local_address(address) == "/"
+    assert local_address(CONFLICTS) == CONFLICTS
 
 
 async def test_a_conflict_is_shown_with_why_its_winner_won(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,10 +77,10 @@ async def test_an_open_page_is_alive_while_the_controller_is_silent(
     monkeypatch.setattr(AsyncClient, "call", call)
     monkeypatch.setattr(live, "TICK_S", 0.001)
     console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
-    pages = [console.follow(f"{CONFLICTS}?{number}") for number in range(2 * MAX_MADE)]
+    pages = [console.follow(f"{CONFLICTS}?{number}") for number in range(2 * MAX_CONCURRENT_LOADS)]
     for _ in range(3):
         assert [await anext(page) for page in pages] == [""] * len(pages)
-    assert len(waiting) == MAX_MADE, "one person does not use up the program"
+    assert len(waiting) == MAX_CONCURRENT_LOADS, "one person does not use up the program"
 
 
 async def test_an_open_page_ends_when_the_person_signs_out_while_it_is_made(

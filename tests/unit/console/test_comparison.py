@@ -60,7 +60,7 @@ def test_an_accepted_difference_is_told_with_its_waiver() -> None:
     waived = {"waiver": waiver, "configuration": {"field": "port", "desired": 80, "actual": 81}}
     found = compare(node({"port": 80}, {"port": 81}, {"waived": [waived]}))
     assert not found.different
-    [accepted] = found.accepted
+    [accepted] = found.waived
     assert (accepted.row.desired, accepted.row.actual) == ("80", "81")
     assert accepted.waiver.principal == "user:alice"
     assert not found.same

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from souverix.console.pages.rollouts import may_begin_unheard
+from souverix.console.pages.rollouts import free_slots_of_unreachable
 from souverix.v1.rollout_pb2 import RolloutDomain, RolloutTokens
 
 
@@ -16,11 +16,11 @@ def domain(name: str, parent: str, granted: int, used: int, *, unreachable: bool
     )
 
 
-def test_free_places_of_unheard_domains_count_once() -> None:
+def test_free_slots_of_unreachable_domains_count_once() -> None:
     domains = [
         domain("global", "", 10, 5, unreachable=False),
         domain("region", "global", 6, 2, unreachable=True),
         domain("zone", "region", 3, 1, unreachable=True),
         domain("near", "global", 2, 0, unreachable=False),
     ]
-    assert may_begin_unheard(domains) == 4
+    assert free_slots_of_unreachable(domains) == 4

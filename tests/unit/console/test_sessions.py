@@ -56,7 +56,7 @@ async def test_the_oldest_session_ends_when_there_are_too_many(
 async def test_one_person_cannot_sign_out_the_others(
     open_sessions: Sessions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sessions, "MAX_OWN_SESSIONS", 2)
+    monkeypatch.setattr(sessions, "MAX_SESSIONS_PER_USER", 2)
     people = ("alice", "mallory", "mallory", "mallory")
     keys = [await open_sessions.begin(signed_in(person)) for person in people]
     found = [await open_sessions.console_of(key) is not None for key in keys]

@@ -124,7 +124,7 @@ async def test_odd_values_of_one_node_break_no_list_and_no_page(
             broken[line] = ran.err
     for page in PAGES:
         try:
-            Renderer().render(await console._gather(page))  # noqa: SLF001 it raises what a page hides
+            Renderer().render(await console._load(page))  # noqa: SLF001 it raises what a page hides
         except ClientError as error:
             broken[page] = str(error)
     assert broken == {}

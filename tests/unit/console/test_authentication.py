@@ -6,10 +6,11 @@ import httpx
 
 from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
-from souverix.console.doors import KeyDoor, application
-from souverix.console.hand_over import HandOver
+from souverix.console.authentication import KeyAuthenticator
+from souverix.console.login_codes import LoginCodes
+from souverix.console.routes import application
 from souverix.console.sessions import Sessions
-from souverix.console.sign_in import SignInDoor
+from souverix.console.sign_in import SignInAuthenticator
 
 
 async def test_a_browser_can_open_two_consoles() -> None:
@@ -17,7 +18,7 @@ async def test_a_browser_can_open_two_consoles() -> None:
     mounts: dict[str, httpx.AsyncBaseTransport | None] = {
         url: httpx.ASGITransport(
             application(
-                KeyDoor(
+                KeyAuthenticator(
                     Console(AsyncClient(Context(server="127.0.0.1:1")), renderer), renderer, key
                 )
             )
@@ -35,7 +36,9 @@ async def test_a_browser_can_open_two_consoles() -> None:
 async def test_a_shared_console_can_be_at_an_address_of_ipv6() -> None:
     url, renderer, context = "https://[::1]:8443", Renderer(), Context(server="127.0.0.1:1")
     sessions = Sessions(None, context, renderer, session_s=3600)
-    door = SignInDoor(url, None, HandOver(context), sessions, renderer)
-    async with httpx.AsyncClient(transport=httpx.ASGITransport(application(door))) as browser:
+    authenticator = SignInAuthenticator(url, None, LoginCodes(context), sessions, renderer)
+    async with httpx.AsyncClient(
+        transport=httpx.ASGITransport(application(authenticator))
+    ) as browser:
         assert "Sign in" in (await browser.get(url)).text
         assert (await browser.get("https://[::2]:8443")).status_code == 400

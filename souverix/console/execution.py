@@ -1,4 +1,4 @@
-"""Carries out an action, or tries it, and tells how many nodes it changes."""
+"""Executes an action, or makes a dry run of it, and counts the nodes that it changes."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from souverix.console.actions import Action, Form
 from souverix.v1 import command_pb2, conflict_pb2, node_pb2, rollout_pb2
 
 #: Writes at the same time. The controller puts them into shared commits.
-AT_ONCE = 32
+MAX_CONCURRENT_WRITES = 32
 
 
-class Effect(NamedTuple):
+class Outcome(NamedTuple):
     """What the writes of an action did, or would do."""
 
     #: The reply to each write that was not refused.
@@ -65,9 +65,9 @@ class Effect(NamedTuple):
         return ""
 
 
-async def carry_out(
+async def execute(
     client: AsyncClient, action: Action, form: Form, *, is_confirmed: bool
-) -> Effect:
+) -> Outcome:
     """Tries an action, and does it if the person has confirmed it for as many nodes as there are now.
 
     Raises `ValueError` for a wrong form, and `ClientError` if nothing of it is possible.
@@ -78,34 +78,34 @@ async def carry_out(
     except KeyError as error:
         raise ValueError(f"the address has no {error}") from error
     # Some writes need a reason. The person is asked for it together with the confirmation.
-    expected = await _make(client, writes, "not confirmed yet", is_trial=True)
+    expected = await _send_writes(client, writes, "not confirmed yet", dry_run=True)
     count = str(expected.node_count)
     if not is_confirmed or form.get("node_count", count) != count:
         return expected
-    return await _make(client, writes, form.get("reason", ""), is_trial=False)
+    return await _send_writes(client, writes, form.get("reason", ""), dry_run=False)
 
 
-async def _make(
-    client: AsyncClient, writes: Sequence[Any], reason: str, *, is_trial: bool
-) -> Effect:
-    """Makes all writes; with `is_trial`, the controller only checks them. Raises `ClientError` if none is possible."""
-    turns = asyncio.Semaphore(AT_ONCE)
+async def _send_writes(
+    client: AsyncClient, writes: Sequence[Any], reason: str, *, dry_run: bool
+) -> Outcome:
+    """Sends all writes; with `dry_run`, the controller only checks them. Raises `ClientError` if none is possible."""
+    limit = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
     refusals: list[tuple[Any, Refused]] = []
 
-    async def make(write: Any) -> Any:
-        write.validate_only = is_trial
+    async def send(write: Any) -> Any:
+        write.validate_only = dry_run
         if "reason" in write.DESCRIPTOR.fields_by_name:
             write.reason = reason
-        async with turns:
+        async with limit:
             try:
                 return await client.call(write)
             except Refused as error:
                 refusals.append((write, error))
 
-    replies = list(filter(None, await asyncio.gather(*map(make, writes))))
+    replies = list(filter(None, await asyncio.gather(*map(send, writes))))
     if not replies:
         raise refusals[0][1]
     refused: dict[str, list[str]] = defaultdict(list)
     for write, refusal in refusals:
         refused[refusal.message].append(write.name.removeprefix("nodes/"))
-    return Effect(replies, refused, is_done=not is_trial)
+    return Outcome(replies, refused, is_done=not dry_run)

@@ -7,7 +7,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.client import AsyncClient
 from souverix.v1 import node_pb2
 
-#: The fields that are offered, with the words for people. Any other field of filters can be typed in.
+#: The fields that are offered, with their labels. Any other field of filters can be typed in.
 FIELDS = {
     "mode": "connectivity",
     "domain": "domain",
