@@ -46,7 +46,12 @@ async def show_authority(
         for each in candidates
         if each and each != master
     }
-    values = {"domain": domain, "record": record, "offers": offers, "obstacle": disabled_reason}
+    values = {
+        "domain": domain,
+        "record": record,
+        "offers": offers,
+        "disabled_reason": disabled_reason,
+    }
     return View("authority", "Who decides", values, tuple(domain.path))
 
 
