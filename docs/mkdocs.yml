@@ -54,6 +54,7 @@ nav:
           - how-to/simulate-a-fleet.md
       - Tools:
           - how-to/use-the-command-line.md
+          - how-to/list-and-watch.md
           - how-to/use-the-console.md
           - how-to/share-the-console.md
           - how-to/use-the-python-client.md
