@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cryptography import x509
+from federation.events.aspects import AGENT_KEY, TRUST_CHAIN
 
 from controller.auth.identities import ClientIdentity
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.revocation.entries import Revocations
 from controller.replica.writes import write_audit
-from federation.events.aspects import AGENT_KEY, TRUST_CHAIN
 from federation.events.chain import key_id_of
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -29,23 +29,23 @@ def pinned_key(facts: Facts, domain: str, node: str) -> bytes:
     return pinned.public_key if pinned is not None else b""
 
 
-def is_vouched(facts: Facts, revocations: Revocations, domain: str, node: str) -> bool:
+def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str, node: str) -> bool:
     """Returns whether a certificate that is not revoked is bound to the pinned key."""
     pinned = _pinned(facts, domain, node)
     if pinned is None or not pinned.certificate:
         return False
     try:
-        named = Identity.parse(pinned.certificate_identity)
-        vouching = bytes.fromhex(pinned.certificate)
+        identity = Identity.parse(pinned.certificate_identity)
+        fingerprint = bytes.fromhex(pinned.certificate)
     except (NameInvalid, ValueError):
         return False
     # The certificate's serial number and its chain are not stored with the key.
-    began_s = pinned.certificate_line_time.seconds or pinned.time.seconds
-    presented = (vouching, *pinned.certificate_renewed_from)
-    if revocations.find((), named.domain, named.principal, began_s, presented) is not None:
+    start_s = pinned.certificate_line_time.seconds or pinned.time.seconds
+    presented = (fingerprint, *pinned.certificate_renewed_from)
+    if revocations.find((), identity.domain, identity.principal, start_s, presented) is not None:
         return False
     # If another certificate of the node was revoked later, it is not known which of the two the node uses now.
-    revoked_ms = revocations.revoked_singly_ms(named.domain, named.principal)
+    revoked_ms = revocations.revoked_singly_ms(identity.domain, identity.principal)
     return revoked_ms < pinned.time.ToMilliseconds()
 
 
@@ -67,7 +67,7 @@ def draft_pin(
     node: str,
     public_key: bytes,
     encryption_key: reconnect_pb2.EncryptionKey,
-    vouched: ClientIdentity | None = None,
+    certificate_owner: ClientIdentity | None = None,
 ) -> bytes:
     """Pins a key unless one is pinned, and notes the certificate that is bound to it and the key for secret values.
 
@@ -76,10 +76,12 @@ def draft_pin(
     The agent must have proved that it holds the key. If the key was pinned without a certificate, or a certificate of
     the node was revoked since, this binds the key to the new certificate.
     """
-    held = pinned_key(proposal, domain, node)
-    is_noted = vouched is None and has_encryption_key(proposal, domain, node, encryption_key)
-    if held and (held != public_key or is_noted):
-        return held
+    pinned = pinned_key(proposal, domain, node)
+    is_noted = certificate_owner is None and has_encryption_key(
+        proposal, domain, node, encryption_key
+    )
+    if pinned and (pinned != public_key or is_noted):
+        return pinned
     controller = f"controller:{proposal.identity.controller}"
     key_id = key_id_of(public_key)
     pin = reconnect_pb2.AgentKey(
@@ -89,17 +91,17 @@ def draft_pin(
         encryption_key=encryption_key if encryption_key.public_key else None,
     )
     details = {"key_id": key_id}
-    if vouched is not None:
-        pin.certificate = details["certificate"] = vouched.fingerprint
-        pin.certificate_identity = str(vouched.identity)
-        pin.certificate_renewed_from.extend(vouched.renewed_from)
-        pin.certificate_line_time.seconds = vouched.began_s
+    if certificate_owner is not None:
+        pin.certificate = details["certificate"] = certificate_owner.fingerprint
+        pin.certificate_identity = str(certificate_owner.identity)
+        pin.certificate_renewed_from.extend(certificate_owner.renewed_from)
+        pin.certificate_line_time.seconds = certificate_owner.began_s
     proposal.write(domain, f"nodes/{node}", AGENT_KEY, pin, principal=controller)
     write_audit(
         proposal,
         audit_pb2.AuditRecord(
             principal=controller,
-            action="node.key_vouched" if held else "node.key_pinned",
+            action="node.key_vouched" if pinned else "node.key_pinned",
             resource=f"domains/{domain}/nodes/{node}",
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details=details,
@@ -114,26 +116,26 @@ def _pinned(facts: Facts, domain: str, node: str) -> reconnect_pb2.AgentKey | No
     return found
 
 
-def is_recorded(facts: Facts, domain: str, node: str, vouched: ClientIdentity) -> bool:
+def is_recorded(facts: Facts, domain: str, node: str, certificate_owner: ClientIdentity) -> bool:
     """Returns whether a certificate is the last recorded one of the node's agent."""
-    return _fingerprint(facts, domain, node) == vouched.fingerprint
+    return _fingerprint(facts, domain, node) == certificate_owner.fingerprint
 
 
 def draft_trust_chain(
     proposal: Proposal,
     domain: str,
     node: str,
-    vouched: ClientIdentity,
+    certificate_owner: ClientIdentity,
     certificates: Sequence[x509.Certificate],
 ) -> None:
     """Records a validated certificate chain, leaf first, unless it is recorded. Each new certificate is a rotation."""
     before = _fingerprint(proposal, domain, node)
-    if before == vouched.fingerprint:
+    if before == certificate_owner.fingerprint:
         return
     chain = facts_pb2.TrustChain(
         certificates=[_message(each) for each in certificates],
         validate_time=timestamp(proposal.wall_ms),
-        fingerprint=vouched.fingerprint,
+        fingerprint=certificate_owner.fingerprint,
         rotated_from=before,
     )
     principal = f"controller:{proposal.identity.controller}"
@@ -147,10 +149,10 @@ def _fingerprint(facts: Facts, domain: str, node: str) -> str:
 
 def _message(certificate: x509.Certificate) -> supply_chain_pb2.Certificate:
     digest = certificate.signature_hash_algorithm
-    presented = supply_chain_pb2.Certificate(
+    message = supply_chain_pb2.Certificate(
         issuer=certificate.issuer.rfc4514_string(),
         subject=certificate.subject.rfc4514_string(),
         signature=f"{digest.name if digest else 'ed25519'}:{certificate.signature.hex()}",
     )
-    presented.valid_until_time.FromDatetime(certificate.not_valid_after_utc)
-    return presented
+    message.valid_until_time.FromDatetime(certificate.not_valid_after_utc)
+    return message

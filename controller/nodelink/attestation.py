@@ -30,7 +30,7 @@ from controller.nodelink.attestation_results import Refusals, draft_decision, dr
 from controller.nodelink.budgets import Budgets
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
-from controller.nodelink.planned_updates import Sending, note_updates
+from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
@@ -45,7 +45,7 @@ from souverix.trust.agent_proofs import DIGEST_BYTES, Speaker
 _log = logging.getLogger(__name__)
 
 #: Nodes challenged, or statements evaluated, before other tasks may run. This takes some ten milliseconds.
-AT_ONCE = 16
+BATCH_SIZE = 16
 
 #: Share of an interval by which a challenge may come early. It spreads nodes that connected at the same time.
 JITTER = 0.1
@@ -63,7 +63,7 @@ class _Answer(NamedTuple):
     source: str
 
 
-class Attesting:
+class AttestationScheduler:
     """Requests and records the attestations of linked nodes while this replica is master."""
 
     def __init__(
@@ -78,7 +78,7 @@ class Attesting:
         #: At most one for each node, because each answer uses up its challenge.
         self._answers: deque[_Answer] = deque()
         #: When linked nodes are to be challenged next.
-        self._turns: DeadlineQueue[str] = DeadlineQueue()
+        self._deadlines: DeadlineQueue[str] = DeadlineQueue()
         self._wake = asyncio.Event()
 
     # Called by the links.
@@ -91,7 +91,7 @@ class Attesting:
     def link_closed(self, link: Link) -> None:
         """Drops the challenges of a node that is no longer linked."""
         self._challenges.drop(link.node)
-        self._turns.drop(link.node)
+        self._deadlines.drop(link.node)
 
     def answered(
         self, link: Link, statement: nodelink_pb2.AttestationStatement, source: str
@@ -112,8 +112,8 @@ class Attesting:
         """Requests attestations until cancelled."""
         self._challenges.clear()
         self._answers.clear()
-        self._turns.clear()
-        with self._replica.changes.listen(self._note):
+        self._deadlines.clear()
+        with self._replica.changes.listen(self._on_commit):
             for link in self._links:
                 self.link_opened(link)
             next_sweep_s = time.monotonic() + SWEEP_S
@@ -121,11 +121,11 @@ class Attesting:
                 self._wake.clear()
                 now_s = time.monotonic()
                 self._challenge_due(now_s)
-                given = self._silent(now_s) + self._take_answers()
+                inputs = self._unanswered(now_s) + self._take_answers()
                 if now_s >= next_sweep_s:
                     next_sweep_s = now_s + SWEEP_S
-                    given += self._run_out()
-                await self._write(journal, given)
+                    inputs += self._expired()
+                await self._write(journal, inputs)
                 if refusals := self._refusals.take():
                     await commit(journal, lambda p, batch=refusals: draft_refusals(p, batch))  # type: ignore[misc]
                 # The wait below may return at once, and then it would not let other tasks run.
@@ -135,7 +135,7 @@ class Attesting:
     async def _wait(self, until_s: float) -> None:
         if self._answers:
             return
-        next_s = self._turns.next_at()
+        next_s = self._deadlines.next_at()
         if next_s is not None and not self._challenges.is_full:
             until_s = min(until_s, next_s)
         ends_s = self._challenges.ends_s()
@@ -147,7 +147,7 @@ class Attesting:
         except TimeoutError:
             return
 
-    def _note(self, applied: Applied) -> None:
+    def _on_commit(self, applied: Applied) -> None:
         """Schedules challenges after a commit that changes what is expected of nodes, or demands a statement of one."""
         for key in applied.of(ATTESTATION_DEMAND):
             link = self._links.get(key.subject.partition("/")[2])
@@ -160,12 +160,12 @@ class Attesting:
     # Challenges.
 
     def _put_due(self, node: str, at_s: float) -> None:
-        self._turns.put(node, at_s)
+        self._deadlines.put(node, at_s)
         self._wake.set()
 
     def _challenge_due(self, now_s: float) -> None:
-        for _ in range(AT_ONCE):
-            node = None if self._challenges.is_full else self._turns.take(now_s)
+        for _ in range(BATCH_SIZE):
+            node = None if self._challenges.is_full else self._deadlines.take(now_s)
             if node is None:
                 return
             link = self._links.get(node)
@@ -188,88 +188,96 @@ class Attesting:
 
     def _challenge_again(self, node: str, domain: str) -> None:
         expected = expected_in(self._replica.state, domain)
-        if expected.is_anything and self._links.get(node) is not None and node not in self._turns:
+        if (
+            expected.is_anything
+            and self._links.get(node) is not None
+            and node not in self._deadlines
+        ):
             # Random, so that nodes are spread. It is not a secret.
             early = 1 - JITTER * random.random()  # noqa: S311
             self._put_due(node, time.monotonic() + expected.interval_ms / 1000 * early)
 
     # Evidence.
 
-    def _silent(self, now_s: float) -> list[Given]:
+    def _unanswered(self, now_s: float) -> list[Given]:
         """Returns the nodes that did not answer in time."""
-        given = []
+        inputs = []
         for node in self._challenges.unanswered(now_s):
             link = self._links.get(node)
             if link is not None:
                 self._challenge_again(node, link.domain)
-                given.append(Given(node, link.domain, Evidence.SILENT))
-        return given
+                inputs.append(Given(node, link.domain, Evidence.SILENT))
+        return inputs
 
     def _take_answers(self) -> list[Given]:
         """Reads some of the waiting statements. Refuses those that are invalid."""
-        given = []
-        for _ in range(min(AT_ONCE, len(self._answers))):
+        inputs = []
+        for _ in range(min(BATCH_SIZE, len(self._answers))):
             challenge, domain, statement, source = self._answers.popleft()
             node = challenge.speaker.node
             self._challenge_again(node, domain)
             try:
-                said = read_statement(statement, challenge.speaker, self._verifier)
+                measurements = read_statement(statement, challenge.speaker, self._verifier)
             except StatementRefused as refused:
                 self._refuse(node, domain, refused, source)
                 continue
-            given.append(Given(node, domain, said, challenge.demand_ms))
-        return given
+            inputs.append(Given(node, domain, measurements, challenge.demand_ms))
+        return inputs
 
-    def _run_out(self) -> list[Given]:
+    def _expired(self) -> list[Given]:
         """Returns nodes whose verification has expired, according to the columns of the read model."""
         if not self._replica.steady_clock.knows_past():
             return []
         columns, state = self._replica.nodes.columns, self._replica.state
-        mine = delivered_domains(state.authority, self._replica.config.controller.id)
+        own_domains = delivered_domains(state.authority, self._replica.config.controller.id)
         # Nodes of other controllers are excluded first, because there may be many. Their expiry is recorded by their
         # own controller only.
         rows = np.flatnonzero(
-            columns.in_domains(set(mine))
+            columns.in_domains(set(own_domains))
             & (columns.column("integrity") == Integrity.VERIFIED)
             & (columns.column("attested_until_ms") <= self._replica.steady_clock.now_ms())
         )
-        given = []
+        inputs = []
         for row in rows.tolist():
             node = columns.ids.id_of(row)
             home = home_of(state, f"nodes/{node}")
-            if home is not None and home.domain in mine:
-                given.append(Given(node, home.domain, Evidence.AGED))
-            if len(given) >= AT_ONCE:
+            if home is not None and home.domain in own_domains:
+                inputs.append(Given(node, home.domain, Evidence.AGED))
+            if len(inputs) >= BATCH_SIZE:
                 break
-        return given
+        return inputs
 
-    async def _write(self, journal: Journal, given: list[Given]) -> None:
+    async def _write(self, journal: Journal, inputs: list[Given]) -> None:
         """Writes the results that change something. Most statements only confirm what is known."""
         state, now_ms = self._replica.state, self._replica.steady_clock.now_ms()
-        me = self._replica.config.controller.id
-        found = [(each, decide(state, each, now_ms, me)) for each in given]
-        news = [each for each, decision in found if decision is not None]
-        for each, decision in found:
+        controller = self._replica.config.controller.id
+        decisions = [(each, decide(state, each, now_ms, controller)) for each in inputs]
+        changed = [each for each, decision in decisions if decision is not None]
+        for each, decision in decisions:
             if decision is not None and decision.attestation is not None:
                 # Each link brings a statement. A node in debt gets no new link.
                 self._budgets.charge_upload(each.domain, each.node, decision.attestation.ByteSize())
-        failed = [each for each, decision in found if decision is not None and decision.has_failed]
+        failed = [
+            each for each, decision in decisions if decision is not None and decision.has_failed
+        ]
         if failed:
             # Somebody may have installed by hand what is desired.
             desired = DesiredStates(state)
-            wanted = [Sending(e.domain, e.node, desired.of(e.domain, e.node)) for e in failed]
-            await note_updates(journal, state, desired, wanted)
+            planned = [PlannedApply(e.domain, e.node, desired.of(e.domain, e.node)) for e in failed]
+            await record_planned_updates(journal, state, desired, planned)
 
         def draft(proposal: Proposal) -> None:
-            for each in news:
-                decision = decide(proposal, each, now_ms, me)
+            for each in changed:
+                decision = decide(proposal, each, now_ms, controller)
                 if decision is not None:
                     draft_decision(proposal, each, decision)
 
-        if news:
+        if changed:
             await commit(journal, draft)
 
     def _refuse(self, node: str, domain: str, refused: StatementRefused, source: str) -> None:
         if self._refusals.note(node, domain, refused, source, time.monotonic()):
-            _log.warning("a statement was refused", extra={"node": node, "cause": refused.message})
+            _log.warning(
+                "attestation statement rejected", extra={"node": node, "cause": refused.message}
+            )
             self._wake.set()

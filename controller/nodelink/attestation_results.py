@@ -6,6 +6,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any
 
+from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
+
 from controller.fleet.attestation.baseline import Baseline, Update
 from controller.fleet.attestation.record import (
     Decision,
@@ -20,7 +22,6 @@ from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.transitions import transit
 from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
-from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import attestation_pb2, audit_pb2
 
@@ -97,15 +98,15 @@ def draft_decision(proposal: Proposal, given: Given, decision: Decision) -> None
         return
     write(ATTESTATION, entry)
     lifecycle = LIFECYCLE.read(proposal, domain, subject)
-    asked = quarantine(
+    request = quarantine(
         entry, lifecycle, decision.expected, is_fresh=decision.is_fresh, principal=principal
     )
-    if asked is not None:
-        write(LIFECYCLE, transit(lifecycle, asked, proposal.wall_ms))
+    if request is not None:
+        write(LIFECYCLE, transit(lifecycle, request, proposal.wall_ms))
     state = state_in(entry)
     failed = state is Integrity.FAILED
-    mended = entry.previous_state == int(Integrity.FAILED)
-    if asked is None and not (not entry.renewal and (failed or mended or decision.updated)):
+    recovered = entry.previous_state == int(Integrity.FAILED)
+    if request is None and not (not entry.renewal and (failed or recovered or decision.updated)):
         # Other successful attestations are not audited. Their events are enough.
         return
     outcome = audit_pb2.AUDIT_OUTCOME_DENIED if failed else audit_pb2.AUDIT_OUTCOME_ALLOWED
@@ -115,7 +116,7 @@ def draft_decision(proposal: Proposal, given: Given, decision: Decision) -> None
             decision.new_baseline.updates, key=lambda each: each.accept_time.ToMilliseconds()
         )
         detail = f"{state.name}: {_format_update(newest, decision.updated)}"
-    detail += "; the node is quarantined" if asked is not None else ""
+    detail += "; the node is quarantined" if request is not None else ""
     record = _record(given.node, domain, outcome, entry.reason, detail)
     write_audit(proposal, record, domain=domain)
 

@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
+from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
+
 from controller.fleet.command.deliverer import (
     AcknowledgeAnswer,
     Answered,
@@ -47,18 +49,14 @@ from controller.fleet.twin.change_rules import check_levels, freezes_above
 from controller.nodelink.incidents import is_isolated
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
-from controller.nodelink.planned_updates import Sending, note_updates
+from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
 from controller.nodelink.session_states import SessionState
 from controller.replica.journal import Journal
 from controller.replica.recovery import LOOK_S
 from controller.replica.replica import Replica
-from controller.replica.retrying_commits import (
-    commit,
-    submissions,
-)
+from controller.replica.retrying_commits import commit, submissions
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
-from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
 from federation.events.clock import MAX_AHEAD_MS, wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -70,14 +68,14 @@ from souverix.v1 import command_pb2
 _log = logging.getLogger(__name__)
 
 #: Inputs handled in one round. Their records share a few commits, and other tasks can run between rounds.
-MAX_INPUTS_A_ROUND = 256
+MAX_INPUTS_PER_ROUND = 256
 
 #: Inputs that may wait while the log is slow. Above this, the dispatcher starts again from the facts. Nodes repeat the
 #: answers that were dropped over their next links.
 MAX_INBOX = 50_000
 
 #: Facts read between pauses when the dispatcher starts again from the facts.
-READ_A_SLICE = 500
+FACTS_PER_SLICE = 500
 
 
 class Dispatcher:
@@ -89,12 +87,12 @@ class Dispatcher:
         self._traces = CommandTraces(replica.telemetry, replica.state, replica.config.controller.id)
         self._clock = replica.steady_clock
         self._inbox: deque[Input] = deque()
-        self._news: deque[tuple[str, str]] = deque()
+        self._changed_commands: deque[tuple[str, str]] = deque()
         self._wake = asyncio.Event()
         self._start_over = False
         self._knows_past = True
         self._domains: frozenset[str] = frozenset()
-        #: Made anew for each round, because it caches facts.
+        #: Made again for each round, because it caches facts.
         self._desired = DesiredStates(replica.state)
 
     # Called by the links.
@@ -121,36 +119,36 @@ class Dispatcher:
     async def run(self, journal: Journal) -> None:
         """Delivers commands until cancelled."""
         with contextlib.ExitStack() as listening:
-            listening.enter_context(self._replica.changes.listen(self._note))
+            listening.enter_context(self._replica.changes.listen(self._on_commit))
             if self._replica.telemetry.is_on:
                 listening.enter_context(self._replica.changes.listen(self._traces.note))
-            deliverer = await self._begin(journal)
+            deliverer = await self._new_deliverer(journal)
             while True:
                 self._desired = DesiredStates(self._replica.state)
                 if self._start_over or self._knows_past != self._clock.knows_past():
-                    deliverer = await self._begin(journal)
+                    deliverer = await self._new_deliverer(journal)
                 effects = deliverer.tick(self._clock.now_ms())
-                for given in self._take(journal):
-                    effects += deliverer.step(given, self._clock.now_ms())
-                await self._carry_out(journal, effects)
+                for item in self._next_inputs(journal):
+                    effects += deliverer.step(item, self._clock.now_ms())
+                await self._apply(journal, effects)
                 deliverer.committed()
-                await self._until(deliverer.next_due_ms())
+                await self._wait_until(deliverer.next_due_ms())
 
-    async def _begin(self, journal: Journal) -> Deliverer:
+    async def _new_deliverer(self, journal: Journal) -> Deliverer:
         """Returns a new deliverer, built from the current facts and links."""
         state = self._replica.state
         self._desired = DesiredStates(state)
         self._start_over = False
         self._knows_past = self._clock.knows_past()
-        answers = [given for given in self._inbox if isinstance(given, Answered)]
+        answers = [item for item in self._inbox if isinstance(item, Answered)]
         self._inbox = deque(answers if len(answers) < MAX_INBOX // 2 else ())
-        self._news.clear()
+        self._changed_commands.clear()
         self._domains = delivered_domains(state.authority, journal.identity.controller)
         deliverer = Deliverer(
             journal.fencing_token,
             _rewound_ms(journal, state),
             random.random,
-            self._takes,
+            self._accepts_action,
             self._is_returning,
             self._may_change,
             knows_past=self._knows_past,
@@ -162,16 +160,16 @@ class Dispatcher:
             seen = self._seen(key.domain, key.subject.partition("/")[2], journal)
             if seen is not None:
                 effects += deliverer.step(seen, self._clock.now_ms())
-            if number % READ_A_SLICE == 0:
+            if number % FACTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         for link in filter(self._may_be_sent, self._links):
             effects += deliverer.step(LinkOpened(link.node, link.domain), self._clock.now_ms())
-        _log.info("delivering", extra={"open": deliverer.open_count()})
-        await self._carry_out(journal, effects)
+        _log.info("command dispatch started", extra={"open": deliverer.open_count()})
+        await self._apply(journal, effects)
         deliverer.committed()
         return deliverer
 
-    def _note(self, applied: Applied) -> None:
+    def _on_commit(self, applied: Applied) -> None:
         """Queues the commands and cancels of a commit. A change of authority can make the dispatcher start again."""
         if applied.authority_changed:
             controller = self._replica.config.controller.id
@@ -181,34 +179,34 @@ class Dispatcher:
                 self._wake.set()
         for key in applied.of(COMMAND, COMMAND_CANCEL):
             if key.domain in self._domains:
-                self._news.append((key.domain, key.subject.partition("/")[2]))
+                self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
                 self._wake.set()
 
-    def _put(self, given: Input) -> None:
+    def _put(self, item: Input) -> None:
         if len(self._inbox) >= MAX_INBOX:
             self._start_over = True
         else:
-            self._inbox.append(given)
+            self._inbox.append(item)
         self._wake.set()
 
-    def _take(self, journal: Journal) -> Iterator[Input]:
+    def _next_inputs(self, journal: Journal) -> Iterator[Input]:
         """Yields the inputs of one round: first those of the links, then new commands and cancels."""
-        for _ in range(min(len(self._inbox), MAX_INPUTS_A_ROUND)):
-            given = self._inbox.popleft()
-            if isinstance(given, Answered):
-                held = self._recorded(given.target)
-                given = replace(given, recorded=held[0] if held else None)
-            yield given
-        for _ in range(min(len(self._news), MAX_INPUTS_A_ROUND)):
-            domain, command_id = self._news.popleft()
+        for _ in range(min(len(self._inbox), MAX_INPUTS_PER_ROUND)):
+            item = self._inbox.popleft()
+            if isinstance(item, Answered):
+                record = self._recorded(item.target)
+                item = replace(item, recorded=record[0] if record else None)
+            yield item
+        for _ in range(min(len(self._changed_commands), MAX_INPUTS_PER_ROUND)):
+            domain, command_id = self._changed_commands.popleft()
             seen = self._seen(domain, command_id, journal)
             if seen is not None:
                 yield seen
-                if seen.cancel_asked:
+                if seen.cancel_requested:
                     yield CancelSeen(domain, command_id)
 
-    async def _until(self, due_ms: int | None) -> None:
-        if self._inbox or self._news or self._start_over:
+    async def _wait_until(self, due_ms: int | None) -> None:
+        if self._inbox or self._changed_commands or self._start_over:
             await asyncio.sleep(0)
             return
         self._wake.clear()
@@ -223,7 +221,7 @@ class Dispatcher:
 
     # Facts.
 
-    def _takes(self, domain: str, node: str, action: str) -> bool:
+    def _accepts_action(self, domain: str, node: str, action: str) -> bool:
         recorded = LIFECYCLE.read(self._replica.state, domain, f"nodes/{node}")
         return takes_command(recorded, action)
 
@@ -253,9 +251,9 @@ class Dispatcher:
         command = command_from_fact(domain, write.body(), wall_ms_of(write.stamp))
         recorded: dict[str, Recorded] = {}
         for node in command.nodes:
-            held = self._recorded(Target(domain, command_id, node))
-            if held is not None:
-                delivery, by = held
+            record = self._recorded(Target(domain, command_id, node))
+            if record is not None:
+                delivery, by = record
                 by_incarnation = by.origin == journal.identity.origin
                 by_mastership = by_incarnation and delivery.fencing_token == journal.fencing_token
                 recorded[node] = Recorded(delivery, by_mastership, by_incarnation)
@@ -270,7 +268,7 @@ class Dispatcher:
 
     # Effects.
 
-    async def _carry_out(self, journal: Journal, effects: list[Effect]) -> None:
+    async def _apply(self, journal: Journal, effects: list[Effect]) -> None:
         """Commits the records first, then sends: what is sent depends on the records."""
         principal = f"controller:{journal.identity.controller}"
         records = [
@@ -285,19 +283,19 @@ class Dispatcher:
 
         for group in submissions(records, lambda record: record[1].ByteSize()):
             await commit(journal, partial(draft, group=group))
-        sends = [self._looked_up(each) for each in effects if not isinstance(each, Record)]
+        sends = [self._resolve_action(each) for each in effects if not isinstance(each, Record)]
         updates = [
-            Sending(each.target.domain, each.target.node, each.command.action.apply_config)
+            PlannedApply(each.target.domain, each.target.node, each.command.action.apply_config)
             for each in sends
             if isinstance(each, SendCommand) and each.command.action.HasField("apply_config")
         ]
         if updates:
             state = self._replica.state
-            await note_updates(journal, state, DesiredStates(state), updates)
+            await record_planned_updates(journal, state, DesiredStates(state), updates)
         for effect in sends:
             self._send(effect)
 
-    def _looked_up(
+    def _resolve_action(
         self, effect: SendCommand | SendCancel | AcknowledgeAnswer
     ) -> SendCommand | SendCancel | AcknowledgeAnswer:
         """Returns the effect with what the node is really sent, which may follow from its present desired state."""
@@ -361,8 +359,8 @@ def _rewound_ms(journal: Journal, state: State) -> int | None:
         return None
     began = [
         began_ms
-        for stream, held in state.streams.items()
+        for stream, record in state.streams.items()
         if stream.origin == journal.identity.origin
-        and (began_ms := held.index.time_ms_of(1)) is not None
+        and (began_ms := record.index.time_ms_of(1)) is not None
     ]
     return min(began, default=wall_clock_ms()) + MAX_AHEAD_MS

@@ -11,6 +11,7 @@ from datetime import timedelta
 from functools import cache
 from itertools import islice
 
+from federation.events.aspects import LINK_STATE
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.command.targets import delivered_domains
@@ -26,7 +27,6 @@ from controller.replica.replica import Replica
 from controller.replica.retrying_commits import MAX_SUBMISSION_FACTS, commit
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
-from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.state.scan import Scan
@@ -36,13 +36,13 @@ from souverix.v1 import connectivity_pb2
 
 #: Time that nodes get to come back after a change of master, in lease times: one to leave the old stream, two for the
 #: retry delay.
-RETURN_LEASES = 3
+RECONNECT_LEASES = 3
 
 #: Least time that nodes get to come back, however short the lease is.
-MIN_RETURN_S = 10.0
+MIN_RECONNECT_S = 10.0
 
 #: Nodes read in one slice after a change of master. A slice takes some ten milliseconds.
-NODES_IN_A_SLICE = 1_000
+NODES_PER_SLICE = 1_000
 
 _MODES: frozenset[int] = frozenset(Mode)
 
@@ -57,7 +57,7 @@ COMMITS_PER_S = 5.0
 SWEEP_INTERVAL_S = 1.0
 
 #: Pause between two parts of a sweep. It lets calls run, so that a call is delayed by one part at most.
-SWEEP_REST_S = 0.01
+SWEEP_PAUSE_S = 0.01
 
 
 class ConnectivityRecorder:
@@ -74,27 +74,27 @@ class ConnectivityRecorder:
     def link_opened(self, link: Link) -> None:
         """Notes that a node has connected."""
         if link.node not in self._table:
-            self._look_up(link.node, link.domain, 0.0)
+            self._load_node(link.node, link.domain, 0.0)
         now_s = time.monotonic()
         change = self._table.linked(link.node, link.domain, link.backlog_reports, now_s)
-        self._note(change if change is not None else self._new_path(link, now_s))
+        self._enqueue(change if change is not None else self._new_path(link, now_s))
 
     def staged(self, link: Link, reports: int) -> None:
         """Notes that `reports` reports of a node's backlog have arrived."""
-        self._note(self._table.arrived(link.node, reports, time.monotonic()))
+        self._enqueue(self._table.arrived(link.node, reports, time.monotonic()))
 
     def reconciled(self, link: Link) -> None:
         """Notes that a node's whole backlog is applied."""
-        self._note(self._table.reconciled(link.node, time.monotonic()))
+        self._enqueue(self._table.reconciled(link.node, time.monotonic()))
 
     def link_closed(self, link: Link) -> None:
         """Notes that a node has disconnected, unless its link ended for a reason on the controller's side."""
         ended = link.end_reason
-        if ended is None or not ended.is_news:
+        if ended is None or not ended.is_transition:
             return
         gone = Gone(ended.reason, ended.evidence)
         stopped = ended.reason == "agent_stopped"
-        self._note(self._table.unlinked(link.node, gone, time.monotonic(), stopped=stopped))
+        self._enqueue(self._table.unlinked(link.node, gone, time.monotonic(), stopped=stopped))
 
     async def run(self, journal: Journal) -> None:
         """Records transitions until cancelled. Nodes that were linked to an earlier master get time to come back."""
@@ -107,8 +107,8 @@ class ConnectivityRecorder:
             while True:
                 for changes in self._table.sweep(time.monotonic()):
                     for change in changes:
-                        self._note(change)
-                    await asyncio.sleep(SWEEP_REST_S)
+                        self._enqueue(change)
+                    await asyncio.sleep(SWEEP_PAUSE_S)
                 await self._record_until(journal, time.monotonic() + SWEEP_INTERVAL_S)
         finally:
             self._table.clear()
@@ -132,7 +132,7 @@ class ConnectivityRecorder:
             except TimeoutError:
                 continue
 
-    def _note(self, change: Change | None) -> None:
+    def _enqueue(self, change: Change | None) -> None:
         if change is None:
             return
         self._queue.note(change)
@@ -164,40 +164,40 @@ class ConnectivityRecorder:
         """
         state = self._replica.state
         lease_ttl_s = self._replica.config.log.lease_ttl_s
-        patience_s = max(MIN_RETURN_S, RETURN_LEASES * lease_ttl_s)
+        grace_s = max(MIN_RECONNECT_S, RECONNECT_LEASES * lease_ttl_s)
         domains = delivered_domains(state.authority, journal.identity.controller)
         async for page in self._replica.store.links():
-            for at in range(0, len(page), NODES_IN_A_SLICE):
-                for domain, subject, raw in page[at : at + NODES_IN_A_SLICE]:
+            for at in range(0, len(page), NODES_PER_SLICE):
+                for domain, subject, raw in page[at : at + NODES_PER_SLICE]:
                     cold = state.table.mark(domain, subject) is not None
                     if raw is not None and cold and domain in domains:
                         stored = event_pb2.Event.FromString(raw).link_state
                         remove_invalid(stored)
-                        self._take_in(subject, domain, stored, patience_s)
+                        self._load(subject, domain, stored, grace_s)
                 await asyncio.sleep(0)
         for domain in domains:
             subjects = state.subjects_of(domain, "nodes")
-            while some := list(islice(subjects, NODES_IN_A_SLICE)):
+            while batch := list(islice(subjects, NODES_PER_SLICE)):
                 scan = Scan(state)
-                for subject in some:
+                for subject in batch:
                     known = subject.partition("/")[2] in self._table
                     if not known and may_be(state, domain, subject, HAS_LINK):
                         recorded = LINK_STATE.read(scan, domain, subject)
-                        self._take_in(subject, domain, recorded, patience_s)
+                        self._load(subject, domain, recorded, grace_s)
                 await asyncio.sleep(0)
 
-    def _look_up(self, node: str, domain: str, patience_s: float) -> None:
+    def _load_node(self, node: str, domain: str, grace_s: float) -> None:
         """Loads the recorded mode of one node into the table."""
         subject = f"nodes/{node}"
         recorded = LINK_STATE.read(self._replica.state, domain, subject)
-        self._take_in(subject, domain, recorded, patience_s)
+        self._load(subject, domain, recorded, grace_s)
 
-    def _take_in(
+    def _load(
         self,
         subject: str,
         domain: str,
         recorded: connectivity_pb2.LinkState | None,
-        patience_s: float,
+        grace_s: float,
     ) -> None:
         node = subject.partition("/")[2]
         if node in self._table or recorded is None or recorded.mode not in _MODES:
@@ -213,8 +213,8 @@ class ConnectivityRecorder:
             Mode(recorded.mode),
             now_s - _age_s(seen),
             interval_s,
-            now_s + patience_s,
-            _not_back(patience_s),
+            now_s + grace_s,
+            _not_reconnected(grace_s),
         )
 
     def _write(self, proposal: Proposal, due: list[Transition]) -> None:
@@ -243,9 +243,9 @@ class ConnectivityRecorder:
 
 
 @cache
-def _not_back(patience_s: float) -> Gone:
+def _not_reconnected(grace_s: float) -> Gone:
     """Returns why a recorded node has no link. All nodes share the object: a million would take 140 MiB."""
-    detail = f"no link within {patience_s:g} s of the change of master"
+    detail = f"no link within {grace_s:g} s of the change of master"
     return Gone("not_back_after_change_of_master", detail)
 
 

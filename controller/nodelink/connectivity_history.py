@@ -21,7 +21,7 @@ TRANSITIONS_PER_S = 1 / 30
 
 #: Nodes whose rate is remembered before idle ones are dropped. If more nodes than this are active, the limit becomes
 #: twice their number.
-REMEMBERED = 20_000
+MAX_TRACKED_NODES = 20_000
 
 
 class Transition(NamedTuple):
@@ -40,7 +40,7 @@ class TransitionQueue:
         self._rates: dict[str, TokenBucket] = {}
         #: Number of remembered rates at which idle ones are dropped. It grows, so that this search stays rare for each
         #: node even if many nodes change at once.
-        self._room = REMEMBERED
+        self._max_tracked = MAX_TRACKED_NODES
 
     def note(self, change: Change) -> None:
         """Adds a change. It replaces an earlier one of the same node."""
@@ -48,10 +48,10 @@ class TransitionQueue:
         coalesced = earlier.coalesced + 1 if earlier is not None else 0
         self._waiting[change.node] = Transition(change, coalesced)
 
-    def take_due(self, now_s: float, most: int) -> list[Transition]:
-        """Removes and returns at most `most` transitions that are due."""
+    def take_due(self, now_s: float, limit: int) -> list[Transition]:
+        """Removes and returns at most `limit` transitions that are due."""
         due = (node for node in self._waiting if self._rate_of(node, now_s).take(now_s))
-        return [self._waiting.pop(node) for node in list(islice(due, most))]
+        return [self._waiting.pop(node) for node in list(islice(due, limit))]
 
     def wait_s(self, now_s: float) -> float | None:
         """Returns the seconds until the next transition is due, or None if none waits."""
@@ -64,9 +64,9 @@ class TransitionQueue:
     def _rate_of(self, node: str, now_s: float) -> TokenBucket:
         rate = self._rates.get(node)
         if rate is None:
-            if len(self._rates) >= self._room:
+            if len(self._rates) >= self._max_tracked:
                 self._rates = {n: r for n, r in self._rates.items() if not r.is_full(now_s)}
-                self._room = max(REMEMBERED, 2 * len(self._rates))
+                self._max_tracked = max(MAX_TRACKED_NODES, 2 * len(self._rates))
             rate = TokenBucket(TRANSITIONS_PER_S, TRANSITIONS_BURST, now_s)
             self._rates[node] = rate
         return rate

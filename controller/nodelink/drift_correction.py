@@ -10,16 +10,6 @@ import asyncio
 import hashlib
 from collections.abc import Iterator
 
-from controller.fleet.command.desired_state import DesiredStates
-from controller.nodelink.link import Link
-from controller.nodelink.links import Links
-from controller.nodelink.planned_updates import Sending, note_updates
-from controller.nodelink.session_states import SessionState
-from controller.replica.journal import Journal
-from controller.replica.recovery import LOOK_S
-from controller.replica.replica import Replica
-from controller.scheduling.work_queue import WorkQueue
-from controller.telemetry import catalogue
 from federation.events.aspects import (
     ACTUAL_STATE,
     ADMISSION,
@@ -37,6 +27,17 @@ from federation.events.aspects import (
     ROLLOUT_ORDER,
     SUPPLY_POLICY,
 )
+
+from controller.fleet.command.desired_state import DesiredStates
+from controller.nodelink.link import Link
+from controller.nodelink.links import Links
+from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
+from controller.nodelink.session_states import SessionState
+from controller.replica.journal import Journal
+from controller.replica.recovery import LOOK_S
+from controller.replica.replica import Replica
+from controller.scheduling.work_queue import WorkQueue
+from controller.telemetry import catalogue
 from federation.state.applied import Applied
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
@@ -45,11 +46,11 @@ from souverix.v1 import command_pb2
 MAX_WAIT_S = 600.0
 
 #: Aspects of a node that affect what it is sent.
-_OF_NODES = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, ROLLOUT_ATTEMPT)
+_NODE_ASPECTS = (DESIRED_STATE, NODE_SPEC, LIFECYCLE, ROLLOUT_ATTEMPT)
 
-#: Aspects that affect the nodes of a domain and of all domains below it. A corrected timestamp (admission) can make
+#: Aspects that affect the nodes of a domain and of all domains below it. A timestamp cap can make
 #: another policy win.
-_OF_DOMAINS = (
+_DOMAIN_ASPECTS = (
     POLICY, DOMAIN_SPEC, SUPPLY_POLICY, ARTIFACT, ARTIFACT_VERDICT, ADMISSION,
     AUTHORITY, ROLLOUT, ROLLOUT_ORDER,
 )  # fmt: skip
@@ -81,31 +82,33 @@ class DriftCorrector:
         # A controller whose log was set back would send what was desired then. The links do not tell when this is over.
         while not self._replica.steady_clock.knows_past():  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
-        with self._replica.changes.listen(self._note):
+        with self._replica.changes.listen(self._on_commit):
             self._desired = DesiredStates(self._replica.state)
             for link in self._links:
                 self.link_opened(link)
             while True:
-                news = []
+                to_send = []
                 for node in self._nodes.due():
                     with self._nodes.attempt(node):
-                        held, after_s = self._links.get(node), None
-                        if held is not None and held.session.state is SessionState.LIVE:
+                        node_link, after_s = self._links.get(node), None
+                        if node_link is not None and node_link.session.state is SessionState.LIVE:
                             now_ms = self._replica.steady_clock.now_ms()
-                            kept = self._desired.kept_to(held.domain, node, now_ms)
-                            news.append((held, kept.apply))
-                            held.awaits_component = kept.awaits_component
-                            if kept.until_ms is not None:
-                                after_s = min(MAX_WAIT_S, (kept.until_ms - now_ms) / 1000)
+                            target = self._desired.kept_to(node_link.domain, node, now_ms)
+                            to_send.append((node_link, target.apply))
+                            node_link.awaits_component = target.awaits_component
+                            if target.until_ms is not None:
+                                after_s = min(MAX_WAIT_S, (target.until_ms - now_ms) / 1000)
                         self._nodes.done(node, after_s)
-                sendings = [Sending(link.domain, link.node, desired) for link, desired in news]
-                await note_updates(journal, self._replica.state, self._desired, sendings)
-                for link, desired in news:
+                planned = [
+                    PlannedApply(link.domain, link.node, desired) for link, desired in to_send
+                ]
+                await record_planned_updates(journal, self._replica.state, self._desired, planned)
+                for link, desired in to_send:
                     _send(link, desired)
                 await self._nodes.wait()
 
-    def _note(self, applied: Applied) -> None:
-        for key in applied.of(*_OF_NODES):
+    def _on_commit(self, applied: Applied) -> None:
+        for key in applied.of(*_NODE_ASPECTS):
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:
                 self._nodes.add(node)
@@ -113,7 +116,7 @@ class DriftCorrector:
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None and link.awaits_component:
                 self._nodes.add(link.node)
-        changed = {key.domain for key in applied.of(*_OF_DOMAINS)}
+        changed = {key.domain for key in applied.of(*_DOMAIN_ASPECTS)}
         changed |= {k.domain for k in applied.of(EXISTENCE) if k.subject.startswith(_DELETABLE)}
         if changed:
             self._desired = DesiredStates(self._replica.state)

@@ -39,9 +39,7 @@ class DuplicateAgents:
     def __init__(self) -> None:
         self._seen: OrderedDict[str, _Sighting] = OrderedDict()
 
-    def is_at_two_places(
-        self, facts: Facts, domain: str, node: str, run: str, now_s: float
-    ) -> bool:
+    def is_duplicate(self, facts: Facts, domain: str, node: str, run: str, now_s: float) -> bool:
         """Notes a call by a run of a node's agent. Returns whether another run is linked to the node's own controller.
 
         That controller must be reachable. Otherwise, the known state of its link may be old.

@@ -27,7 +27,7 @@ from souverix.trust.agent_proofs import PUBLIC_KEY_BYTES
 from souverix.v1 import audit_pb2, node_pb2, reconnect_pb2
 
 #: Longest source id and agent version. Our agents send UUIDs and release numbers.
-MAX_WORD_BYTES = 128
+MAX_ID_BYTES = 128
 
 #: Longest key for secret values, with the certificates that confirm it. Four certificates have about 3 KiB.
 MAX_ENCRYPTION_KEY_BYTES = 16 * 1024
@@ -41,7 +41,7 @@ ENROLLMENTS_BURST = 200
 FIRST_CONTACT_RETRY_S = 1.0
 
 #: Retry delay for rejected agents. An operator must act first.
-UNWELCOME_RETRY_S = 30.0
+REJECTED_RETRY_S = 30.0
 
 
 #: Time limit for each frame of a handshake. A silent stream takes a place that another agent could use.
@@ -78,8 +78,8 @@ async def next_frame(requests: AsyncIterator[Any], kind: str) -> Any:
 def check_hello(hello: nodelink_pb2.AgentHello) -> None:
     """Checks the form of a hello frame. Raises `ConnectionRejected`."""
     check_names(hello.node, hello.source, hello.agent_version)
-    if not hello.run or len(hello.run.encode()) > MAX_WORD_BYTES:
-        _refuse(f"run must have 1 to {MAX_WORD_BYTES} bytes")
+    if not hello.run or len(hello.run.encode()) > MAX_ID_BYTES:
+        _refuse(f"run must have 1 to {MAX_ID_BYTES} bytes")
     if len(hello.public_key) != PUBLIC_KEY_BYTES:
         _refuse(f"public_key must have {PUBLIC_KEY_BYTES} bytes (Ed25519)")
 
@@ -96,14 +96,14 @@ def check_names(node: str, source: str, version: str = "") -> None:
     """Checks a node's name, its agent's source id and its version. Raises `ConnectionRejected`."""
     if not is_valid_id(node):
         _refuse(f"{node[:80]!r} is no node id (lower-case letters, digits and '-', at most 63)")
-    if not source or len(source.encode()) > MAX_WORD_BYTES:
-        _refuse(f"source must have 1 to {MAX_WORD_BYTES} bytes")
-    if len(version.encode()) > MAX_WORD_BYTES:
-        _refuse(f"agent_version is longer than {MAX_WORD_BYTES} bytes")
+    if not source or len(source.encode()) > MAX_ID_BYTES:
+        _refuse(f"source must have 1 to {MAX_ID_BYTES} bytes")
+    if len(version.encode()) > MAX_ID_BYTES:
+        _refuse(f"agent_version is longer than {MAX_ID_BYTES} bytes")
 
 
 def _refuse(problem: str) -> NoReturn:
-    raise ConnectionRejected(nodelink_pb2.LINK_END_PROTOCOL_ERROR, problem, UNWELCOME_RETRY_S)
+    raise ConnectionRejected(nodelink_pb2.LINK_END_PROTOCOL_ERROR, problem, REJECTED_RETRY_S)
 
 
 def waiting(hello: nodelink_pb2.AgentHello, highest: int) -> int:
@@ -126,13 +126,13 @@ def find_home(facts: Facts, controller: str, node: str) -> Home | None:
             nodelink_pb2.LINK_END_MOVED,
             f"{node} lives in domain {home.domain}, whose controller is {deliverer or 'not known here'}; "
             "give the agent that controller's addresses",
-            UNWELCOME_RETRY_S,
+            REJECTED_RETRY_S,
         )
     if not exists(facts, home.domain, subject):
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_UNKNOWN_NODE,
             f"{node} was deleted, and ids are never used again; give the node a new id",
-            UNWELCOME_RETRY_S,
+            REJECTED_RETRY_S,
         )
     return home
 
@@ -153,7 +153,7 @@ class Enrollment:
                 f"{hello.node} is not known here and "
                 + ("sent no description" if self.is_open else "enrollment is not open")
                 + f"; create it with 'souverixctl create node {hello.node}'",
-                UNWELCOME_RETRY_S,
+                REJECTED_RETRY_S,
             )
         if not self.state.authority.term_of(journal.identity.domain):
             raise ConnectionRejected(
@@ -176,24 +176,26 @@ class Enrollment:
         hello: nodelink_pb2.AgentHello,
         source: str,
         encryption_key: reconnect_pb2.EncryptionKey,
-        vouched: ClientIdentity | None,
+        certificate_owner: ClientIdentity | None,
     ) -> None:
         """Creates the node in the controller's own domain and pins its key, which its agent has proved to hold.
 
         `source` is the caller's address, for the audit entry. `encryption_key` is the node's key for secret values, if
-        it has one. `vouched` is the owner of the certificate that is bound to the agent's key. Raises
+        it has one. `certificate_owner` is the owner of the certificate that is bound to the agent's key. Raises
         `ConnectionRejected`.
         """
         try:
             check_node_spec(hello.spec)
-            await commit(journal, lambda p: _draft(p, hello, source, encryption_key, vouched))
+            await commit(
+                journal, lambda p: _draft(p, hello, source, encryption_key, certificate_owner)
+            )
         except InvalidWrite as error:
             raise ConnectionRejected(
-                nodelink_pb2.LINK_END_PROTOCOL_ERROR, str(error), UNWELCOME_RETRY_S
+                nodelink_pb2.LINK_END_PROTOCOL_ERROR, str(error), REJECTED_RETRY_S
             ) from error
         except AlreadyExists as error:
             raise ConnectionRejected(
-                nodelink_pb2.LINK_END_UNKNOWN_NODE, str(error), UNWELCOME_RETRY_S
+                nodelink_pb2.LINK_END_UNKNOWN_NODE, str(error), REJECTED_RETRY_S
             ) from error
 
 
@@ -202,7 +204,7 @@ def _draft(
     hello: nodelink_pb2.AgentHello,
     source: str,
     encryption_key: reconnect_pb2.EncryptionKey,
-    vouched: ClientIdentity | None,
+    certificate_owner: ClientIdentity | None,
 ) -> None:
     """Writes existence, placement, spec and lifecycle of the new node, and the audit entry."""
     identity = proposal.identity
@@ -213,7 +215,9 @@ def _draft(
     spec = node_pb2.NodeSpec()
     spec.CopyFrom(hello.spec)
     draft_node(draft, identity.domain, f"nodes/{hello.node}", spec, None)
-    draft_pin(proposal, identity.domain, hello.node, hello.public_key, encryption_key, vouched)
+    draft_pin(
+        proposal, identity.domain, hello.node, hello.public_key, encryption_key, certificate_owner
+    )
     write_audit(
         proposal,
         audit_pb2.AuditRecord(

@@ -29,7 +29,7 @@ INCIDENTS_BURST = 50
 
 #: Incidents of one node or caller that may be recorded at once. Then it gets one in `REPEATED_AFTER_S`, so that it
 #: cannot use up the rate of all, and hide the incidents of others.
-INCIDENTS_OF_ONE_BURST = 10
+INCIDENTS_BURST_PER_NODE = 10
 
 #: Time between two records of the same incident of one node. A rejected agent tries again every 30 seconds.
 REPEATED_AFTER_S = 600.0
@@ -82,7 +82,7 @@ class Incidents:
         if earlier_s is not None and now_s - earlier_s < REPEATED_AFTER_S:
             return False
         own = self._rates.get(name) or TokenBucket(
-            1 / REPEATED_AFTER_S, INCIDENTS_OF_ONE_BURST, now_s
+            1 / REPEATED_AFTER_S, INCIDENTS_BURST_PER_NODE, now_s
         )
         if own.wait_s(now_s) or not self._rate.take(now_s):
             return False
@@ -109,7 +109,7 @@ def _remember(table: OrderedDict[Any, Any], key: object, value: object) -> None:
         table.popitem(last=False)
 
 
-def standing_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.ReturnIncident | None:
+def open_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.ReturnIncident | None:
     """Returns the last incident of a node, or None if there is none or it is resolved."""
     incident: reconnect_pb2.ReturnIncident | None = RETURN_INCIDENT.read(
         facts, domain, f"nodes/{node}"
@@ -117,9 +117,9 @@ def standing_incident(facts: Facts, domain: str, node: str) -> reconnect_pb2.Ret
     return None if incident is None or incident.HasField("resolve_time") else incident
 
 
-def is_held(facts: Facts, domain: str, node: str) -> bool:
+def is_backlog_refused(facts: Facts, domain: str, node: str) -> bool:
     """Returns whether a node is still isolated because its backlog was refused."""
-    incident = standing_incident(facts, domain, node)
+    incident = open_incident(facts, domain, node)
     if incident is None or incident.kind != reconnect_pb2.INCIDENT_KIND_BACKLOG_REFUSED:
         return False
     return is_isolated(facts, domain, node)
@@ -140,11 +140,11 @@ def draft_resolution(
     request_digest: bytes = b"",
 ) -> None:
     """Writes that the open incident of a node, if any, is resolved."""
-    standing = standing_incident(proposal, domain, node)
-    if standing is None:
+    incident = open_incident(proposal, domain, node)
+    if incident is None:
         return
     resolved = reconnect_pb2.ReturnIncident()
-    resolved.CopyFrom(standing)
+    resolved.CopyFrom(incident)
     resolved.resolve_time.CopyFrom(timestamp(proposal.wall_ms))
     proposal.write(
         domain,
@@ -166,7 +166,7 @@ def _draft(
     incident.time.CopyFrom(timestamp(proposal.wall_ms))
     record = proposal.state.authority.records.get(domain)
     # The incident of a refused backlog keeps the node's reports out. A later one must not lift that.
-    if not is_held(proposal, domain, node):
+    if not is_backlog_refused(proposal, domain, node):
         proposal.write(
             domain,
             subject,
@@ -197,18 +197,18 @@ def _audit_record(
 
 def _audit_details(incident: reconnect_pb2.ReturnIncident) -> dict[str, str]:
     """Returns the details of an audit entry."""
-    seen = incident.backlog
+    backlog = incident.backlog
     details = {
-        "key_id": seen.key_id or incident.offered_key_id,
+        "key_id": backlog.key_id or incident.offered_key_id,
         "relay": incident.relay,
         "linked_source": incident.linked_source,
         "certificate": incident.certificate,
-        "agent_source": seen.agent_source,
-        "run": seen.run,
-        "chunk": str(seen.chunk) if incident.HasField("backlog") else "",
-        "chunk_digest": seen.chunk_digest.hex(),
-        "chain_computed": seen.chain_computed.hex(),
-        "chain_claimed": seen.chain_claimed.hex(),
+        "agent_source": backlog.agent_source,
+        "run": backlog.run,
+        "chunk": str(backlog.chunk) if incident.HasField("backlog") else "",
+        "chunk_digest": backlog.chunk_digest.hex(),
+        "chain_computed": backlog.chain_computed.hex(),
+        "chain_claimed": backlog.chain_claimed.hex(),
     }
     return {name: value for name, value in details.items() if value}
 
@@ -222,10 +222,10 @@ def _draft_refusal(
     if (stage_of(recorded), Transition.QUARANTINE) not in TRANSITIONS:
         return
     principal = f"controller:{proposal.identity.controller}"
-    asked = Asked(
+    request = Asked(
         Transition.QUARANTINE,
         f"the backlog was refused: {incident.reason}",
         exit_condition=EXIT_CONDITION,
         decided_by=principal,
     )
-    proposal.write(*key, transit(recorded, asked, proposal.wall_ms), principal=principal)
+    proposal.write(*key, transit(recorded, request, proposal.wall_ms), principal=principal)

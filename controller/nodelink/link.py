@@ -24,11 +24,11 @@ NOT_MASTER_MESSAGE = "this replica ceased to be the master; try the controller's
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """Why a link ended, for the node's history. `is_news` is False if the node's connectivity did not change."""
+    """Why a link ended, for the node's history. `is_transition` is False if the node's connectivity did not change."""
 
     reason: str
     evidence: str
-    is_news: bool = True
+    is_transition: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Newcomer:
 
 
 class Link:
-    """One stream. `may_speak` returns whether the mastership lease is valid. Without it, only goodbyes are sent."""
+    """One stream. `has_lease` returns whether the mastership lease is valid. Without it, only goodbyes are sent."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class Link:
         session: Session,
         fence: nodelink_pb2.Fence,
         now_s: float,
-        may_speak: Callable[[], bool],
+        has_lease: Callable[[], bool],
     ) -> None:
         self.node = node
         self.domain = domain
@@ -70,10 +70,10 @@ class Link:
         #: Id of the relay that the agent comes through, or "".
         self.relay = ""
         #: The owner of the certificate that is bound to the agent's key. None without TLS.
-        self.vouched: ClientIdentity | None = None
+        self.certificate_owner: ClientIdentity | None = None
         #: The same, but only if the stream was opened with another certificate, as a relay does. Then the end of this
         #: certificate must be checked separately.
-        self.watched: ClientIdentity | None = None
+        self.relayed_certificate: ClientIdentity | None = None
         self.heard_s = now_s
         self.rtt_s: float | None = None
         self.backlog_reports = 0
@@ -82,19 +82,19 @@ class Link:
         #: The content of the desired version depends on the component that the node's next report names.
         self.awaits_component = False
         #: Another agent with the node's key, until it is known which of the two is alive.
-        self.contest: Newcomer | None = None
+        self.challenger: Newcomer | None = None
         #: Set once, by the first of these: the agent leaves, the stream breaks, or the controller ends it.
         self.end_reason: End | None = None
         #: Saves what the node's next link needs. Called before the next link opens, which can be before this stream has
         #: ended.
         self.hand_over: Callable[[], None] = lambda: None
         self._opened_s = now_s
-        self._may_speak = may_speak
+        self._has_lease = has_lease
         self._outbox: deque[nodelink_pb2.ConnectResponse] = deque()
         self._goodbye: nodelink_pb2.ConnectResponse | None = None
         self._to_send = asyncio.Event()
         self._task: asyncio.Task[object] | None = None
-        self._cut: asyncio.TimerHandle | None = None
+        self._cancel_timer: asyncio.TimerHandle | None = None
 
     @property
     def is_open(self) -> bool:
@@ -123,7 +123,7 @@ class Link:
         message: str,
         evidence: str = "",
         *,
-        is_news: bool = True,
+        is_transition: bool = True,
         retry_after_s: float = 0,
     ) -> None:
         """Ends the stream with a goodbye. Drops the waiting frames; they are repeated over the next link.
@@ -132,12 +132,14 @@ class Link:
         """
         if not self.is_open:
             return
-        self.end_reason = End(why, evidence or message, is_news)
+        self.end_reason = End(why, evidence or message, is_transition)
         self._outbox.clear()
         self._goodbye = self._fenced(goodbye(reason, message, retry_after_s))
         self._to_send.set()
         if self._task is not None:
-            self._cut = asyncio.get_running_loop().call_later(GOODBYE_GRACE_S, self._task.cancel)
+            self._cancel_timer = asyncio.get_running_loop().call_later(
+                GOODBYE_GRACE_S, self._task.cancel
+            )
 
     def left(self, end: End) -> None:
         """Notes that the agent has gone. No goodbye is sent."""
@@ -151,9 +153,9 @@ class Link:
         try:
             while self.is_open:
                 while self._outbox and self.is_open:
-                    if not self._may_speak():
+                    if not self._has_lease():
                         reason = nodelink_pb2.LINK_END_NOT_MASTER
-                        self.end(reason, "master_lost", NOT_MASTER_MESSAGE, is_news=False)
+                        self.end(reason, "master_lost", NOT_MASTER_MESSAGE, is_transition=False)
                         break
                     yield self._outbox.popleft()
                 if self.is_open:
@@ -162,8 +164,8 @@ class Link:
             if self._goodbye is not None:
                 yield self._goodbye
         finally:
-            if self._cut is not None:
-                self._cut.cancel()
+            if self._cancel_timer is not None:
+                self._cancel_timer.cancel()
 
     def _fenced(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
         frame.fence.CopyFrom(self.fence)
@@ -174,7 +176,7 @@ def goodbye(
     reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0
 ) -> nodelink_pb2.ConnectResponse:
     """Returns the frame that ends a link."""
-    said = nodelink_pb2.LinkGoodbye(reason=reason, message=message)
+    body = nodelink_pb2.LinkGoodbye(reason=reason, message=message)
     if retry_after_s > 0:
-        said.retry_after.FromMilliseconds(int(retry_after_s * 1000))
-    return nodelink_pb2.ConnectResponse(goodbye=said)
+        body.retry_after.FromMilliseconds(int(retry_after_s * 1000))
+    return nodelink_pb2.ConnectResponse(goodbye=body)

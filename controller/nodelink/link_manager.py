@@ -1,4 +1,4 @@
-"""State that all agent sessions of one replica share: links, admission, replay turns and staged backlogs."""
+"""State that all agent sessions of one replica share: links, the reconnect limit, replay slots and staged backlogs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from controller.eventlog.errors import LogError
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import home_of
 from controller.nodelink.admission import ReconnectLimiter
-from controller.nodelink.attestation import Attesting
+from controller.nodelink.attestation import AttestationScheduler
 from controller.nodelink.budgets import Budgets
 from controller.nodelink.command_dispatch import Dispatcher
 from controller.nodelink.connectivity import ConnectivityRecorder
@@ -45,7 +45,7 @@ from souverix.v1 import reconnect_pb2
 _log = logging.getLogger(__name__)
 
 #: How long the address of the master is cached. Agents that lost their master all ask at once.
-MASTER_KNOWN_S = 1.0
+MASTER_CACHE_S = 1.0
 
 #: Retry delay for agents that are rejected for lack of room, not for a fault of their own.
 BUSY_RETRY_S = 5.0
@@ -77,18 +77,18 @@ class LinkManager:
         self.reconnect_limiter = ReconnectLimiter(
             agents.reconnect_limit_per_s, agents.arrivals_per_s, agents.max_links, random.random
         )
-        #: Replay turns, given in the order of requests.
-        self.turns = Turns(agents.max_replays)
+        #: Replay slots, given in the order of requests.
+        self.replay_slots = Turns(agents.max_replays)
         self.suspended_replays = SuspendedReplays()
         self.replays = Replays()
         self.incidents = Incidents(time.monotonic())
         self.duplicate_agents = DuplicateAgents()
         self.verifier = Ed25519Verifier()
         self.budgets = Budgets(replica)
-        self.attesting = Attesting(replica, self.links, self.verifier, self.budgets)
-        self.correction = DriftCorrector(replica, self.links)
+        self.attestation = AttestationScheduler(replica, self.links, self.verifier, self.budgets)
+        self.drift_corrector = DriftCorrector(replica, self.links)
         self.journal: Journal | None = None
-        self._kept: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._master: tuple[float, str] = (float("-inf"), "")
 
     @property
@@ -97,7 +97,7 @@ class LinkManager:
         return self.journal is not None and self.replica.is_master
 
     @property
-    def return_spread_s(self) -> float:
+    def reconnect_spread_s(self) -> float:
         """Seconds over which this controller's nodes should spread their attempts to reconnect.
 
         They could not be admitted faster. Each hello costs about a millisecond of CPU time, whether it is accepted or
@@ -106,11 +106,11 @@ class LinkManager:
         agents = self.replica.config.agents
         return min(len(self.replica.connectivity), agents.max_links) / agents.arrivals_per_s
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Clears measurements and staged backlogs of an earlier mastership."""
         self.suspended_replays.clear()
         self.replays.clear()
-        for task in self._kept:
+        for task in self._tasks:
             task.cancel()
 
     async def serving_journal(self) -> Journal:
@@ -142,29 +142,33 @@ class LinkManager:
         directly or through a relay, so it has already left the old one.
         Raises `ConnectionRejected` if the limit of links is reached, or if another agent of the node is linked.
         """
-        held, now_s = self.links.get(hello.node), newcomer.at_s
-        if held is not None:
-            same_run = (held.run, held.source) == (hello.run, hello.source)
-            if self.links.is_alive(held, now_s) and not same_run:
-                held.contest = newcomer
-                wait_s = self.links.silence_limit_s - (now_s - held.heard_s)
+        current, now_s = self.links.get(hello.node), newcomer.at_s
+        if current is not None:
+            same_run = (current.run, current.source) == (hello.run, hello.source)
+            if self.links.is_alive(current, now_s) and not same_run:
+                current.challenger = newcomer
+                wait_s = self.links.silence_limit_s - (now_s - current.heard_s)
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
-                    f"an agent of {hello.node} is linked already (last heard {now_s - held.heard_s:.1f} s ago); stop "
-                    "the other, or wait until it is silent",
+                    f"an agent of {hello.node} is linked already (last heard {now_s - current.heard_s:.1f} s ago); "
+                    "stop the other, or wait until it is silent",
                     max(1.0, wait_s),
                 )
             if same_run:
                 path = f"relay {newcomer.relay}" if newcomer.relay else "a stream of its own"
-                message = f"{held.node} comes through {path} now"
-                held.end(nodelink_pb2.LINK_END_HANDED_OVER, "handed_over", message, is_news=False)
+                message = f"{current.node} comes through {path} now"
+                current.end(
+                    nodelink_pb2.LINK_END_HANDED_OVER, "handed_over", message, is_transition=False
+                )
             else:
                 message = "another link of this node has taken over"
-                held.end(nodelink_pb2.LINK_END_DUPLICATE, "replaced", message, is_news=False)
-            held.hand_over()
-            self.links.remove(held)
-            self.dispatcher.link_closed(held)
-            self.attesting.link_closed(held)
+                current.end(
+                    nodelink_pb2.LINK_END_DUPLICATE, "replaced", message, is_transition=False
+                )
+            current.hand_over()
+            self.links.remove(current)
+            self.dispatcher.link_closed(current)
+            self.attestation.link_closed(current)
         if self.links.is_full:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
@@ -172,9 +176,9 @@ class LinkManager:
                 BUSY_RETRY_S,
             )
 
-    async def heard_while_contested(self, link: Link, journal: Journal) -> None:
+    async def record_duplicate_agent(self, link: Link, journal: Journal) -> None:
         """Records that two agents run: the linked one is alive after another with the same key was rejected."""
-        other, link.contest = link.contest, None
+        other, link.challenger = link.challenger, None
         if other is None:
             return
         incident = reconnect_pb2.ReturnIncident(
@@ -186,24 +190,24 @@ class LinkManager:
             linked_source=link.peer,
             certificate=other.certificate,
         )
-        await self.note(link.domain, link.node, incident, journal)
+        await self.record_incident(link.domain, link.node, incident, journal)
 
-    def keep(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs work that must continue when its link ends. It is cancelled when the mastership ends."""
         task = asyncio.create_task(work)
-        self._kept.add(task)
-        task.add_done_callback(self._kept.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         return task
 
-    async def note(
+    async def record_incident(
         self, domain: str, node: str, incident: reconnect_pb2.ReturnIncident, journal: Journal
     ) -> None:
         """Records an incident, within the rate limit."""
         if await self.incidents.record(journal, domain, node, incident, time.monotonic()):
-            facts = {"node": node, "cause": incident.evidence}
-            _log.warning("node reconnect incident", extra=facts)
+            fields = {"node": node, "cause": incident.evidence}
+            _log.warning("node reconnect incident", extra=fields)
 
-    async def note_against(
+    async def record_caller_incident(
         self, caller: Identity, incident: reconnect_pb2.ReturnIncident, journal: Journal
     ) -> None:
         """Records an incident of the caller's own node. If no node here is the caller's, it is only audited."""
@@ -215,20 +219,20 @@ class LinkManager:
             and self.reaches(caller, home.domain)
             and delivering_controller(facts.authority, home.domain) == self.controller
         ):
-            await self.note(home.domain, caller.name, incident, journal)
+            await self.record_incident(home.domain, caller.name, incident, journal)
         else:
             await self.incidents.audit(journal, caller, incident, time.monotonic())
 
-    def reaches(self, named: Identity, domain: str) -> bool:
+    def reaches(self, identity: Identity, domain: str) -> bool:
         """Returns whether an identity belongs to this domain or to a domain above it."""
         authority = self.replica.state.authority
-        return domain == named.domain or authority.is_within(domain, named.domain)
+        return domain == identity.domain or authority.is_within(domain, identity.domain)
 
     async def _master_address(self) -> str:
         """Returns the master as "replica@address", or "" if unknown."""
         known_s, master = self._master
         now_s = time.monotonic()
-        if now_s - known_s > MASTER_KNOWN_S:
+        if now_s - known_s > MASTER_CACHE_S:
             with contextlib.suppress(LogError):
                 master = await self.replica.log.current_master() or ""
             self._master = (now_s, master)

@@ -75,4 +75,4 @@ class Links:
         """Ends links for a reason on the controller's side, which is no change of the nodes' connectivity."""
         for link in self:
             if concerned(link):
-                link.end(reason, why, message, is_news=False)
+                link.end(reason, why, message, is_transition=False)

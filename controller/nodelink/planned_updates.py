@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple
 
+from federation.events.aspects import ATTESTATION_BASELINE
+
 from controller.fleet.attestation.baseline import FILES, Update, with_planned
 from controller.fleet.attestation.policy import expected_in
 from controller.fleet.attestation.record import baseline_of
@@ -16,13 +18,12 @@ from controller.fleet.command.desired_state import DesiredStates
 from controller.fleet.facts import Facts, timestamp
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
-from federation.events.aspects import ATTESTATION_BASELINE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.v1 import attestation_pb2, command_pb2
 
 
-class Sending(NamedTuple):
+class PlannedApply(NamedTuple):
     """What a node will be sent."""
 
     domain: str
@@ -30,14 +31,14 @@ class Sending(NamedTuple):
     apply: command_pb2.ApplyConfig
 
 
-async def note_updates(
-    journal: Journal, facts: Facts, desired: DesiredStates, sendings: Iterable[Sending]
+async def record_planned_updates(
+    journal: Journal, facts: Facts, desired: DesiredStates, applies: Iterable[PlannedApply]
 ) -> None:
     """Notes the updates that may change pinned measurements. Returns once this is durable, so that the nodes can be
     sent them. `desired` is made from the same facts.
     """
     updates: dict[tuple[str, str], list[Update]] = {}
-    for domain, node, apply in sendings:
+    for domain, node, apply in applies:
         pinned = expected_in(facts, domain).pinned
         if pinned and apply.ByteSize():
             planned = [_limited_to(pinned, e) for e in desired.planned_updates(domain, node, apply)]
@@ -68,9 +69,9 @@ def _planned(
     if after is before:
         return None
     message = attestation_pb2.AttestationBaseline()
-    held = ATTESTATION_BASELINE.read(facts, domain, subject)
-    if held is not None:
-        message.CopyFrom(held)
+    recorded = ATTESTATION_BASELINE.read(facts, domain, subject)
+    if recorded is not None:
+        message.CopyFrom(recorded)
     del message.updates[:]
     message.updates.extend(after.updates)
     return message
@@ -78,10 +79,10 @@ def _planned(
 
 def _limited_to(pinned: frozenset[str], update: Update) -> Update:
     """Leaves out the measurements of which nothing is expected."""
-    kept = [each for each in update.measurements.registers if each.register in pinned]
+    registers = [each for each in update.measurements.registers if each.register in pinned]
     files = list(update.measurements.files) if FILES in pinned else []
     update.ClearField("measurements")
-    if kept or files:
-        update.measurements.registers.extend(kept)
+    if registers or files:
+        update.measurements.registers.extend(registers)
         update.measurements.files.extend(files)
     return update

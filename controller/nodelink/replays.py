@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from controller.nodelink.session_states import OVER, SessionState
+from controller.nodelink.session_states import FINAL_STATES, SessionState
 
 #: Number of ended returns that are still shown.
 MAX_ENDED = 1000
@@ -46,15 +46,15 @@ class Replays:
     """The returns of all nodes."""
 
     def __init__(self) -> None:
-        self._held: dict[str, Replay] = {}
+        self._by_node: dict[str, Replay] = {}
         self._ended: dict[str, None] = {}
 
     def __iter__(self) -> Iterator[Replay]:
-        return iter(list(self._held.values()))
+        return iter(list(self._by_node.values()))
 
     def add(self, replay: Replay) -> None:
         """Adds the record of a node that came with a backlog."""
-        self._held[replay.node] = replay
+        self._by_node[replay.node] = replay
         self._ended.pop(replay.node, None)
 
     def move(self, replay: Replay, state: SessionState, now_s: float) -> None:
@@ -62,15 +62,15 @@ class Replays:
         if replay.ended_s is not None:
             return
         replay.state = state
-        if state in OVER or state in (SessionState.LIVE, SessionState.QUARANTINED):
+        if state in FINAL_STATES or state in (SessionState.LIVE, SessionState.QUARANTINED):
             replay.ended_s = now_s
-            if self._held.get(replay.node) is replay:
+            if self._by_node.get(replay.node) is replay:
                 self._ended[replay.node] = None
                 while len(self._ended) > MAX_ENDED:
                     oldest = next(iter(self._ended))
-                    del self._ended[oldest], self._held[oldest]
+                    del self._ended[oldest], self._by_node[oldest]
 
     def clear(self) -> None:
         """Drops all records. The next mastership starts again."""
-        self._held.clear()
+        self._by_node.clear()
         self._ended.clear()

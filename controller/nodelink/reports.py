@@ -28,10 +28,7 @@ from controller.nodelink.report_events import (
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, StoreFull
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
-from controller.replica.retrying_commits import (
-    commit,
-    room_for_reports,
-)
+from controller.replica.retrying_commits import commit, room_for_reports
 from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import observation_pb2
@@ -84,8 +81,8 @@ class ReportIntake:
         self._blobs = blobs
         self._offered = highest
         self._waiting: deque[_Waiting] = deque()
-        self._wanted: set[str] = set()
-        #: The chunks of `_wanted` for which the store or the node's budget had no room.
+        self._requested: set[str] = set()
+        #: The chunks of `_requested` for which the store or the node's budget had no room.
         self._refused: dict[str, None] = {}
         self._wake = asyncio.Event()
         self._committed = asyncio.Event()
@@ -127,7 +124,7 @@ class ReportIntake:
 
         If the store or the node's budget has no room, the chunk is requested again later, and its reports wait.
         """
-        if chunk.digest not in self._wanted:
+        if chunk.digest not in self._requested:
             return
         at = self._link.domain, self._link.node
         if wait_s := self._budgets.upload_wait_s(*at):
@@ -139,7 +136,7 @@ class ReportIntake:
             self._postpone(chunk.digest, str(error), ASK_AGAIN_S)
             return
         self._budgets.charge_upload(*at, len(chunk.data))
-        self._wanted.discard(chunk.digest)
+        self._requested.discard(chunk.digest)
         for waiting in self._waiting:
             if waiting.missing:
                 waiting.missing.discard(chunk.digest)
@@ -176,29 +173,29 @@ class ReportIntake:
         for waiting in list(self._waiting):
             if waiting.missing is not None:
                 continue
-            named = chunks_of(waiting.checked.report.inventory)
-            if len(self._wanted) + len(named) > MAX_CHUNKS_WANTED and self._wanted:
+            digests = chunks_of(waiting.checked.report.inventory)
+            if len(self._requested) + len(digests) > MAX_CHUNKS_WANTED and self._requested:
                 return
-            lacking = await self._blobs.lacking(Owned(self._link.domain, d) for d in named)
+            lacking = await self._blobs.lacking(Owned(self._link.domain, d) for d in digests)
             missing = [each.digest for each in lacking]
             waiting.missing = set(missing)
-            fresh = [digest for digest in missing if digest not in self._wanted]
+            fresh = [digest for digest in missing if digest not in self._requested]
             if fresh:
-                self._wanted.update(fresh)
-                self._ask(fresh)
+                self._requested.update(fresh)
+                self._request(fresh)
 
     def _postpone(self, digest: str, cause: str, wait_s: float) -> None:
         if not self._refused:
-            facts = {"node": self._link.node, "error": cause}
-            _log.warning("blobs of a node wait for room", extra=facts)
-            asyncio.get_running_loop().call_later(max(wait_s, ASK_AGAIN_S), self._ask_again)
+            fields = {"node": self._link.node, "error": cause}
+            _log.warning("blob upload postponed: no space or budget", extra=fields)
+            asyncio.get_running_loop().call_later(max(wait_s, ASK_AGAIN_S), self._request_again)
         self._refused[digest] = None
 
-    def _ask_again(self) -> None:
+    def _request_again(self) -> None:
         refused, self._refused = self._refused, {}
-        self._ask(list(refused))
+        self._request(list(refused))
 
-    def _ask(self, digests: list[str]) -> None:
+    def _request(self, digests: list[str]) -> None:
         want = nodelink_pb2.WantValues(digests=digests)
         self._link.send(nodelink_pb2.ConnectResponse(want_values=want))
 
@@ -223,7 +220,7 @@ def check_report(report: nodelink_pb2.Report, size: int) -> str:
     """Returns the aspect that a report writes. `size` is in bytes. Raises `ProtocolBroken` if it cannot be written."""
     body = report.WhichOneof("body")
     if body is None:
-        raise ProtocolBroken(f"report {report.sequence} says nothing this version knows")
+        raise ProtocolBroken(f"report {report.sequence} has no content that this version knows")
     if size > MAX_REPORT_BYTES:
         raise ProtocolBroken(
             f"report {report.sequence} is {size} bytes; at most {MAX_REPORT_BYTES} are allowed: keep blobs "
@@ -235,11 +232,11 @@ def check_report(report: nodelink_pb2.Report, size: int) -> str:
 
 
 def _check_chunks(report: nodelink_pb2.Report) -> None:
-    named = chunks_of(report.inventory)
-    if len(named) > MAX_CHUNKS_WANTED:
+    digests = chunks_of(report.inventory)
+    if len(digests) > MAX_CHUNKS_WANTED:
         raise ProtocolBroken(
-            f"report {report.sequence} names {len(named)} chunks; at most {MAX_CHUNKS_WANTED} are allowed"
+            f"report {report.sequence} names {len(digests)} chunks; at most {MAX_CHUNKS_WANTED} are allowed"
         )
-    for digest in named:
+    for digest in digests:
         if not DIGEST_PATTERN.fullmatch(digest):
             raise ProtocolBroken(f"report {report.sequence} names {digest[:80]!r} as a digest")

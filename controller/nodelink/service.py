@@ -7,6 +7,8 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Any
 
+from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT
+
 from controller.auth.client_identity import CertificateAuthentication
 from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
@@ -19,7 +21,6 @@ from controller.nodelink.session_states import SessionState, Step
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT
 from federation.state.state import Applied
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 
@@ -41,20 +42,22 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self.link_manager = LinkManager(replica, blobs, authenticator)
         self.links = self.link_manager.links
         if authenticator is not None:
-            authenticator.on_recheck.append(lambda: self._end_unvouched(authenticator.why_refused))
+            authenticator.on_recheck.append(
+                lambda: self._end_if_certificate_invalid(authenticator.why_refused)
+            )
 
     async def run(self, journal: Journal) -> None:
         """Serves agents until the mastership ends, then ends all links."""
         link_manager = self.link_manager
-        link_manager.forget()
+        link_manager.reset()
         link_manager.journal = journal
         try:
-            with self._replica.changes.listen(self._note):
+            with self._replica.changes.listen(self._on_commit):
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(link_manager.dispatcher.run(journal))
                     tasks.create_task(link_manager.connectivity.run(journal))
-                    tasks.create_task(link_manager.attesting.run(journal))
-                    tasks.create_task(link_manager.correction.run(journal))
+                    tasks.create_task(link_manager.attestation.run(journal))
+                    tasks.create_task(link_manager.drift_corrector.run(journal))
                     tasks.create_task(self._sweep(journal))
         finally:
             link_manager.journal = None
@@ -83,26 +86,26 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             self.links.sweep(time.monotonic())
             self._end_expired()
             for link in self.links:
-                if link.contest is not None and link.heard_s > link.contest.at_s:
-                    await self.link_manager.heard_while_contested(link, journal)
+                if link.challenger is not None and link.heard_s > link.challenger.at_s:
+                    await self.link_manager.record_duplicate_agent(link, journal)
             await asyncio.sleep(self._replica.config.agents.heartbeat_interval_s)
 
     def _end_expired(self) -> None:
         """Ends the links of nodes whose certificate has expired, if their stream does not end with it anyway."""
         authenticator = self.link_manager.authenticator
         if authenticator is not None:
-            self._end_unvouched(lambda b: "it has ended" if authenticator.has_ended(b) else "")
+            self._end_if_certificate_invalid(
+                lambda b: "it has ended" if authenticator.has_ended(b) else ""
+            )
 
-    def _end_unvouched(self, why: Callable[[ClientIdentity], str]) -> None:
+    def _end_if_certificate_invalid(self, why: Callable[[ClientIdentity], str]) -> None:
         for link in self.links:
-            cause = why(link.watched) if link.watched is not None else ""
+            cause = why(link.relayed_certificate) if link.relayed_certificate is not None else ""
             if cause:
-                message = (
-                    f"the certificate that vouched for {link.node}'s key holds no more: {cause}"
-                )
+                message = f"the certificate that vouched for {link.node}'s key is no longer valid: {cause}"
                 link.end(nodelink_pb2.LINK_END_IDENTITY, "certificate_ended", message)
 
-    def _note(self, applied: Applied) -> None:
+    def _on_commit(self, applied: Applied) -> None:
         """Ends the links of nodes that a commit moved, deleted or gave to another controller."""
         table = self._replica.state.authority
         if applied.authority_changed:
@@ -119,7 +122,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
             if link is None or not key.subject.startswith("nodes/"):
                 continue
             if key.aspect == LIFECYCLE:
-                self._note_lifecycle(link)
+                self._on_lifecycle_change(link)
                 continue
             home = home_of(self._replica.state, key.subject)
             if (
@@ -133,12 +136,12 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 message = f"{link.node} was deleted"
                 link.end(nodelink_pb2.LINK_END_UNKNOWN_NODE, "deleted", message)
 
-    def _note_lifecycle(self, link: Link) -> None:
+    def _on_lifecycle_change(self, link: Link) -> None:
         """Ends the link of a node that is no longer isolated, so that the node reconnects and replays its backlog."""
         session = link.session
         if session.state is not SessionState.QUARANTINED:
             return
         if not is_isolated(self._replica.state, link.domain, link.node):
             session.move(Step.RELEASED)
-            message = f"{link.node} was released: return anew"
-            link.end(nodelink_pb2.LINK_END_RELEASED, "released", message, is_news=False)
+            message = f"{link.node} was released: reconnect"
+            link.end(nodelink_pb2.LINK_END_RELEASED, "released", message, is_transition=False)

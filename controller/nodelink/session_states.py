@@ -28,17 +28,17 @@ class SessionState(enum.IntEnum):
 class Step(enum.Enum):
     """The events that move a session."""
 
-    PLACE_FREE = "there is room for the node now"
-    NO_PLACE = "too many return at once"
-    NOT_WELCOME = "the agent is not this node's, or not to be served here"
+    CAPACITY_FREE = "there is room for the node now"
+    RATE_LIMITED = "too many nodes reconnect at once"
+    REJECTED = "the agent is not this node's, or not to be served here"
     PROVED_IN_SYNC = "it proved its identity, and nothing waits at the node"
     PROVED_BEHIND = "it proved its identity, and a backlog waits at the node"
     PROVED_ISOLATED = "it proved its identity, and the node is isolated for what it brought back"
-    TURN_CAME = "one of the places for replays is free"
+    SLOT_GRANTED = "a replay slot is free"
     CHUNK_STAGED = "a chunk follows the chain"
     END_VERIFIED = "the last chunk is signed, and all that came leads there"
     VIOLATION = "what came is not what the agent recorded"
-    MORE_WAITS = "this part is in effect; another waits at the node"
+    MORE_BACKLOG = "this part is in effect; another waits at the node"
     IN_EFFECT = "all that waited is in effect"
     RELEASED = "an operator released the node"
     LOST = "the link is gone"
@@ -55,11 +55,11 @@ _S, _T = SessionState, Step
 
 #: All transitions. A step without a transition here changes nothing.
 TRANSITIONS: Final[Mapping[tuple[SessionState, Step], Edge]] = {
-    (_S.GREETED, _T.PLACE_FREE): Edge(_S.CHALLENGED, "the node is known here and may come in"),
-    (_S.GREETED, _T.NO_PLACE): Edge(
-        _S.DEFERRED, "those who are in must not be harmed: a later time is kept for it"
+    (_S.GREETED, _T.CAPACITY_FREE): Edge(_S.CHALLENGED, "the node is known here and may come in"),
+    (_S.GREETED, _T.RATE_LIMITED): Edge(
+        _S.DEFERRED, "linked nodes must not suffer: a later slot is reserved"
     ),
-    (_S.GREETED, _T.NOT_WELCOME): Edge(_S.REFUSED, "the goodbye says why, and what to do"),
+    (_S.GREETED, _T.REJECTED): Edge(_S.REFUSED, "the goodbye says why, and what to do"),
     (_S.CHALLENGED, _T.PROVED_IN_SYNC): Edge(_S.LIVE, "there is nothing to reconcile"),
     (_S.CHALLENGED, _T.PROVED_BEHIND): Edge(
         _S.ADMITTED, "the lock is on: nothing is sent to the node before it is reconciled"
@@ -67,8 +67,10 @@ TRANSITIONS: Final[Mapping[tuple[SessionState, Step], Edge]] = {
     (_S.CHALLENGED, _T.PROVED_ISOLATED): Edge(
         _S.QUARANTINED, "its backlog was refused, and nobody has decided since"
     ),
-    (_S.CHALLENGED, _T.NOT_WELCOME): Edge(_S.REFUSED, "the goodbye says why, and what to do"),
-    (_S.ADMITTED, _T.TURN_CAME): Edge(_S.REPLAYING, "first come, first served, so that all come"),
+    (_S.CHALLENGED, _T.REJECTED): Edge(_S.REFUSED, "the goodbye says why, and what to do"),
+    (_S.ADMITTED, _T.SLOT_GRANTED): Edge(
+        _S.REPLAYING, "first come, first served, so that no node starves"
+    ),
     (_S.REPLAYING, _T.CHUNK_STAGED): Edge(_S.REPLAYING, "kept without effect until the end"),
     (_S.REPLAYING, _T.END_VERIFIED): Edge(
         _S.RECONCILING, "all of it is the agent's and in order: it may take effect"
@@ -76,17 +78,17 @@ TRANSITIONS: Final[Mapping[tuple[SessionState, Step], Edge]] = {
     (_S.REPLAYING, _T.VIOLATION): Edge(
         _S.QUARANTINED, "none of it takes effect, and an operator must look"
     ),
-    (_S.RECONCILING, _T.MORE_WAITS): Edge(
+    (_S.RECONCILING, _T.MORE_BACKLOG): Edge(
         _S.ADMITTED, "a large backlog comes in parts, and takes turns with others'"
     ),
     (_S.RECONCILING, _T.IN_EFFECT): Edge(_S.LIVE, "the lock is off: commands may come"),
-    (_S.QUARANTINED, _T.RELEASED): Edge(_S.ENDED, "the node returns anew, and is examined anew"),
+    (_S.QUARANTINED, _T.RELEASED): Edge(_S.ENDED, "the node reconnects, and is checked again"),
     **{
         (state, _T.LOST): Edge(_S.ENDED, "what is staged is kept for a while, for the next link")
         for state in (_S.ADMITTED, _S.REPLAYING)
     },
     **{
-        (state, _T.LOST): Edge(_S.ENDED, "the next link begins anew with what is durable")
+        (state, _T.LOST): Edge(_S.ENDED, "the next link starts from what is durable")
         for state in (_S.GREETED, _S.CHALLENGED, _S.RECONCILING, _S.LIVE, _S.QUARANTINED)
     },
 }
@@ -94,7 +96,7 @@ TRANSITIONS: Final[Mapping[tuple[SessionState, Step], Edge]] = {
 _ALWAYS = frozenset({"heartbeat", "goodbye"})
 
 #: Frames allowed in each state after the handshake. Any other frame is a protocol error.
-IN_PLACE: Final[Mapping[SessionState, frozenset[str]]] = {
+ALLOWED_FRAMES: Final[Mapping[SessionState, frozenset[str]]] = {
     _S.ADMITTED: _ALWAYS,
     _S.REPLAYING: _ALWAYS | {"replay_chunk"},
     _S.RECONCILING: _ALWAYS | {"chunk"},
@@ -107,7 +109,7 @@ IN_PLACE: Final[Mapping[SessionState, frozenset[str]]] = {
 UNLOCKED: Final = frozenset({_S.LIVE, _S.QUARANTINED})
 
 #: Final states.
-OVER: Final = frozenset({_S.DEFERRED, _S.REFUSED, _S.ENDED})
+FINAL_STATES: Final = frozenset({_S.DEFERRED, _S.REFUSED, _S.ENDED})
 
 
 class Session:
@@ -134,4 +136,4 @@ class Session:
 
     def takes(self, kind: str) -> bool:
         """Returns whether a frame of this kind is allowed now."""
-        return kind in IN_PLACE.get(self.state, frozenset())
+        return kind in ALLOWED_FRAMES.get(self.state, frozenset())

@@ -31,11 +31,11 @@ MAX_BYTES = 4 * 1024 * 1024
 MAX_CHUNK_BYTES = 512 * 1024
 
 #: Bytes kept of all interrupted replays together. The oldest is dropped first; its node starts again.
-MAX_PARKED_BYTES = 64 * 1024 * 1024
+MAX_SUSPENDED_BYTES = 64 * 1024 * 1024
 
 #: How long an interrupted replay is kept. A broken link usually comes back within minutes. Later, the backlog has grown
 #: anyway.
-PARKED_FOR_S = 600.0
+SUSPENDED_FOR_S = 600.0
 
 
 #: Length of a chain hash. A longer value in a chunk is cut to this.
@@ -93,7 +93,7 @@ class Staging:
             if chunk.number and self._chunk_heads[chunk.number - 1] == chunk.chain_hash:
                 return False
             raise Violation(
-                "CHUNK_REPEATED", f"chunk {chunk.number} came again and is another than before"
+                "CHUNK_REPEATED", f"chunk {chunk.number} was repeated with other content"
             )
         if chunk.number > self.next_chunk:
             raise Violation(
@@ -153,7 +153,9 @@ class Staging:
                 f"with chunk {chunk.number} the replay exceeds {MAX_REPORTS} reports or {MAX_BYTES} bytes",
             )
         if not chunk.reports and not chunk.signature:
-            raise Violation("CHUNK_EMPTY", f"chunk {chunk.number} neither brings nor ends anything")
+            raise Violation(
+                "CHUNK_EMPTY", f"chunk {chunk.number} has neither reports nor a signature"
+            )
 
     def _check_order(self, chunk: nodelink_pb2.ReplayChunk) -> None:
         for expected, raw in enumerate(chunk.reports, self.last + 1):
@@ -178,44 +180,44 @@ class SuspendedReplays:
     """Interrupted replays, kept for the next links of their nodes. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._held: OrderedDict[str, tuple[float, Staging]] = OrderedDict()
+        self._by_node: OrderedDict[str, tuple[float, Staging]] = OrderedDict()
         self._size = 0
 
-    def park(self, staging: Staging, now_s: float) -> None:
+    def suspend(self, staging: Staging, now_s: float) -> None:
         """Keeps a staging if it holds any reports."""
         self.take(staging.node)
         if staging.reports:
-            self._held[staging.node] = (now_s, staging)
+            self._by_node[staging.node] = (now_s, staging)
             self._size += staging.size
-        while self._held and (self._size > MAX_PARKED_BYTES or self._oldest_s() < now_s):
-            self._drop(next(iter(self._held)))
+        while self._by_node and (self._size > MAX_SUSPENDED_BYTES or self._oldest_s() < now_s):
+            self._drop(next(iter(self._by_node)))
 
     def resume(self, node: str, source: str, first: int, now_s: float) -> Staging:
         """Removes and returns the kept staging of the same replay, or returns a new one."""
-        held = self._held.get(node)
+        entry = self._by_node.get(node)
         self.take(node)
-        if held is not None and now_s - held[0] <= PARKED_FOR_S:
-            staging = held[1]
+        if entry is not None and now_s - entry[0] <= SUSPENDED_FOR_S:
+            staging = entry[1]
             if (staging.source, staging.first) == (source, first):
                 return staging
         return Staging(node, source, first)
 
     def take(self, node: str) -> None:
         """Drops the kept staging of a node."""
-        if node in self._held:
+        if node in self._by_node:
             self._drop(node)
 
     def clear(self) -> None:
         """Drops everything. The next mastership starts again."""
-        self._held.clear()
+        self._by_node.clear()
         self._size = 0
 
     def _oldest_s(self) -> float:
-        parked_s, _ = next(iter(self._held.values()))
-        return parked_s + PARKED_FOR_S
+        suspended_s, _ = next(iter(self._by_node.values()))
+        return suspended_s + SUSPENDED_FOR_S
 
     def _drop(self, node: str) -> None:
-        _, staging = self._held.pop(node)
+        _, staging = self._by_node.pop(node)
         self._size -= staging.size
 
 

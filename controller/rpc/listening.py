@@ -16,7 +16,7 @@ from souverix.settings.addresses import NOT_BOUND
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 #: Maximum streams per connection. A relay or a simulator may carry many nodes on one connection.
-MAX_STREAMS_A_CONNECTION = 10_000
+MAX_STREAMS_PER_CONNECTION = 10_000
 
 #: Minimum interval between client pings, in ms. Our clients wait at least 10 s between pings. gRPC's default of five
 #: minutes would disconnect quiet watches.
@@ -61,7 +61,7 @@ def new_server(interceptor: CallInterceptor) -> grpc.aio.Server:
         options=[
             ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
             ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-            ("grpc.max_concurrent_streams", MAX_STREAMS_A_CONNECTION),
+            ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
             ("grpc.http2.min_ping_interval_without_data_ms", MIN_PING_INTERVAL_MS),
             ("grpc.http2.bdp_probe", 0),
             ("grpc.http2.lookahead_bytes", READ_AHEAD_BYTES),

@@ -18,7 +18,7 @@ from souverix.node.clock import Clock
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import CHANNEL_OPTIONS, Call
 from souverix.node.link.dialling import DialPlan
-from souverix.node.relay.session import AgentPassage, RelaySession, RelaySessionFull
+from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull
 from souverix.node.relay.upstream import Upstream
 from souverix.trust.channels import open_channel
 
@@ -56,7 +56,7 @@ class SharedConnections:
     @asynccontextmanager
     async def dial(self, address: str) -> AsyncIterator[Call]:
         """Opens a stream to an address."""
-        tls = self._certificate.to_nodes_service() if self._certificate else None
+        tls = self._certificate.agent_tls() if self._certificate else None
         # A renewed certificate gets its own connections; existing streams continue on the old ones.
         way = (address, tls.chain_pem if tls else None)
         channels = self._channels.get(way)
@@ -82,8 +82,8 @@ class PassageCall:
     def __init__(self, upstream: Upstream, session: RelaySession) -> None:
         self._upstream = upstream
         self._session = session
-        self._passage = AgentPassage()
-        self._frames = self._passage.frames()
+        self._stream = AgentStream()
+        self._frames = self._stream.frames()
         self._index: int | None = None
 
     async def read(self) -> object:
@@ -98,17 +98,17 @@ class PassageCall:
 
         Raises `asyncio.InvalidStateError` if the stream has ended or the relay is full.
         """
-        if self._passage.is_over:
+        if self._stream.is_over:
             raise asyncio.InvalidStateError("the stream is over")
-        await self._upstream.room()
+        await self._upstream.wait_for_room()
         if self._index is None:
             try:
-                self._index = self._session.open(self._passage, request)
+                self._index = self._session.open(self._stream, request)
             except RelaySessionFull as full:
-                self._passage.ended()
+                self._stream.ended()
                 raise asyncio.InvalidStateError(str(full)) from full
         else:
-            self._session.say(self._index, request)
+            self._session.send(self._index, request)
 
     async def done_writing(self) -> None:
         """Closes the stream."""

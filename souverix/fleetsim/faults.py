@@ -75,9 +75,9 @@ class FaultProfile:
         """The fleet age at which the current outage ends; None if there is no outage at `age_s`."""
         if not self.cut_every_s:
             return None
-        began_s = age_s - (age_s - self.cut_at_s) % self.cut_every_s
-        until_s = began_s + self.cut_for_s
-        return until_s if began_s >= 0 and age_s < until_s else None
+        start_s = age_s - (age_s - self.cut_at_s) % self.cut_every_s
+        until_s = start_s + self.cut_for_s
+        return until_s if start_s >= 0 and age_s < until_s else None
 
     def next_cut_s(self, age_s: float) -> float | None:
         """The fleet age at which the next outage begins; None: never. There must be no outage at `age_s`."""

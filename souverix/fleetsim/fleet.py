@@ -249,7 +249,7 @@ class Fleet:
         try:
             self._tally.upgrades += await self._nodes[node].upgrade(version, stop)
         except StateUnavailable as error:
-            self._log.error("report_not_kept", of=node, cause=error)
+            self._log.error("report_write_failed", of=node, cause=error)
 
     # Progress.
 

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 from google.rpc import code_pb2
 
-from souverix.node.errors import OperatorMustAct
+from souverix.node.errors import OperatorActionRequired
 from souverix.node.logs import EventLog
 from souverix.trust.channels import ClientTls, open_channel
 from souverix.v1 import node_pb2, node_pb2_grpc
@@ -31,7 +31,7 @@ LOOKED_AT = 200
 _PRINCIPAL = (("souverix-principal", "user:fleet-generator"),)
 
 
-class NotRegistered(OperatorMustAct):
+class NotRegistered(OperatorActionRequired):
     """The controller did not register the fleet."""
 
 

@@ -15,12 +15,12 @@ from typing import Any, TypeVar
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import Clock, duration, timestamp
-from souverix.node.errors import CommandRefused, DiskRefuses, SequenceReset
+from souverix.node.errors import CommandRefused, DiskUnwritable, SequenceReset
 from souverix.node.host.inventory import Host
 from souverix.node.link import link
 from souverix.node.link.authentication import Authenticator
-from souverix.node.link.certificates import vouch_by
-from souverix.node.link.connection import DIAL_IN_CLEAR, Connection, Dialler
+from souverix.node.link.certificates import sign_key_binding
+from souverix.node.link.connection import DIAL_INSECURE, Connection, Dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.link_states import LinkState, Trigger
 from souverix.node.link.replay import Replay
@@ -42,7 +42,7 @@ from souverix.node.work.attestation import KEY_FILE, Attestations
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.node.work.commands import Commands
 from souverix.node.work.components import Components
-from souverix.node.work.decommissioning import OwnersPrograms
+from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.event_socket import serve_events
 from souverix.node.work.local_events import INFO, WARNING
 from souverix.node.work.reporter import Reporter
@@ -51,10 +51,10 @@ from souverix.payloads.download import download
 from souverix.telemetry.port import OFF, Telemetry
 from souverix.trust.agent_proofs import (
     SIGNED_KINDS,
+    key_binding_message,
     proof_attachments,
     proof_message,
-    said_message,
-    voucher_message,
+    signed_frame_message,
 )
 from souverix.trust.files import Credentials
 from souverix.v1 import node_pb2, reconnect_pb2
@@ -77,7 +77,7 @@ class Agent:
         clock: Clock,
         chance: Callable[[], float],
         describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
-        dialler: Dialler = DIAL_IN_CLEAR,
+        dialler: Dialler = DIAL_INSECURE,
         telemetry: Telemetry = OFF,
         credentials: Callable[[], Credentials] | None = None,
         fetch_payload: Fetch | None = None,
@@ -86,7 +86,7 @@ class Agent:
         restart: Callable[[], None] | None = None,
         linked: Callable[[str], None] = lambda address: None,
     ) -> None:
-        """`credentials` returns the node's certificate and roots. Without them, the agent believes whoever answers.
+        """`credentials` returns the node's certificate and roots. Without them, the agent trusts whoever answers.
 
         `fetch_payload` is needed with TLS; by default, payloads are fetched without. `encryption_key` returns the
         node's public key for secret values; None if it has none. `refused` is called if a controller does not accept
@@ -96,8 +96,8 @@ class Agent:
         node = settings.node
         self._credentials = credentials
         self._encryption_key = encryption_key
-        self._begin_again = restart
-        self._linked = linked
+        self._restart_process = restart
+        self._on_linked = linked
         self._settings = settings
         self._clock = clock
         self._log = EventLog(node)
@@ -117,9 +117,9 @@ class Agent:
         self._connection = Connection(
             self._link,
             self._apply,
-            self._fetch,
-            self._signed,
-            self._opened,
+            self._build_frame,
+            self._sign_frame,
+            self._open_frame,
             clock,
             dialler,
             refused,
@@ -136,7 +136,7 @@ class Agent:
             software_version=settings.software_version,
             clock=clock,
             chance=chance,
-            made=self._connection.something_to_send,
+            made=self._connection.wake_writer,
             components=self._components,
             max_report_age_s=settings.max_report_age_s,
             describe=describe,
@@ -151,13 +151,13 @@ class Agent:
             clock,
             self._run,
             settings.measured_files,
-            ready=self._attested,
+            ready=self._on_attested,
         )
         fetch_payload = fetch_payload or partial(
             payloads.fetch, source=partial(download, settings.controllers, lambda: None)
         )
         self._applier = Applier(self._reporter, self._components, fetch_payload)
-        programs = OwnersPrograms(settings.decommissioning, state_dir, node)
+        programs = DecommissionHooks(settings.decommissioning, state_dir, node)
         scripts = Scripts(settings.scripts, state_dir)
         workers = Workers(self._applier, programs, scripts, logs, self._restart)
         self._commands = Commands(self._ledger, workers, self._result_ready, telemetry)
@@ -193,14 +193,14 @@ class Agent:
         self._reporter.report_actual_state()
 
     def _restart(self) -> None:
-        if self._begin_again is None:
+        if self._restart_process is None:
             raise CommandRefused("this agent is a part of another program, and cannot restart")
         # From now on, no result is sent. So the restarted agent sends that of the restart.
         self._link.stop(self._clock.monotonic_s())
-        self._begin_again()
+        self._restart_process()
 
     def _report_change(self) -> None:
-        self._unless_refused(self.report)
+        self._try_write(self.report)
 
     def _report_update(self, component: str, update: Update) -> None:
         is_good = update.state is State.SUCCEEDED
@@ -210,28 +210,28 @@ class Agent:
             "previous_version": update.previous.version,
             "state": update.state,
         }
-        self._reporter.events.decided(
+        self._reporter.events.emit(
             "component_updated", update.reason, values, INFO if is_good else WARNING
         )
 
     def _apply(self, effect: link.Effect) -> None:
         match effect:
             case link.FrameAccepted():
-                self._take(effect.frame, effect.delay_s)
-            case link.KeepFence():
-                self._identity.keep_fence(effect.fence)
-                self._link.fence_kept(effect.fence)
-                self._log.info("fence_met", fence=link.fence_text(effect.fence))
-            case link.LinkLeft():
+                self._handle_frame(effect.frame, effect.delay_s)
+            case link.StoreFence():
+                self._identity.store_fence(effect.fence)
+                self._link.fence_stored(effect.fence)
+                self._log.info("fence_stored", fence=link.fence_text(effect.fence))
+            case link.LinkClosed():
                 self._replay = None
                 is_refused = effect.trigger in (Trigger.STALE_FENCE, Trigger.NOT_AUTHENTIC)
                 if is_refused:
-                    self._unless_refused(self._identity.count_refused_frame)
-                if effect.stood:
-                    self._reporter.events.absence_began(effect.detail)
-                log = self._log.warning if effect.stood or is_refused else self._log.info
+                    self._try_write(self._identity.count_refused_frame)
+                if effect.was_established:
+                    self._reporter.events.outage_began(effect.detail)
+                log = self._log.warning if effect.was_established or is_refused else self._log.info
                 log(
-                    "link_left" if effect.stood else "dial_failed",
+                    "link_lost" if effect.was_established else "dial_failed",
                     controller=effect.address,
                     cause=effect.trigger.value,
                     detail=effect.detail,
@@ -242,22 +242,22 @@ class Agent:
                     self._authenticator = Authenticator(self._credentials())
                 self._log.info("dialling", controller=effect.address)
 
-    def _take(self, frame: nodelink_pb2.ConnectResponse, delay_s: float) -> None:
+    def _handle_frame(self, frame: nodelink_pb2.ConnectResponse, delay_s: float) -> None:
         """Does what a frame of the controller says."""
         match frame.WhichOneof("kind"):
             case "welcome":
-                self._welcomed(frame.welcome)
+                self._on_welcome(frame.welcome)
             case "custody_offer":
-                self._replay = Replay.for_custody(self._backlog, self._identity)
-                self._log.info("custody_offered", waiting=self._backlog.waiting)
+                self._replay = Replay.for_relay_store(self._backlog, self._identity)
+                self._log.info("store_and_forward_offered", waiting=self._backlog.waiting)
             case "replay_turn":
                 token = self._welcome.session_token
                 self._replay = Replay(self._backlog, self._identity, token, frame.replay_turn)
-                self._log.info("replay_begins", waiting=self._backlog.waiting)
+                self._log.info("replay_started", waiting=self._backlog.waiting)
             case "lock_released":
                 self._replay = None
                 self._log.info("lock_released", backlog=self._backlog.waiting)
-                self._reporter.controller_is_back()
+                self._reporter.on_reconnected()
                 self._announce_results()
             case "isolated":
                 self._replay = None
@@ -265,25 +265,25 @@ class Agent:
                 self._log.error("isolated", reason=isolated.reason, cause=isolated.message)
                 self._announce_results()
             case "report_ack":
-                self._unless_refused(lambda: self._backlog.acknowledge(frame.report_ack.sequence))
+                self._try_write(lambda: self._backlog.acknowledge(frame.report_ack.sequence))
             case "command":
-                self._unless_refused(lambda: self._commands.receive(frame.command, delay_s))
+                self._try_write(lambda: self._commands.receive(frame.command, delay_s))
             case "desired_state":
                 self._applier.receive(frame.desired_state)
             case "cancel":
-                self._unless_refused(lambda: self._commands.cancel(frame.cancel.command_id))
+                self._try_write(lambda: self._commands.cancel(frame.cancel.command_id))
             case "result_ack":
-                self._unless_refused(lambda: self._ledger.acknowledge(frame.result_ack.command_id))
+                self._try_write(lambda: self._ledger.acknowledge(frame.result_ack.command_id))
             case "attestation_challenge":
                 nonce = frame.attestation_challenge.nonce
                 self._attestations.challenged(frame.fence.controller, nonce)
 
-    def _fetch(self, send: link.Send) -> nodelink_pb2.ConnectRequest | None:
+    def _build_frame(self, send: link.Send) -> nodelink_pb2.ConnectRequest | None:
         match send:
             case link.SendHello():
-                return _frame(hello=self._hello())
+                return _frame(hello=self._build_hello())
             case link.SendProof():
-                return _frame(proof=self._proof(send))
+                return _frame(proof=self._build_proof(send))
             case link.SendReplayChunk():
                 return _frame(replay_chunk=self._replay and self._replay.next_chunk(send.max_bytes))
             case link.SendHeartbeat():
@@ -299,7 +299,7 @@ class Agent:
             case link.SendAttestation():
                 return _frame(attestation=self._attestations.statement(send.nonce))
             case link.SendReport():
-                report = self._unless_refused(lambda: self._backlog.next_after(send.after))
+                report = self._try_write(lambda: self._backlog.next_after(send.after))
                 return _frame(report=report)
             case link.SendChunk():
                 data = self._backlog.chunk(send.digest)
@@ -310,40 +310,42 @@ class Agent:
             case link.SendGoodbye():
                 return _frame(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
 
-    def _opened(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
-        return frame if self._authenticator is None else self._authenticator.opened(frame)
+    def _open_frame(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
+        return frame if self._authenticator is None else self._authenticator.open(frame)
 
-    def _signed(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
+    def _sign_frame(self, frame: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest:
         """The frame as it is sent: signed if it changes state and the link passes through a relay."""
         if not self._welcome.signed or frame.WhichOneof("kind") not in SIGNED_KINDS:
             return frame
         raw = frame.SerializeToString(deterministic=True)
         number = self._frames_signed = self._frames_signed + 1
-        signature = self._identity.sign(said_message(self._welcome.session_token, number, raw))
+        signature = self._identity.sign(
+            signed_frame_message(self._welcome.session_token, number, raw)
+        )
         signed = nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
         return nodelink_pb2.ConnectRequest(signed=signed)
 
-    def _unless_refused(self, work: Callable[[], T]) -> T | None:
+    def _try_write(self, work: Callable[[], T]) -> T | None:
         """Returns the result of `work`; None if the disk refuses. The controller or the agent then tries again."""
         try:
             return work()
-        except DiskRefuses as error:
-            self._log.error("disk_refuses", cause=error)
+        except DiskUnwritable as error:
+            self._log.error("disk_write_failed", cause=error)
             return None
 
-    def _proof(self, send: link.SendProof) -> nodelink_pb2.AgentProof:
+    def _build_proof(self, send: link.SendProof) -> nodelink_pb2.AgentProof:
         identity = self._identity
         fields = (send.controller, self._settings.node, identity.source, self._run)
-        voucher = voucher_message(*fields, identity.public_key, send.nonce)
+        key_binding = key_binding_message(*fields, identity.public_key, send.nonce)
         message = proof_message(*fields, send.nonce)
         proof = nodelink_pb2.AgentProof(encryption_key=self._encryption_key())
         if self._credentials is not None:
-            proof.voucher.CopyFrom(vouch_by(self._credentials(), voucher))
+            proof.voucher.CopyFrom(sign_key_binding(self._credentials(), key_binding))
             message += proof_attachments(proof)
         proof.signature = identity.sign(message)
         return proof
 
-    def _hello(self) -> nodelink_pb2.AgentHello:
+    def _build_hello(self) -> nodelink_pb2.AgentHello:
         hello = nodelink_pb2.AgentHello(
             node=self._settings.node,
             agent_version=AGENT_VERSION,
@@ -361,25 +363,25 @@ class Agent:
             self._authenticator.complete(hello)
         return hello
 
-    def _welcomed(self, welcome: nodelink_pb2.Welcome) -> None:
+    def _on_welcome(self, welcome: nodelink_pb2.Welcome) -> None:
         self._welcome = welcome
         durable = welcome.reports_acknowledged
         if not self._backlog.acknowledged <= durable <= self._backlog.numbered:
-            held = f"{self._backlog.acknowledged} to {self._backlog.numbered}"
-            self._backlog.begin_anew()
-            self._reporter.look_now()
-            self._log.error("numbering_began_anew", controller_has=durable, expected=held)
+            expected = f"{self._backlog.acknowledged} to {self._backlog.numbered}"
+            self._backlog.reset_sequence()
+            self._reporter.report_soon()
+            self._log.error("sequence_reset", controller_has=durable, expected=expected)
             raise SequenceReset(
-                f"the controller has {durable} reports, we expected {held}: one of us was restored"
+                f"the controller has {durable} reports, we expected {expected}: one of us was restored"
             )
         self._backlog.acknowledge(durable)
-        self._identity.keep_domain(welcome.domain)
-        self._identity.keep_linked_program(PROGRAM)
-        self._linked(self._link.address)
+        self._identity.store_domain(welcome.domain)
+        self._identity.store_linked_program(PROGRAM)
+        self._on_linked(self._link.address)
         results, backlog = self._announce_results(), self._backlog.waiting
         self._log.info("linked", domain=welcome.domain, backlog=backlog, results=results)
         if not welcome.locked:
-            self._reporter.controller_is_back()
+            self._reporter.on_reconnected()
 
     def _announce_results(self) -> int:
         """Queues all results that the controller has not acknowledged. Returns their number."""
@@ -388,13 +390,13 @@ class Agent:
             self._link.result_ready(command_id)
         return len(unacknowledged)
 
-    def _attested(self, nonce: bytes) -> None:
+    def _on_attested(self, nonce: bytes) -> None:
         self._link.attested(nonce)
-        self._connection.something_to_send()
+        self._connection.wake_writer()
 
     def _result_ready(self, command_id: str) -> None:
         self._link.result_ready(command_id)
-        self._connection.something_to_send()
+        self._connection.wake_writer()
 
 
 def _frame(**content: Any) -> nodelink_pb2.ConnectRequest | None:

@@ -18,23 +18,23 @@ class AgentError(Exception):
     """Base class of all exceptions that the agent raises on purpose."""
 
 
-class OperatorMustAct(AgentError):
+class OperatorActionRequired(AgentError):
     """The agent cannot start or continue until a person changes something, or a condition of the host passes."""
 
 
-class SettingsInvalid(OperatorMustAct):
+class SettingsInvalid(OperatorActionRequired):
     """A setting is missing, malformed, or not allowed."""
 
 
-class StateDirUnusable(OperatorMustAct):
+class StateDirUnusable(OperatorActionRequired):
     """The state directory cannot be used: another agent uses it, or it belongs to another node or version."""
 
 
-class JoiningRefused(OperatorMustAct):
+class JoinRefused(OperatorActionRequired):
     """The controller refuses, or cannot be trusted. A person must act; the text says how."""
 
 
-class JoiningUnavailable(AgentError):
+class JoinUnavailable(AgentError):
     """No controller that could decide answers at an address now."""
 
 
@@ -46,7 +46,7 @@ class StateUnavailable(AgentError):
     """Something in the state directory cannot be used now. The agent tries again later."""
 
 
-class DiskRefuses(StateUnavailable):
+class DiskUnwritable(StateUnavailable):
     """The disk of the state directory accepts no writes (full, read-only or failing). Nothing was changed."""
 
 
@@ -88,11 +88,11 @@ def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -
     try:
         action()
     except* (
-        OperatorMustAct,
+        OperatorActionRequired,
         TrustError,
         AddressUnavailable,
         StateUnavailable,
-        JoiningUnavailable,
+        JoinUnavailable,
         EventNotAccepted,
     ) as failures:
         # Several tasks may fail together, each in a group of its own.
@@ -101,5 +101,5 @@ def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -
             cause = cause.exceptions[0]
     if cause is not None:
         click.echo(f"{program}: {cause}", err=True)
-        is_final = isinstance(cause, (OperatorMustAct, TrustError)) and not may_pass(cause)
+        is_final = isinstance(cause, (OperatorActionRequired, TrustError)) and not may_pass(cause)
         sys.exit(2 if is_final else 1)

@@ -35,14 +35,14 @@ class EventLog(logging.LoggerAdapter[logging.Logger]):
 
     def __init__(self, node: str = "", component: str = "") -> None:
         super().__init__(logging.getLogger(LOGGER_NAME))
-        named = {"node": node, "component": component}
-        self._named = {name: value for name, value in named.items() if value}
+        fields = {"node": node, "component": component}
+        self._fields = {name: value for name, value in fields.items() if value}
 
     def process(
         self, msg: Any, kwargs: MutableMapping[str, Any]
     ) -> tuple[Any, MutableMapping[str, Any]]:
         """Takes the arguments of a call as the fields of its event."""
-        return msg, {"extra": {"fields": {**self._named, **kwargs}}}
+        return msg, {"extra": {"fields": {**self._fields, **kwargs}}}
 
 
 def set_up_logs(level: str) -> None:

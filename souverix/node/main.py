@@ -96,7 +96,7 @@ node_options = combined(
     ),
     option(
         "--report-interval SECONDS",
-        "Time between two looks at the node. Changes are reported; an applied configuration at once. "
+        "Time between two inspections of the node. Changes are reported; an applied configuration at once. "
         f"[{DEFAULT_REPORT_INTERVAL_S:g}]",
         "report_interval_s",
         type=float,
@@ -120,7 +120,7 @@ _otlp_option = option(
 )
 _event_socket_option = option(
     "--event-socket PATH",
-    "Unix socket on which programs of this host tell events, as `observe` does. [none]",
+    "Unix socket on which programs of this host send events, as `observe` does. [none]",
 )
 
 
@@ -137,7 +137,7 @@ STATE_DIR = "/var/lib/souverix-node"
 """The state directory of the agent's service."""
 
 CHECK_PAUSE_S = 0.5
-"""Pause between two looks of `status --check --wait`."""
+"""Pause between two checks of `status --check --wait`."""
 
 #: Where a machine gets its certificate, and where it keeps it.
 _certificate_options = combined(
@@ -181,7 +181,7 @@ def main() -> None:
     sent in order when one does.
 
     \b
-    Come by a certificate with a token, once:
+    Get a certificate with a token, once:
       souverix-node enroll --node edge-7 --controller 192.0.2.7:7444 --token-file token --root-fingerprint HEX --tls tls
     Report this host to a controller:
       souverix-node run --node edge-7 --controller 127.0.0.1:7443 --state-dir /var/lib/souverix-node
@@ -283,7 +283,7 @@ def _problem_in(state_dir: Path) -> str:
 @main.command()
 @click.argument("event_type", metavar="TYPE")
 @click.argument("text", default="")
-@option("--program NAME", "Name of the program that tells it, such as backup.", required=True)
+@option("--program NAME", "Name of the program that sends it, such as backup.", required=True)
 @option("--severity", "How serious it is.", type=click.Choice(list(SEVERITIES)), default="info")
 @option("--value NAME=VALUE", "Named value.", "values", multiple=True, callback=_named_values)
 @option("--socket PATH", "Where the agent listens.", default=DEFAULT_SOCKET, show_default=True)
@@ -308,7 +308,7 @@ def observe(socket: str, event_type: str, **fields: Any) -> None:
     "fingerprint, unless one is given here. - reads the token alone from standard input.",
     type=click.Path(path_type=Path, allow_dash=True),
 )
-@option("--root-fingerprint HEX", "SHA-256 of the root, as it was told with the token.")
+@option("--root-fingerprint HEX", "SHA-256 of the root, as given with the token.")
 @option(
     "--roots FILE",
     "In its place, PEM file of the trusted roots. Default: roots.pem in the directory, if it is there.",
@@ -330,16 +330,16 @@ def enroll(
     roots: Path | None,
     replace: bool,
     wait_s: float,
-    **named: Any,
+    **options: Any,
 ) -> None:
-    """Come by a certificate with a one-time token.
+    """Get a certificate with a one-time token.
 
     The private key is made here and never leaves this machine. The controller must prove that it is that of the token's
     domain, under the root that is named, before it is shown the token. If somebody must approve first, this waits;
     ended and run again with the same options it goes on.
 
     \b
-    Somebody who may makes the token and reads you both lines:
+    An operator creates the token and gives you both lines:
       souverixctl enrollment token create --node edge-7
     On the machine:
       souverix-node enroll --node edge-7 --controller 192.0.2.7:7444 --token-file token --root-fingerprint HEX --tls tls
@@ -348,7 +348,7 @@ def enroll(
       souverix-node enroll --config /etc/souverix/node.toml --token-file token
       systemctl enable --now souverix-node
     """
-    settings, directory = _certificate_settings(config, named)
+    settings, directory = _certificate_settings(config, options)
     if not settings.node:
         raise SettingsInvalid("which node is this? Add --node ID, or node in the file")
     if (directory / IDENTITY_FILE).exists() and not replace:
@@ -356,8 +356,10 @@ def enroll(
             f"{directory / IDENTITY_FILE} is there: this machine has a certificate. Add --replace to enroll anew, "
             "or renew an expired one by souverix-node recover"
         )
-    secret, token_pins = _token(token, token_file)
-    pinned = pinned_roots(directory, root_fingerprint or ("" if roots else token_pins), roots)
+    secret, token_fingerprint = _token(token, token_file)
+    pinned = pinned_roots(
+        directory, root_fingerprint or ("" if roots else token_fingerprint), roots
+    )
     asyncio.run(enroll_into(directory, settings.enrollment, secret, settings.node, pinned, wait_s))
 
 
@@ -370,22 +372,22 @@ def enroll(
     type=click.FloatRange(min=0),
     default=DEFAULT_TIMEOUT_S,
 )
-def recover(config: Path | None, timeout_s: float, **named: Any) -> None:
-    """Have a certificate that expired while this machine was away issued anew.
+def recover(config: Path | None, timeout_s: float, **options: Any) -> None:
+    """Replace a certificate that expired while this machine was offline.
 
-    The old key proves whose it was; within 90 days of its end, unless the controller is set otherwise.
+    The old key proves the identity. This works for 90 days after the expiry, unless the controller is set otherwise.
     `run --enrollment` does this by itself.
 
     \b
       souverix-node recover --controller 192.0.2.7:7444 --tls tls
     """
-    settings, directory = _certificate_settings(config, named)
+    settings, directory = _certificate_settings(config, options)
     asyncio.run(recover_in(directory, settings.enrollment, timeout_s))
 
 
-def _certificate_settings(config: Path | None, named: dict[str, Any]) -> tuple[Settings, Path]:
+def _certificate_settings(config: Path | None, options: dict[str, Any]) -> tuple[Settings, Path]:
     """Returns the settings that a certificate needs, and the directory for it. Raises SettingsInvalid."""
-    settings = load_settings(config, named)
+    settings = load_settings(config, options)
     if not settings.enrollment:
         raise SettingsInvalid(
             "no controller is named: add --controller HOST:PORT, or enrollment in the file"

@@ -23,9 +23,9 @@ from souverix.node.link.uplink import Uplink
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.storage.statedir import StateDir, when_possible
-from souverix.node.telemetry import begin_telemetry
-from souverix.node.work.components import keep_updating
+from souverix.node.storage.statedir import StateDir, open_when_writable
+from souverix.node.telemetry import start_telemetry
+from souverix.node.work.components import supervise_updater
 from souverix.node.work.payloads import fetch
 from souverix.node.work.wiping import is_ordered, watch_for_order, wipe
 from souverix.telemetry.port import Telemetry
@@ -65,7 +65,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
         certificate = None
         if settings.tls is not None:
             certificate = certificate_of(settings.tls, node, (Kind.NODE, Kind.RELAY))
-        telemetry = begin_telemetry(settings.telemetry, node)
+        telemetry = start_telemetry(settings.telemetry, node)
         try:
             agent = host_agent(
                 replace(settings, node=node),
@@ -78,9 +78,9 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(agent.run(stop))
                 if settings.components and not settings.updates_by_service and settings_file:
-                    tasks.create_task(keep_updating(settings_file, state.path, stop))
+                    tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
-                    to_server, addresses = certificate.to_nodes_service, settings.controllers
+                    to_server, addresses = certificate.agent_tls, settings.controllers
                     renewer = Renewer(
                         certificate,
                         to_server,
@@ -108,7 +108,7 @@ async def run_on(path: Path, run: Callable[[StateDir, Stop], Awaitable[None]]) -
     manager.
     """
     stop = stop_on_signals()
-    state = await when_possible(lambda: StateDir.open(path), stop)
+    state = await open_when_writable(lambda: StateDir.open(path), stop)
     if state is not None:
         try:
             await run(state, stop)
@@ -130,7 +130,7 @@ def host_agent(
     """The agent of this host. `describe` adds what else runs here to the reported state. `restart` and `refused` are
     those of Agent.
     """
-    tls = certificate.to_nodes_service if certificate else lambda: None
+    tls = certificate.agent_tls if certificate else lambda: None
     uplink = Uplink(settings, state.path, tls)
 
     def describe_all(actual: node_pb2.ActualState) -> None:
@@ -163,7 +163,7 @@ def _encryption_key(
     try:
         public_key = secrets.read_or_make_key().public_key().public_bytes_raw()
     except TrustError as error:
-        EventLog().error("no_key_for_secrets", cause=error)
+        EventLog().error("secrets_key_unavailable", cause=error)
         return None
     if certificate is None:
         return reconnect_pb2.EncryptionKey(public_key=public_key)

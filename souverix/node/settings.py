@@ -132,11 +132,11 @@ class Settings:
     scripts: Annotated[dict[_Id, _File], _FEW] = field(default_factory=dict)
     #: Logs that operators may collect: paths of files, and names of systemd units.
     logs: Annotated[tuple[_Log, ...], max_entries(16)] = ()
-    #: Unix socket on which programs of the node tell events. Empty: they cannot.
+    #: Unix socket on which programs of the node send events. Empty: they cannot.
     event_socket: _Socket = ""
     #: Heartbeat interval, if the controller does not set one.
     heartbeat_s: _Interval = DEFAULT_HEARTBEAT_S
-    #: Time between two looks at the node. Changes are reported. An applied configuration is reported at once.
+    #: Time between two inspections of the node. Changes are reported. An applied configuration is reported at once.
     report_interval_s: _Interval = DEFAULT_REPORT_INTERVAL_S
     #: Age of the last report after which the node's state is reported again, even if nothing has changed.
     max_report_age_s: _Interval = DEFAULT_MAX_REPORT_AGE_S
@@ -157,13 +157,13 @@ class Settings:
         )
 
 
-def checked(**given: Any) -> Settings:
+def checked(**values: Any) -> Settings:
     """Returns settings in their declared types. Raises SettingsInvalid."""
-    tls = given.get("tls")
+    tls = values.get("tls")
     if isinstance(tls, str):
-        given["tls"] = TrustFiles.in_directory(Path(tls)) if tls else None
+        values["tls"] = TrustFiles.in_directory(Path(tls)) if tls else None
     try:
-        return from_table(Settings, given)
+        return from_table(Settings, values)
     except ValueError as error:
         raise SettingsInvalid(str(error)) from error
 

@@ -63,17 +63,17 @@ def _is_locked(file: Path) -> bool:
 
 def lines(status: Status) -> list[str]:
     """One node's status as lines of text."""
-    shown = []
+    result = []
     for name, value in status.items():
         if isinstance(value, dict):
             value = "  ".join(f"{key} {entry}" for key, entry in value.items())
         if isinstance(value, list):
-            shown += [f"  {name.replace('_', ' '):<18} {entry}" for entry in value]
+            result += [f"  {name.replace('_', ' '):<18} {entry}" for entry in value]
         elif name == "node":
-            shown.append(str(value))
+            result.append(str(value))
         else:
-            shown.append(f"  {name.replace('_', ' '):<18} {value or '-'}")
-    return shown
+            result.append(f"  {name.replace('_', ' '):<18} {value or '-'}")
+    return result
 
 
 def _status(database: Database, row: Row) -> Status:
@@ -114,12 +114,12 @@ def _newest_commands(database: Database, node: str) -> list[str]:
         node,
         NEWEST_COMMANDS,
     )
-    shown = []
+    text_lines = []
     for row in rows:
         ended = row["state"]
         if row["result"] is not None:
             result = nodelink_pb2.CommandResult.FromString(row["result"])
             state = command_pb2.DeliveryState.Name(result.state).removeprefix("DELIVERY_STATE_")
             ended = f"{state} {result.error_message}".rstrip()
-        shown.append(f"{row['command_id']}  {ended}")
-    return shown
+        text_lines.append(f"{row['command_id']}  {ended}")
+    return text_lines

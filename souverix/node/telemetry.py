@@ -38,7 +38,7 @@ KEPT_BYTES = Metric("souverix.relay.kept.size", "gauge", "By", "Size of the stor
 RELAY_METRICS = (CARRIED, KEPT_REPORTS, KEPT_BYTES)
 
 
-def begin_telemetry(
+def start_telemetry(
     settings: TelemetrySettings, node: str, service_name: str = SERVICE_NAME
 ) -> Telemetry:
     """Starts telemetry for one node's agent, or for a relay. Raises SettingsInvalid if it is not available here."""

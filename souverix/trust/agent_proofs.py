@@ -65,7 +65,7 @@ def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
     )
 
 
-def voucher_message(
+def key_binding_message(
     controller: str, node: str, source: str, run: str, public_key: bytes, nonce: bytes
 ) -> bytes:
     """Returns the message that the key of the node's certificate signs to bind the agent's key to the certificate.
@@ -102,7 +102,7 @@ def custody_message(last: int, head: bytes) -> bytes:
     return CUSTODY_TAG + _parts(str(last)) + head
 
 
-def said_message(token: bytes, number: int, frame: bytes) -> bytes:
+def signed_frame_message(token: bytes, number: int, frame: bytes) -> bytes:
     """Returns the message that an agent signs for a frame sent through a relay: session token, number of the signed
     frame in this session, and the serialised frame.
     """

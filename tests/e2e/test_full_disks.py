@@ -129,7 +129,7 @@ def test_only_writes_are_refused_while_the_disk_takes_none(
         wait_until(lambda: refused(client, "after") == "", "writes are taken again")
         taken.append("after")
         assert policies(client) == sorted(taken)
-        assert "link_left" not in agent.log_path.read_text()
+        assert "link_lost" not in agent.log_path.read_text()
     assert controller.process.poll() is None
 
 

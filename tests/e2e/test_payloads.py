@@ -77,7 +77,7 @@ class Tree:
         files = TrustFiles.in_directory(self.federation.certificates.leaf(ZONE, Kind.NODE, node))
         certificate = certificate_of(files, node, (Kind.NODE,))
         directory = self.federation.directory / f"payloads-{node}"
-        source = partial(download, servers, certificate.to_nodes_service)
+        source = partial(download, servers, certificate.agent_tls)
         return await fetch(digest, directory, source)
 
     def restart_zone(self) -> None:

@@ -82,19 +82,19 @@ def _course(session: Session, requests: Sequence[nodelink_pb2.ConnectRequest]) -
     try:
         check_hello(hello)
     except ConnectionRejected as refusal:
-        session.move(Step.NOT_WELCOME)
+        session.move(Step.REJECTED)
         return nodelink_pb2.LinkEnd.Name(refusal.reason)
-    session.move(Step.PLACE_FREE)
+    session.move(Step.CAPACITY_FREE)
     if len(requests) < 2 or not requests[1].HasField("proof"):
         return "NO_PROOF"
     # The node is identified by its name and its bound key, not by the key in the handshake.
     if hello.node != links.NODE or hello.public_key != links.PUBLIC_KEY:
         return "ANOTHER_NODE"
     if not links.is_proof(hello, requests[1].proof):
-        session.move(Step.NOT_WELCOME)
+        session.move(Step.REJECTED)
         return "PROOF_FAILED"
     session.move(Step.PROVED_BEHIND if waiting(hello, 0) else Step.PROVED_IN_SYNC)
-    session.move(Step.TURN_CAME)
+    session.move(Step.SLOT_GRANTED)
     return _backlog(session, hello, requests[2:])
 
 
@@ -117,7 +117,7 @@ def _backlog(
             if chunk.signature:
                 links.check_end(staging, chunk)
                 session.move(Step.END_VERIFIED)
-                session.move(Step.MORE_WAITS if chunk.remaining_reports else Step.IN_EFFECT)
+                session.move(Step.MORE_BACKLOG if chunk.remaining_reports else Step.IN_EFFECT)
         except Violation as violation:
             session.move(Step.VIOLATION)
             return violation.reason

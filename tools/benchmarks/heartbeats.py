@@ -14,7 +14,7 @@ import grpc
 import uvloop
 
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
-from souverix.node.relay.session import AgentPassage, RelaySession
+from souverix.node.relay.session import AgentStream, RelaySession
 from tools.benchmarks.bare_streams import COUNT, TELL_EVERY
 from tools.benchmarks.client import node_ids
 from tools.benchmarks.fleet_links import Running, cost, running
@@ -112,7 +112,7 @@ def _batches() -> list[bytes]:
     return batches
 
 
-class _Greeted(AgentPassage):
+class _Greeted(AgentStream):
     """One node behind a relay. Reports when it is accepted."""
 
     def __init__(self, session: RelaySession, node: str) -> None:
@@ -125,7 +125,7 @@ class _Greeted(AgentPassage):
     def hear(self, response: nodelink_pb2.ConnectResponse) -> None:
         said = answer(self._node, response)
         if said is not None:
-            self._session.say(self._index, said)
+            self._session.send(self._index, said)
         self.welcomed |= response.HasField("welcome")
 
 

@@ -15,7 +15,7 @@ from tools.tour.shell import play_line, souverixctl
 from tools.tour.stage import GLOBAL, LENT_NODE, ZONE_A2, Seen, Stage, expect
 
 #: Log lines of an agent whose stream has ended, and of one that was refused afterwards.
-LINK_LEFT = re.compile(r" link_left .*")
+LINK_LOST = re.compile(r" link_lost .*")
 REFUSED = re.compile(r" dial_failed .*\bdetail=(\"UNAUTHENTICATED .* was revoked .*\")")
 
 CALLS_AGAIN = attention_pb2.ATTENTION_KIND_REVOKED_CALLER
@@ -29,12 +29,12 @@ async def revoke(stage: Stage) -> str:
     await stage.until(f"{LENT_NODE} live at {GLOBAL}", lambda: in_mode(top, LIVE, LENT_NODE))
     await stage.until(f"the inventory of {LENT_NODE} at {GLOBAL}", lambda: _inventory(top))
     stage.display.happened(f"the true {LENT_NODE} has joined {ZONE_A2}, and is LIVE at {GLOBAL}")
-    expect(not LINK_LEFT.search(_log(agent)), f"{LENT_NODE} has lost its link by itself")
+    expect(not LINK_LOST.search(_log(agent)), f"{LENT_NODE} has lost its link by itself")
     order = (
         f"certificate revoke node:{LENT_NODE} --domain {ZONE_A2} --reason 'was lent, and misused'"
     )
     await play_line(stage, f"{souverixctl(stage, ZONE_A2)} {order}")
-    await stage.until("its stream ends", lambda: _logged(agent, LINK_LEFT))
+    await stage.until("its stream ends", lambda: _logged(agent, LINK_LOST))
     stage.display.happened("its stream has ended")
     told, _ = await stage.until("it is refused", lambda: _logged(agent, REFUSED))
     stage.display.happened(f"it calls again, and is refused: {json.loads(told[1])}")

@@ -62,7 +62,7 @@ class CommandSeen:
 
     command: CommandForNodes
     recorded: Mapping[str, Recorded]
-    cancel_asked: bool = False
+    cancel_requested: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class _Open:
     command: CommandForNodes
     delivery: Delivery
     is_recorded: bool
-    cancel_asked: bool
+    cancel_requested: bool
     #: Earliest time of the next sending. Not used for at-most-once commands that were sent.
     due_ms: int = 0
     on_this_link: bool = False
@@ -243,13 +243,13 @@ class Deliverer:
             if not self._knows_past and self._may_have_lost(command, recorded):
                 continue
             delivery = recorded.delivery if recorded else Delivery(target, update_ms=now_ms)
-            held = _Open(command, delivery, recorded is not None, seen.cancel_asked)
+            held = _Open(command, delivery, recorded is not None, seen.cancel_requested)
             self._enter(held)
             if self._is_unconfirmed(command, recorded):
                 yield from self._move(held, Trigger.DISPATCH_UNCONFIRMED, now_ms)
             elif now_ms >= command.expire_ms:
                 yield from self._move(held, Trigger.EXPIRY, now_ms)
-            elif seen.cancel_asked and delivery.state is DeliveryState.PENDING:
+            elif seen.cancel_requested and delivery.state is DeliveryState.PENDING:
                 yield from self._move(held, Trigger.CANCEL, now_ms)
             elif self._is_blocked(held):
                 yield from self._move(held, Trigger.NODE_ISOLATED, now_ms)
@@ -298,7 +298,7 @@ class Deliverer:
 
     def _cancel_seen(self, seen: CancelSeen, now_ms: int) -> Iterator[Effect]:
         for held in list(self._by_command.get((seen.domain, seen.command_id), {}).values()):
-            held.cancel_asked = True
+            held.cancel_requested = True
             target = held.delivery.target
             if held.delivery.state is DeliveryState.PENDING:
                 yield from self._move(held, Trigger.CANCEL, now_ms)
@@ -312,7 +312,7 @@ class Deliverer:
             dispatched = held.delivery.state is DeliveryState.DISPATCHED
             if not dispatched or not self._is_linked(held.delivery.target):
                 continue
-            if held.cancel_asked:
+            if held.cancel_requested:
                 yield SendCancel(held.delivery.target)
             elif held.command.semantics is Semantics.AT_LEAST_ONCE:
                 held.due_ms = max(now_ms, held.delivery.update_ms + RESEND_AFTER_RELINK_MS)
@@ -347,7 +347,7 @@ class Deliverer:
         ]
         room = MAX_IN_FLIGHT_A_NODE - sum(held.on_this_link for held in waiting)
         for held in waiting:
-            if held.due_ms > now_ms or held.cancel_asked or now_ms >= held.command.expire_ms:
+            if held.due_ms > now_ms or held.cancel_requested or now_ms >= held.command.expire_ms:
                 continue
             if self._is_blocked(held):
                 yield from self._move(held, Trigger.NODE_ISOLATED, now_ms)

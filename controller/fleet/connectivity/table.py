@@ -250,7 +250,7 @@ class ConnectivityTable:
         self._columns["last_seen"][row] = now_s
         self._note_backlog(row, max(0, int(self._columns["backlog"][row]) - reports), now_s)
 
-    def replay_begins(self, node: str, now_s: float) -> None:
+    def replay_started(self, node: str, now_s: float) -> None:
         """Notes that the node may start its replay now. The replay rate is measured from this time."""
         row = self._rows.get(node)
         if row is not None and not self._columns["replay_done"][row]:

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from functools import partial
 
+from federation.events.aspects import LINK_STATE
+
 from controller.auth.client_identity import current_client
 from controller.fleet.facts import Home
-from controller.nodelink.agent_keys import is_vouched, pinned_key
+from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
 from controller.nodelink.handshake import ConnectionRejected, check_names, find_home
-from controller.nodelink.incidents import is_held
+from controller.nodelink.incidents import is_backlog_refused
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.report_events import (
     CheckedReport,
@@ -30,7 +32,6 @@ from controller.replica.journal import Journal
 from controller.replica.owners import Owned
 from controller.replica.retrying_commits import commit, room_for_reports
 from federation.errors import InvalidWrite
-from federation.events.aspects import LINK_STATE
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import reconnect_pb2
@@ -55,7 +56,7 @@ class Deposits:
         try:
             home = self._home(relay, deposit)
             key = self._key(home, deposit)
-        except _NotTaken as refusal:
+        except _Postponed as refusal:
             ack.problem = str(refusal)
             return ack
         staging = Staging(deposit.node, deposit.source, batch.first_sequence)
@@ -80,42 +81,44 @@ class Deposits:
             )
             # Any relay can name the node. Without TLS, nobody has a name to blame.
             if (caller := current_client()) is not None:
-                await self._link_manager.note_against(caller.identity, incident, journal)
+                await self._link_manager.record_caller_incident(caller.identity, incident, journal)
             else:
-                await self._link_manager.note(home.domain, deposit.node, incident, journal)
+                await self._link_manager.record_incident(
+                    home.domain, deposit.node, incident, journal
+                )
             return ack
         await self._commit(home, staging, journal, ack)
         return ack
 
     def _home(self, relay: str, deposit: relay_pb2.Deposit) -> Home:
-        """Returns the home of the deposit's node. Raises `_NotTaken`."""
+        """Returns the home of the deposit's node. Raises `_Postponed`."""
         facts = self._link_manager.replica.state
         try:
             check_names(deposit.node, deposit.source)
             home = find_home(facts, self._link_manager.controller, deposit.node)
         except ConnectionRejected as refusal:
-            raise _NotTaken(str(refusal)) from refusal
+            raise _Postponed(str(refusal)) from refusal
         if home is None:
-            raise _NotTaken(f"{deposit.node} is not known here")
-        if is_held(facts, home.domain, deposit.node):
-            raise _NotTaken(
+            raise _Postponed(f"{deposit.node} is not known here")
+        if is_backlog_refused(facts, home.domain, deposit.node):
+            raise _Postponed(
                 f"{deposit.node} is isolated: no report of it is taken until it is released"
             )
         recorded = LINK_STATE.read(facts, home.domain, f"nodes/{deposit.node}")
         if deposit.node != relay and (recorded is None or recorded.relay != relay):
-            raise _NotTaken(f"{deposit.node} did not come through relay {relay} last")
+            raise _Postponed(f"{deposit.node} did not come through relay {relay} last")
         return home
 
     def _key(self, home: Home, deposit: relay_pb2.Deposit) -> bytes:
-        """Returns the key that must have signed the deposit. Raises `_NotTaken`."""
+        """Returns the key that must have signed the deposit. Raises `_Postponed`."""
         facts = self._link_manager.replica.state
         key = pinned_key(facts, home.domain, deposit.node)
         if not key:
-            raise _NotTaken(f"no key of {deposit.node} is pinned")
-        if self._link_manager.authenticator is not None and not is_vouched(
+            raise _Postponed(f"no key of {deposit.node} is pinned")
+        if self._link_manager.authenticator is not None and not is_bound_to_certificate(
             facts, self._link_manager.replica.revocations, home.domain, deposit.node
         ):
-            raise _NotTaken(
+            raise _Postponed(
                 f"no certificate has vouched for the key of {deposit.node} yet, or the one that did was revoked"
             )
         return key
@@ -133,8 +136,8 @@ class Deposits:
         try:
             for raw in staging.reports[highest + 1 - staging.first :]:
                 report = nodelink_pb2.Report.FromString(raw)
-                named = (Owned(home.domain, digest) for digest in chunks_of(report.inventory))
-                if await self._link_manager.blobs.lacking(named):
+                chunks = (Owned(home.domain, digest) for digest in chunks_of(report.inventory))
+                if await self._link_manager.blobs.lacking(chunks):
                     ack.problem = (
                         f"report {report.sequence} names blobs that only the node can bring"
                     )
@@ -160,5 +163,5 @@ class Deposits:
             ack.problem = str(error)
 
 
-class _NotTaken(Exception):
+class _Postponed(Exception):
     """A deposit cannot be taken now, but it violates nothing."""

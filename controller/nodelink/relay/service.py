@@ -12,7 +12,7 @@ from typing import Any
 
 from controller.auth.client_identity import check_client
 from controller.nodelink.handshake import (
-    UNWELCOME_RETRY_S,
+    REJECTED_RETRY_S,
     ConnectionRejected,
     check_names,
     find_home,
@@ -21,7 +21,7 @@ from controller.nodelink.handshake import (
 from controller.nodelink.link import NOT_MASTER_MESSAGE, goodbye
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.relay.deposits import Deposits
-from controller.nodelink.relay.stream import MAX_NODES_A_RELAY, RelayStream
+from controller.nodelink.relay.stream import MAX_NODES_PER_RELAY, RelayStream
 from controller.nodelink.reports import ProtocolBroken
 from controller.replica.journal import Journal
 from federation.events.aspects import NODE_SPEC
@@ -38,7 +38,7 @@ Response = relay_pb2.RelayLinkServiceConnectResponse
 MAX_RELAYS = 1_000
 
 #: Deposits of one relay that may be committed at once.
-MAX_DEPOSITS_AT_ONCE = 4
+MAX_CONCURRENT_DEPOSITS = 4
 
 #: Heartbeats that a relay may miss before another relay with the same name may replace it.
 MISSED_HEARTBEATS = 3
@@ -84,8 +84,8 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             journal = await self._link_manager.serving_journal()
             stream = self._open(await next_frame(request_iterator, "hello"), context.peer())
         except ConnectionRejected as refusal:
-            said = goodbye(refusal.reason, str(refusal), refusal.retry_after_s).goodbye
-            yield Response(goodbye=said)
+            body = goodbye(refusal.reason, str(refusal), refusal.retry_after_s).goodbye
+            yield Response(goodbye=body)
             return
         reader = asyncio.create_task(self._read(stream, journal, request_iterator))
         _log.info("relay linked", extra={"relay": stream.relay})
@@ -98,8 +98,10 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 del self.streams[stream.relay]
             nodes = len(stream)
             await stream.stop()
-            cause = stream.cause or "it went away"
-            _log.info("relay left", extra={"relay": stream.relay, "nodes": nodes, "cause": cause})
+            cause = stream.cause or "closed by the relay"
+            _log.info(
+                "relay disconnected", extra={"relay": stream.relay, "nodes": nodes, "cause": cause}
+            )
 
     # Handshake.
 
@@ -112,7 +114,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             fence=self._link_manager.fence(0),
             heartbeat_interval=timedelta(seconds=self._heartbeat_s),
             lease_ttl=timedelta(seconds=self._replica.config.log.lease_ttl_s),
-            max_nodes=MAX_NODES_A_RELAY,
+            max_nodes=MAX_NODES_PER_RELAY,
         )
         stream.answer(Response(welcome=welcome))
         return stream
@@ -130,23 +132,23 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 nodelink_pb2.LINK_END_PROTOCOL_ERROR,
                 f"{hello.relay} is described as {node_pb2.NodeKind.Name(spec.kind)}, which carries no nodes; name the "
                 "relay's own node",
-                UNWELCOME_RETRY_S,
+                REJECTED_RETRY_S,
             )
 
     def _make_room(self, hello: relay_pb2.RelayHello, now_s: float) -> None:
         """Replaces an earlier stream of this relay. Rejects another relay of the same name while the first is alive."""
-        held = self.streams.get(hello.relay)
-        if held is not None:
-            silent_s = now_s - held.heard_s
-            patience_s = MISSED_HEARTBEATS * self._heartbeat_s
-            if held.source != hello.source and not held.is_over and silent_s <= patience_s:
+        existing = self.streams.get(hello.relay)
+        if existing is not None:
+            silent_s = now_s - existing.heard_s
+            grace_s = MISSED_HEARTBEATS * self._heartbeat_s
+            if existing.source != hello.source and not existing.is_over and silent_s <= grace_s:
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
                     f"a relay {hello.relay} is linked already (last heard {silent_s:.1f} s ago); give one of them "
                     "another id, or wait until the other is silent",
-                    max(1.0, patience_s - silent_s),
+                    max(1.0, grace_s - silent_s),
                 )
-            held.end(nodelink_pb2.LINK_END_DUPLICATE, "the relay has linked anew")
+            existing.end(nodelink_pb2.LINK_END_DUPLICATE, "the relay has reconnected")
         elif len(self.streams) >= MAX_RELAYS:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
@@ -163,22 +165,18 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         try:
             async with asyncio.TaskGroup() as deposits:
                 with contextlib.suppress(StopAsyncIteration):
-                    await self._take_all(stream, journal, requests, deposits)
+                    await self._read_frames(stream, journal, requests, deposits)
             stream.left()
         except* ProtocolBroken as broken:
             cause = str(broken.exceptions[0])
-            _log.warning(
-                "a relay broke the protocol", extra={"relay": stream.relay, "error": cause}
-            )
-            stream.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, cause, UNWELCOME_RETRY_S)
+            _log.warning("relay protocol error", extra={"relay": stream.relay, "error": cause})
+            stream.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, cause, REJECTED_RETRY_S)
         except* Exception as failed:  # noqa: BLE001 one relay's failure must not end the others
-            _log.exception(
-                "a relay's stream failed", extra={"relay": stream.relay}, exc_info=failed
-            )
+            _log.exception("relay stream failed", extra={"relay": stream.relay}, exc_info=failed)
             message = "the controller failed on this stream; its log says more"
             stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, message, BUSY_RETRY_S)
 
-    async def _take_all(
+    async def _read_frames(
         self,
         stream: RelayStream,
         journal: Journal,
@@ -196,9 +194,9 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 case "requests":
                     await stream.take_requests(request.requests)
                 case "deposit":
-                    if stream.deposits >= MAX_DEPOSITS_AT_ONCE:
+                    if stream.deposits >= MAX_CONCURRENT_DEPOSITS:
                         raise ProtocolBroken(
-                            f"more than {MAX_DEPOSITS_AT_ONCE} deposits are under way"
+                            f"more than {MAX_CONCURRENT_DEPOSITS} deposits are under way"
                         )
                     stream.deposits += 1
                     deposits.create_task(self._deposit(stream, journal, request.deposit))
@@ -207,7 +205,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 case "hello":
                     raise ProtocolBroken("a second handshake on one stream")
                 case _:
-                    raise ProtocolBroken("a frame says nothing this version knows")
+                    raise ProtocolBroken("a frame has no content that this version knows")
 
     async def _deposit(
         self, stream: RelayStream, journal: Journal, deposit: relay_pb2.Deposit

@@ -42,43 +42,43 @@ SLOW_RETRY_S = 5.0
 #: Nodes that one relay may carry: a site, or the footprint of a satellite.
 #: 20,000 nodes with a heartbeat every 5 s make 20 messages per second. All these nodes are affected at once if the
 #: stream is lost.
-MAX_NODES_A_RELAY = 20_000
+MAX_NODES_PER_RELAY = 20_000
 
 #: Frames of one node that may wait to be read. An agent may have this many in transit: 64 reports and the chunks they
 #: name. Above this, the relay's stream is not read until there is room.
 MAX_WAITING_FRAMES = 128
 
 
-class _Use(enum.Enum):
+class _IndexState(enum.Enum):
     """The use of an index. An index is free again when both sides have sent `closed`."""
 
     OPEN = enum.auto()
     #: The relay has sent `closed`. The node's stream ends here.
-    CLOSED_THERE = enum.auto()
+    CLOSED_REMOTE = enum.auto()
     #: This side has sent `closed`. Frames that the relay sent before it received this are dropped.
-    CLOSED_HERE = enum.auto()
+    CLOSED_LOCAL = enum.auto()
 
 
-class _Carried:
+class _NodeStream:
     """One node's stream within the relay's: the requests that wait to be read, and the use of its index."""
 
     def __init__(self) -> None:
-        self.use = _Use.OPEN
+        self.state = _IndexState.OPEN
         self.task: asyncio.Task[None] | None = None
         self._waiting: deque[nodelink_pb2.ConnectRequest] = deque()
         self._over = False
-        self._moved = asyncio.Event()
+        self._changed = asyncio.Event()
         self._room = asyncio.Event()
 
-    def __aiter__(self) -> _Carried:
+    def __aiter__(self) -> _NodeStream:
         return self
 
     async def __anext__(self) -> nodelink_pb2.ConnectRequest:
         while not self._waiting:
             if self._over:
                 raise StopAsyncIteration
-            self._moved.clear()
-            await self._moved.wait()
+            self._changed.clear()
+            await self._changed.wait()
         self._room.set()
         return self._waiting.popleft()
 
@@ -88,12 +88,12 @@ class _Carried:
             self._room.clear()
             await self._room.wait()
         self._waiting.append(request)
-        self._moved.set()
+        self._changed.set()
 
     def close(self) -> None:
         """Ends the input. Frames that wait can still be read."""
         self._over = True
-        self._moved.set()
+        self._changed.set()
         self._room.set()
 
 
@@ -110,18 +110,18 @@ class RelayStream:
         self.peer = peer
         self._link_manager = link_manager
         self._heartbeats = RelayHeartbeats(link_manager.replica.connectivity)
-        self._carried: dict[int, _Carried] = {}
+        self._streams: dict[int, _NodeStream] = {}
         self._outbox: deque[relay_pb2.RelayedResponse] = deque()
         self._answers: deque[Response] = deque()
         self._goodbye: nodelink_pb2.LinkGoodbye | None = None
         self._over = False
         self._task: asyncio.Task[object] | None = None
-        self._cut: asyncio.TimerHandle | None = None
+        self._cancel_timer: asyncio.TimerHandle | None = None
         self._to_send = asyncio.Event()
         self._room = asyncio.Event()
 
     def __len__(self) -> int:
-        return len(self._carried)
+        return len(self._streams)
 
     @property
     def is_over(self) -> bool:
@@ -151,73 +151,73 @@ class RelayStream:
                 case "request":
                     await self._take_request(frame.node, frame.request)
                 case "closed":
-                    self._closed_there(frame.node)
+                    self._closed_by_relay(frame.node)
                 case _:
                     raise ProtocolBroken(f"a frame under index {frame.node} says nothing")
 
     async def _take_request(self, index: int, request: nodelink_pb2.ConnectRequest) -> None:
-        carried = self._carried.get(index)
-        if carried is None:
+        stream = self._streams.get(index)
+        if stream is None:
             if not request.HasField("hello"):
                 raise ProtocolBroken(f"a frame came under index {index}, which no node has")
-            carried = self._begin(index)
-        elif carried.use is _Use.CLOSED_THERE:
+            stream = self._begin(index)
+        elif stream.state is _IndexState.CLOSED_REMOTE:
             raise ProtocolBroken(f"a frame came under index {index} after it was closed")
-        elif carried.use is _Use.CLOSED_HERE:
+        elif stream.state is _IndexState.CLOSED_LOCAL:
             return
-        await carried.offer(request)
+        await stream.offer(request)
 
-    def _begin(self, index: int) -> _Carried:
-        if index >= MAX_NODES_A_RELAY:
+    def _begin(self, index: int) -> _NodeStream:
+        if index >= MAX_NODES_PER_RELAY:
             raise ProtocolBroken(
-                f"index {index} is too high; a relay carries at most {MAX_NODES_A_RELAY} nodes"
+                f"index {index} is too high; a relay carries at most {MAX_NODES_PER_RELAY} nodes"
             )
-        carried = self._carried[index] = _Carried()
+        stream = self._streams[index] = _NodeStream()
         self._heartbeats.greeted(index)
-        carried.task = asyncio.create_task(self._serve(index, carried))
-        return carried
+        stream.task = asyncio.create_task(self._serve(index, stream))
+        return stream
 
-    def _closed_there(self, index: int) -> None:
-        carried = self._carried.get(index)
-        if carried is None or carried.use is _Use.CLOSED_THERE:
+    def _closed_by_relay(self, index: int) -> None:
+        stream = self._streams.get(index)
+        if stream is None or stream.state is _IndexState.CLOSED_REMOTE:
             raise ProtocolBroken(f"index {index} was closed, which no node has")
-        if carried.use is _Use.CLOSED_HERE:
+        if stream.state is _IndexState.CLOSED_LOCAL:
             self._free(index)
         else:
-            carried.use = _Use.CLOSED_THERE
-            carried.close()
+            stream.state = _IndexState.CLOSED_REMOTE
+            stream.close()
 
     def _free(self, index: int) -> None:
-        del self._carried[index]
+        del self._streams[index]
         self._heartbeats.freed(index)
 
     # One node.
 
-    async def _serve(self, index: int, carried: _Carried) -> None:
+    async def _serve(self, index: int, stream: _NodeStream) -> None:
         """Serves a node's stream in the same way as a direct one."""
         peer, opened = f"{self.peer} relay:{self.relay}", partial(self._heartbeats.opened, index)
-        session = AgentSession(self._link_manager, carried, peer, self.relay, opened)
+        session = AgentSession(self._link_manager, stream, peer, self.relay, opened)
         try:
             async for response in session.frames():
-                await self._pass_on(relay_pb2.RelayedResponse(node=index, response=response))
+                await self._enqueue(relay_pb2.RelayedResponse(node=index, response=response))
         finally:
             session.close()
-            carried.close()
+            stream.close()
             self._heartbeats.ended(index)
-            self._closed_here(index, carried)
+            self._close_locally(index, stream)
 
-    def _closed_here(self, index: int, carried: _Carried) -> None:
+    def _close_locally(self, index: int, stream: _NodeStream) -> None:
         if self._over:
             return
         closed = relay_pb2.RelayedResponse(node=index, closed=relay_pb2.StreamClosed())
         self._outbox.append(closed)
         self._to_send.set()
-        if carried.use is _Use.CLOSED_THERE:
+        if stream.state is _IndexState.CLOSED_REMOTE:
             self._free(index)
         else:
-            carried.use = _Use.CLOSED_HERE
+            stream.state = _IndexState.CLOSED_LOCAL
 
-    async def _pass_on(self, frame: relay_pb2.RelayedResponse) -> None:
+    async def _enqueue(self, frame: relay_pb2.RelayedResponse) -> None:
         while len(self._outbox) >= MAX_OUTBOX_FRAMES and not self._over:
             self._room.clear()
             await self._room.wait()
@@ -247,7 +247,9 @@ class RelayStream:
         self._goodbye = goodbye(reason, message, retry_after_s).goodbye
         self.left()
         if self._task is not None:
-            self._cut = asyncio.get_running_loop().call_later(GOODBYE_GRACE_S, self._task.cancel)
+            self._cancel_timer = asyncio.get_running_loop().call_later(
+                GOODBYE_GRACE_S, self._task.cancel
+            )
 
     def left(self) -> None:
         """Notes that the relay has disconnected."""
@@ -271,8 +273,8 @@ class RelayStream:
             if self._goodbye is not None:
                 yield Response(goodbye=self._goodbye)
         finally:
-            if self._cut is not None:
-                self._cut.cancel()
+            if self._cancel_timer is not None:
+                self._cancel_timer.cancel()
 
     def _next(self) -> Response | None:
         """Returns the next message, or None. Nodes' frames go first: answers to the relay can depend on them."""
@@ -292,8 +294,8 @@ class RelayStream:
     async def stop(self) -> None:
         """Ends the streams of all nodes that the relay carries."""
         self.left()
-        tasks = [carried.task for carried in self._carried.values() if carried.task is not None]
+        tasks = [stream.task for stream in self._streams.values() if stream.task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._carried.clear()
+        self._streams.clear()

@@ -20,12 +20,12 @@ from controller.nodelink.agent_keys import (
     draft_pin,
     draft_trust_chain,
     has_encryption_key,
+    is_bound_to_certificate,
     is_recorded,
-    is_vouched,
     pinned_key,
 )
 from controller.nodelink.handshake import ConnectionRejected, check_hello, next_frame, waiting
-from controller.nodelink.incidents import is_held
+from controller.nodelink.incidents import is_backlog_refused
 from controller.nodelink.link import NOT_MASTER_MESSAGE, End, Link, Newcomer, goodbye
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
 from controller.nodelink.report_events import NodeMoved, highest_report
@@ -71,11 +71,11 @@ class AgentSession:
         self._requests = requests
         self._peer = peer
         self._session = Session(secrets.token_bytes(TOKEN_BYTES))
-        self._return: Reconnect | None = None
+        self._reconnect: Reconnect | None = None
         #: Seals the frames for the agent. None without TLS.
         self._sealer: Sealer | None = None
         #: Verifies signed frames. Set only if the stream was opened with a relay's certificate.
-        self._speaker: SignedFrames | None = None
+        self._signed_frames: SignedFrames | None = None
         self._reader: asyncio.Task[None] | None = None
 
     async def frames(self) -> AsyncGenerator[Response, None]:
@@ -84,24 +84,26 @@ class AgentSession:
             journal = await self._link_manager.serving_journal()
             hello = await next_frame(self._requests, "hello")
             check_hello(hello)
-            who = Identification(self._link_manager, journal, hello, self._peer, self._relay)
-            home = await who.examine()
+            identification = Identification(
+                self._link_manager, journal, hello, self._peer, self._relay
+            )
+            home = await identification.check_hello()
             nonce = secrets.token_bytes(NONCE_BYTES)
             yield self._challenge(hello, home, nonce)
             proof = await next_frame(self._requests, "proof")
-            await who.prove(home, nonce, proof)
-            back = await self._open(who, home)
+            await identification.prove(home, nonce, proof)
+            reconnect = await self._open(identification, home)
         except ConnectionRejected as refusal:
             busy = refusal.reason == nodelink_pb2.LINK_END_BUSY
-            self._session.move(Step.NO_PLACE if busy else Step.NOT_WELCOME)
+            self._session.move(Step.RATE_LIMITED if busy else Step.REJECTED)
             frame = goodbye(refusal.reason, str(refusal), refusal.retry_after_s)
             frame.fence.CopyFrom(self._link_manager.fence(0))
             yield frame
             return
-        self._opened(back.link)
-        self._reader = asyncio.create_task(self._serve(back))
+        self._opened(reconnect.link)
+        self._reader = asyncio.create_task(self._serve(reconnect))
         try:
-            async for frame in back.link.frames():
+            async for frame in reconnect.link.frames():
                 yield frame if self._sealer is None else self._sealer.seal(frame)
         finally:
             self.close()
@@ -111,16 +113,16 @@ class AgentSession:
         if self._reader is not None:
             self._reader.cancel()
         self._session.move(Step.LOST)
-        if self._return is None:
+        if self._reconnect is None:
             return
-        link, link_manager = self._return.link, self._link_manager
-        self._return.lost()
+        link, link_manager = self._reconnect.link, self._link_manager
+        self._reconnect.lost()
         if not link_manager.links.remove(link):
             return
         link.left(End("connection_lost", "the stream broke"))
         link_manager.dispatcher.link_closed(link)
         link_manager.connectivity.link_closed(link)
-        link_manager.attesting.link_closed(link)
+        link_manager.attestation.link_closed(link)
         ended = link.end_reason
         _log.info("link ended", extra={"node": link.node, "cause": ended.reason if ended else ""})
 
@@ -134,59 +136,62 @@ class AgentSession:
         if self._link_manager.authenticator is not None and hello.exchange_key:
             self._sealer = Sealer(self._link_manager.authenticator.held.current, hello, frame)
             frame = self._sealer.challenge
-        self._session.move(Step.PLACE_FREE)
+        self._session.move(Step.CAPACITY_FREE)
         return frame
 
-    async def _open(self, who: Identification, home: Home) -> Reconnect:
-        link_manager, hello, vouched, journal = (
+    async def _open(self, identification: Identification, home: Home) -> Reconnect:
+        link_manager, hello, certificate_owner, journal = (
             self._link_manager,
-            who.hello,
-            who.vouched,
-            who.journal,
+            identification.hello,
+            identification.certificate_owner,
+            identification.journal,
         )
-        encryption_key = who.encryption_key
+        encryption_key = identification.encryption_key
         facts = link_manager.replica.state
-        if not who.is_known:
+        if not identification.is_known:
             await link_manager.enrollment.enroll(
-                journal, hello, self._peer, encryption_key, vouched
+                journal, hello, self._peer, encryption_key, certificate_owner
             )
         elif (
             not pinned_key(facts, home.domain, hello.node)
             or not has_encryption_key(facts, home.domain, hello.node, encryption_key)
             or (
-                vouched is not None
-                and not is_vouched(facts, link_manager.replica.revocations, home.domain, hello.node)
+                certificate_owner is not None
+                and not is_bound_to_certificate(
+                    facts, link_manager.replica.revocations, home.domain, hello.node
+                )
             )
         ):
             key = await commit(
                 journal,
                 lambda p: draft_pin(
-                    p, home.domain, hello.node, hello.public_key, encryption_key, vouched
+                    p, home.domain, hello.node, hello.public_key, encryption_key, certificate_owner
                 ),
             )
             if key != hello.public_key:
-                await who.refuse_key(home, key, vouched)
+                await identification.refuse_key(home, key, certificate_owner)
         # The certificate by which the agent proved its identity is recorded if it is a new one.
         if (
-            vouched is not None
+            certificate_owner is not None
             and link_manager.authenticator is not None
-            and not is_recorded(facts, home.domain, hello.node, vouched)
+            and not is_recorded(facts, home.domain, hello.node, certificate_owner)
         ):
-            chain = link_manager.authenticator.chain_of(vouched)
+            chain = link_manager.authenticator.chain_of(certificate_owner)
             await commit(
-                journal, lambda p: draft_trust_chain(p, home.domain, hello.node, vouched, chain)
+                journal,
+                lambda p: draft_trust_chain(p, home.domain, hello.node, certificate_owner, chain),
             )
         now_s = time.monotonic()
-        fingerprint = vouched.fingerprint if vouched is not None else ""
+        fingerprint = certificate_owner.fingerprint if certificate_owner is not None else ""
         link_manager.make_room(hello, Newcomer(self._peer, self._relay, fingerprint, now_s))
         if link_manager.journal is not journal:
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_MASTER, NOT_MASTER_MESSAGE)
         highest = highest_report(facts, home.domain, hello.node, hello.source)
-        left = waiting(hello, highest)
-        if is_held(facts, home.domain, hello.node):
+        backlog = waiting(hello, highest)
+        if is_backlog_refused(facts, home.domain, hello.node):
             self._session.move(Step.PROVED_ISOLATED)
         else:
-            self._session.move(Step.PROVED_BEHIND if left else Step.PROVED_IN_SYNC)
+            self._session.move(Step.PROVED_BEHIND if backlog else Step.PROVED_IN_SYNC)
         link = Link(
             hello.node,
             home.domain,
@@ -197,23 +202,25 @@ class AgentSession:
             now_s,
             link_manager.replica.lease_valid,
         )
-        link.peer, link.relay, link.vouched = self._peer, self._relay, vouched
+        link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
         bearer = current_client()
-        if vouched is not None and bearer is not None:
-            is_own = bearer.fingerprint == vouched.fingerprint
-            link.watched = None if is_own else vouched
-        link.backlog_reports = left
+        if certificate_owner is not None and bearer is not None:
+            is_own = bearer.fingerprint == certificate_owner.fingerprint
+            link.relayed_certificate = None if is_own else certificate_owner
+        link.backlog_reports = backlog
         link.desired_state = None if hello.has_desired_state else b""
         link_manager.links.add(link)
-        back = self._return = Reconnect(link_manager, link, highest, journal, hello.public_key)
+        reconnect = self._reconnect = Reconnect(
+            link_manager, link, highest, journal, hello.public_key
+        )
         # A relay's certificate can also open a stream of its own for a node.
         if bearer is not None and bearer.identity.kind is Kind.RELAY:
-            self._speaker = SignedFrames(
+            self._signed_frames = SignedFrames(
                 link_manager.verifier, hello.public_key, self._session.token
             )
         self._welcome(link, highest)
         _log.info("link opened", extra={"node": link.node, "agent": hello.agent_version})
-        return back
+        return reconnect
 
     def _welcome(self, link: Link, highest: int) -> None:
         link_manager = self._link_manager
@@ -225,8 +232,8 @@ class AgentSession:
             reports_acknowledged=highest,
             session_token=self._session.token,
             locked=self._session.state is not SessionState.LIVE,
-            signed=self._speaker is not None,
-            return_spread=timedelta(seconds=link_manager.return_spread_s),
+            signed=self._signed_frames is not None,
+            return_spread=timedelta(seconds=link_manager.reconnect_spread_s),
         )
         link.send(Response(welcome=welcome))
         if self._session.state is SessionState.QUARANTINED:
@@ -237,18 +244,18 @@ class AgentSession:
             link.send(Response(isolated=isolated))
         link_manager.dispatcher.link_opened(link)
         link_manager.connectivity.link_opened(link)
-        link_manager.attesting.link_opened(link)
-        link_manager.correction.link_opened(link)
+        link_manager.attestation.link_opened(link)
+        link_manager.drift_corrector.link_opened(link)
 
     # Open link.
 
-    async def _serve(self, back: Reconnect) -> None:
+    async def _serve(self, reconnect: Reconnect) -> None:
         """Reads the stream and commits its reports until one of them ends. Then sets the reason why the link ended."""
-        link = back.link
+        link = reconnect.link
         tasks = {
-            asyncio.create_task(self._read(back)),
-            asyncio.create_task(back.intake.run(back.journal)),
-            asyncio.create_task(back.run()),
+            asyncio.create_task(self._read(reconnect)),
+            asyncio.create_task(reconnect.intake.run(reconnect.journal)),
+            asyncio.create_task(reconnect.run()),
         }
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -263,7 +270,7 @@ class AgentSession:
             reason = nodelink_pb2.LINK_END_UNSPECIFIED
             link.end(reason, "values_not_read", message, retry_after_s=BUSY_RETRY_S)
         except Exception as error:  # noqa: BLE001 one link's failure must not end the others
-            _log.exception("a link failed", extra={"node": link.node}, exc_info=error)
+            _log.exception("agent link failed", extra={"node": link.node}, exc_info=error)
             message = "the controller failed on this link; its log says more"
             link.end(nodelink_pb2.LINK_END_UNSPECIFIED, "controller_failed", message)
         finally:
@@ -271,15 +278,17 @@ class AgentSession:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _read(self, back: Reconnect) -> None:
-        link_manager, link = self._link_manager, back.link
-        async for arrived in self._requests:
+    async def _read(self, reconnect: Reconnect) -> None:
+        link_manager, link = self._link_manager, reconnect.link
+        async for received in self._requests:
             if not link.is_open:
                 return
             link.heard_s = time.monotonic()
-            if link.contest is not None:
-                await link_manager.heard_while_contested(link, back.journal)
-            request = arrived if self._speaker is None else self._speaker.opened(arrived)
+            if link.challenger is not None:
+                await link_manager.record_duplicate_agent(link, reconnect.journal)
+            request = (
+                received if self._signed_frames is None else self._signed_frames.opened(received)
+            )
             if request is None:
                 continue
             kind = request.WhichOneof("kind") or ""
@@ -291,15 +300,15 @@ class AgentSession:
                     measured = (link.rtt_s, link.backlog_reports, link.heard_s)
                     link_manager.replica.connectivity.heard(link.node, *measured)
                 case "report":
-                    back.intake.offer(request.report)
+                    reconnect.intake.offer(request.report)
                 case "chunk":
-                    await back.intake.take_chunk(request.chunk)
+                    await reconnect.intake.take_chunk(request.chunk)
                 case "result":
                     link_manager.dispatcher.answered(link, request.result)
                 case "replay_chunk":
-                    back.take(request.replay_chunk)
+                    reconnect.take(request.replay_chunk)
                 case "attestation":
-                    link_manager.attesting.answered(link, request.attestation, self._peer)
+                    link_manager.attestation.answered(link, request.attestation, self._peer)
                 case "goodbye":
                     link.left(End("agent_stopped", request.goodbye.reason[:200]))
                     return

@@ -2,7 +2,7 @@
 
 The checks are: the client certificate, the pinned key, the proof that the agent holds this key, and the certificate
 that is bound to it. A failed check records an incident, but anybody can name any node. So the incident is the named
-node's only if the caller has shown that node's certificate or key. Otherwise it is the caller's own.
+node's only if the caller has presented that node's certificate or key. Otherwise it is the caller's own.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import Home, home_of
 from controller.nodelink.agent_keys import pinned_key
 from controller.nodelink.handshake import (
-    UNWELCOME_RETRY_S,
+    REJECTED_RETRY_S,
     ConnectionRejected,
     check_encryption_key,
     find_home,
@@ -31,7 +31,7 @@ from controller.replica.node_rules import freshness_of
 from federation.events.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2
 from souverix.formatting import enum_name
-from souverix.trust.agent_proofs import proof_attachments, proof_message, voucher_message
+from souverix.trust.agent_proofs import key_binding_message, proof_attachments, proof_message
 from souverix.trust.certificates import parse_der, to_pem
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Identity, Kind
@@ -60,23 +60,24 @@ class Identification:
         self._relay = relay
         #: False if the node must still be enrolled.
         self.is_known = True
-        #: Whether the caller has shown the named node's certificate or its pinned key. Without TLS, nobody has a name.
+        #: Whether the caller has presented the named node's certificate or its pinned key. Without TLS, nobody has a
+        #: name.
         self._is_own = current_client() is None
         #: The owner of the certificate that is bound to the agent's key. None without TLS.
-        self.vouched: ClientIdentity | None = None
+        self.certificate_owner: ClientIdentity | None = None
         #: The node's key for secret values, or an empty message.
         self.encryption_key = reconnect_pb2.EncryptionKey()
 
-    async def examine(self) -> Home:
+    async def check_hello(self) -> Home:
         """Returns the node's home, or its future home if it must enroll. Raises `ConnectionRejected`."""
         link_manager, hello, now_s = self._link_manager, self.hello, time.monotonic()
-        await self._check_bearer()
+        await self._check_client()
         facts = link_manager.replica.state
         try:
             home = find_home(facts, link_manager.controller, hello.node)
         except ConnectionRejected as refusal:
             if refusal.reason == nodelink_pb2.LINK_END_MOVED:
-                await self._note_elsewhere(now_s)
+                await self._check_duplicate(now_s)
             raise
         if home is None:
             self.is_known = False
@@ -86,13 +87,13 @@ class Identification:
             # certificate can mean that the certificate was stolen.
             await self._check_pinned(home, None)
         highest = highest_report(facts, home.domain, hello.node, hello.source)
-        wait_s = link_manager.reconnect_limiter.ask(
+        wait_s = link_manager.reconnect_limiter.reserve(
             hello.node, is_behind=waiting(hello, highest) > 0, now_s=now_s
         )
         if wait_s > 0:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_BUSY,
-                f"many nodes return at once; a place is kept for {hello.node} in {wait_s:.1f} s",
+                f"many nodes are reconnecting; a slot is reserved for {hello.node} in {wait_s:.1f} s",
                 wait_s,
             )
         return home
@@ -110,36 +111,46 @@ class Identification:
             evidence = f"the proof is not signed with key {key_id}"
             await self._refuse(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
         if self._link_manager.authenticator is not None:
-            await self._check_voucher(self._link_manager.authenticator, home, nonce, proof.voucher)
-        self._pay(home)
+            await self._check_key_binding(
+                self._link_manager.authenticator, home, nonce, proof.voucher
+            )
+        self._charge_budget(home)
 
-    async def _check_voucher(
+    async def _check_key_binding(
         self,
         authenticator: CertificateAuthentication,
         home: Home,
         nonce: bytes,
-        voucher: nodelink_pb2.KeyBinding,
+        binding: nodelink_pb2.KeyBinding,
     ) -> None:
         hello, key_id = self.hello, key_id_of(self.hello.public_key)
         fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
         self._is_own |= hello.public_key == pinned_key(
             self._link_manager.replica.state, home.domain, hello.node
         )
-        message = voucher_message(*fields, hello.public_key, nonce)
+        message = key_binding_message(*fields, hello.public_key, nonce)
         try:
-            vouched = check_voucher(authenticator, voucher, message)
+            certificate_owner = check_key_binding(authenticator, binding, message)
         except KeyBindingRefused as refusal:
             kind = reconnect_pb2.INCIDENT_KIND_VOUCHER_REFUSED
             await self._refuse(home, kind, refusal.evidence, key_id, reason=refusal.reason)
-        named = vouched.identity
-        if named.name != hello.node or not self._is_of(named, (Kind.NODE, Kind.RELAY), home.domain):
+        identity = certificate_owner.identity
+        if identity.name != hello.node or not self._is_of(
+            identity, (Kind.NODE, Kind.RELAY), home.domain
+        ):
             kind = reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
-            await self._refuse(home, kind, _format_identity(named), named.name, vouched=vouched)
+            await self._refuse(
+                home,
+                kind,
+                _format_identity(identity),
+                identity.name,
+                certificate_owner=certificate_owner,
+            )
         self._is_own = True
-        await self._check_pinned(home, vouched)
-        self.vouched = vouched
+        await self._check_pinned(home, certificate_owner)
+        self.certificate_owner = certificate_owner
 
-    def _pay(self, home: Home) -> None:
+    def _charge_budget(self, home: Home) -> None:
         """Takes the handshake from the node's budget, because it can record new keys. Raises `ConnectionRejected`."""
         budgets, node = self._link_manager.budgets, self.hello.node
         if wait_s := budgets.upload_wait_s(home.domain, node):
@@ -150,19 +161,19 @@ class Identification:
         budgets.charge_upload(home.domain, node, self.encryption_key.ByteSize())
 
     async def refuse_key(
-        self, home: Home, pinned: bytes, vouched: ClientIdentity | None
+        self, home: Home, pinned: bytes, certificate_owner: ClientIdentity | None
     ) -> NoReturn:
         """Raises `ConnectionRejected` for a key that is not the pinned one, whatever certificate is bound to it."""
         hello = self.hello
         offered = key_id_of(hello.public_key)
         evidence = f"key {offered} was offered, {key_id_of(pinned)} is pinned"
         kind, reason, linked = reconnect_pb2.INCIDENT_KIND_WRONG_KEY, "", ""
-        if vouched is not None:
+        if certificate_owner is not None:
             evidence += (
-                f"; certificate {vouched.fingerprint[:16]} of {vouched.identity.principal} vouches "
+                f"; certificate {certificate_owner.fingerprint[:16]} of {certificate_owner.identity.principal} vouches "
                 "for the one offered"
             )
-            alive = self._alive()
+            alive = self._live_link()
             if alive is not None:
                 kind, reason = reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED, "ANOTHER_KEY"
                 linked = alive.peer
@@ -178,32 +189,32 @@ class Identification:
             offered,
             reason=reason,
             linked=linked,
-            vouched=vouched,
+            certificate_owner=certificate_owner,
             advice=advice,
         )
 
-    async def _check_bearer(self) -> None:
+    async def _check_client(self) -> None:
         """Rejects an agent with another node's certificate. A relay's certificate may carry nodes of its domain."""
         bearer = current_client()
         if bearer is None:
             return
-        facts, named, hello = self._link_manager.replica.state, bearer.identity, self.hello
+        facts, identity, hello = self._link_manager.replica.state, bearer.identity, self.hello
         home = home_of(facts, f"nodes/{hello.node}")
         domain = home.domain if home else self._link_manager.replica.config.controller.domain
-        self._is_own = named.name == hello.node and self._is_of(
-            named, (Kind.NODE, Kind.RELAY), domain
+        self._is_own = identity.name == hello.node and self._is_of(
+            identity, (Kind.NODE, Kind.RELAY), domain
         )
-        if self._is_own or self._is_of(named, (Kind.RELAY,), domain):
+        if self._is_own or self._is_of(identity, (Kind.RELAY,), domain):
             return
         await self._refuse(
             home or Home(domain, 0),
             reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE,
-            _format_identity(named),
-            named.name,
-            vouched=bearer,
+            _format_identity(identity),
+            identity.name,
+            certificate_owner=bearer,
         )
 
-    async def _note_elsewhere(self, now_s: float) -> None:
+    async def _check_duplicate(self, now_s: float) -> None:
         """Records an incident if the node's certificate is used here while the node is linked to its own controller."""
         link_manager, node, bearer = self._link_manager, self.hello.node, current_client()
         home = home_of(link_manager.replica.state, f"nodes/{node}")
@@ -212,34 +223,34 @@ class Identification:
         if freshness_of(link_manager.replica).reachable(home.domain) is not True:
             return
         facts, run = link_manager.replica.state, self.hello.run
-        if not link_manager.duplicate_agents.is_at_two_places(facts, home.domain, node, run, now_s):
+        if not link_manager.duplicate_agents.is_duplicate(facts, home.domain, node, run, now_s):
             return
-        there = delivering_controller(link_manager.replica.state.authority, home.domain)
+        other_controller = delivering_controller(link_manager.replica.state.authority, home.domain)
         incident = reconnect_pb2.ReturnIncident(
             kind=reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED,
             evidence=f"an agent with the node's certificate calls {link_manager.controller} from {self._peer}, "
-            f"while another run of the node's agent is linked at {there}",
+            f"while another run of the node's agent is linked at {other_controller}",
             source=self._peer,
             reason="ANOTHER_CONTROLLER",
             offered_key_id=key_id_of(self.hello.public_key),
             certificate=bearer.fingerprint,
         )
-        await link_manager.note(home.domain, node, incident, self.journal)
+        await link_manager.record_incident(home.domain, node, incident, self.journal)
 
-    def _is_of(self, named: Identity, kinds: tuple[Kind, ...], domain: str) -> bool:
+    def _is_of(self, identity: Identity, kinds: tuple[Kind, ...], domain: str) -> bool:
         """Returns whether an identity has one of these kinds and belongs to this domain or to a domain above it."""
-        return named.kind in kinds and self._link_manager.reaches(named, domain)
+        return identity.kind in kinds and self._link_manager.reaches(identity, domain)
 
-    async def _check_pinned(self, home: Home, vouched: ClientIdentity | None) -> None:
+    async def _check_pinned(self, home: Home, certificate_owner: ClientIdentity | None) -> None:
         pinned = pinned_key(self._link_manager.replica.state, home.domain, self.hello.node)
         if pinned and pinned != self.hello.public_key:
-            await self.refuse_key(home, pinned, vouched)
+            await self.refuse_key(home, pinned, certificate_owner)
 
-    def _alive(self) -> Link | None:
+    def _live_link(self) -> Link | None:
         """Returns the node's link if its agent was heard recently, else None."""
-        held = self._link_manager.links.get(self.hello.node)
-        alive = held is not None and self._link_manager.links.is_alive(held, time.monotonic())
-        return held if alive else None
+        link = self._link_manager.links.get(self.hello.node)
+        alive = link is not None and self._link_manager.links.is_alive(link, time.monotonic())
+        return link if alive else None
 
     async def _refuse(
         self,
@@ -250,7 +261,7 @@ class Identification:
         *,
         reason: str = "",
         linked: str = "",
-        vouched: ClientIdentity | None = None,
+        certificate_owner: ClientIdentity | None = None,
         advice: str = "",
     ) -> NoReturn:
         """Records the incident, and rejects the agent. Raises `ConnectionRejected`."""
@@ -262,26 +273,30 @@ class Identification:
             offered_key_id=key_id,
             relay=self._relay,
             linked_source=linked,
-            certificate=vouched.fingerprint if vouched is not None else "",
+            certificate=certificate_owner.fingerprint if certificate_owner is not None else "",
         )
-        caller = vouched or current_client()
+        caller = certificate_owner or current_client()
         if not self._is_own and caller is not None:
-            asked = f"{caller.identity.principal} asked for a link of {self.hello.node}"
-            incident.evidence = f"{asked}: {evidence}"
-            await self._link_manager.note_against(caller.identity, incident, self.journal)
+            request = f"{caller.identity.principal} asked for a link of {self.hello.node}"
+            incident.evidence = f"{request}: {evidence}"
+            await self._link_manager.record_caller_incident(caller.identity, incident, self.journal)
         elif self.is_known:
-            await self._link_manager.note(home.domain, self.hello.node, incident, self.journal)
-        word = reason or enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, kind)
-        message = f"{word}: this agent is not taken for the one of {self.hello.node}: {evidence}"
+            await self._link_manager.record_incident(
+                home.domain, self.hello.node, incident, self.journal
+            )
+        code = reason or enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, kind)
+        message = (
+            f"{code}: this agent is not accepted as the agent of {self.hello.node}: {evidence}"
+        )
         raise ConnectionRejected(
             nodelink_pb2.LINK_END_IDENTITY,
             f"{message}; {advice}" if advice else message,
-            UNWELCOME_RETRY_S,
+            REJECTED_RETRY_S,
         )
 
 
-def _format_identity(named: Identity) -> str:
-    return f"the certificate is of {named.principal} of domain {named.domain}"
+def _format_identity(identity: Identity) -> str:
+    return f"the certificate is of {identity.principal} of domain {identity.domain}"
 
 
 class KeyBindingRefused(Exception):
@@ -293,30 +308,30 @@ class KeyBindingRefused(Exception):
         self.evidence = evidence
 
 
-def check_voucher(
-    authenticator: CertificateAuthentication, voucher: nodelink_pb2.KeyBinding, message: bytes
+def check_key_binding(
+    authenticator: CertificateAuthentication, binding: nodelink_pb2.KeyBinding, message: bytes
 ) -> ClientIdentity:
     """Returns the owner of the certificate that is bound to the agent's key. It must have signed `message`.
 
-    The certificate is verified against the same trust anchors as any caller's. A relay that forwards the voucher can
-    withhold it, but cannot forge it. The caller checks which node the certificate names. Raises `KeyBindingRefused` if
-    the voucher is missing, forged, or its certificate is not valid now.
+    The certificate is verified against the same trust anchors as any caller's. A relay that forwards the key binding
+    can withhold it, but cannot forge it. The caller checks which node the certificate names. Raises `KeyBindingRefused`
+    if the binding is missing, forged, or its certificate is not valid now.
     """
-    if not voucher.certificate:
+    if not binding.certificate:
         raise KeyBindingRefused(
             "VOUCHER_MISSING",
             "no certificate of the node vouches for the agent's key, and this controller demands one: give the agent "
             "the node's certificate (--tls), or update it",
         )
     try:
-        certificate = parse_der(voucher.certificate)
+        certificate = parse_der(binding.certificate)
         bearer = authenticator.of_certificate(to_pem([certificate]))
     except CertificateRefused as error:
         raise KeyBindingRefused(error.reason.value, str(error)) from error
     except ClientRefused as error:
         raise KeyBindingRefused(error.reason, str(error)) from error
     key = certificate.public_key()
-    signature = voucher.signature
+    signature = binding.signature
     if len(signature) > MAX_SIGNATURE_BYTES or not is_signed_by_bearer(key, message, signature):
         raise KeyBindingRefused(
             "VOUCHER_FORGED",

@@ -12,7 +12,7 @@ import time
 
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
-from controller.nodelink.incidents import standing_incident
+from controller.nodelink.incidents import open_incident
 from controller.nodelink.link import Link
 from controller.nodelink.link_manager import BUSY_RETRY_S, LinkManager
 from controller.nodelink.replays import Replay
@@ -56,7 +56,7 @@ class Reconnect:
         self._link_manager = link_manager
         self._public_key = public_key
         self._staging: Staging | None = None
-        self._verdict: asyncio.Future[int | Violation] | None = None
+        self._result: asyncio.Future[int | Violation] | None = None
         self._heard_s = 0.0
         self._is_resumed = False
         #: Evidence from a refused chunk.
@@ -69,16 +69,16 @@ class Reconnect:
     async def run(self) -> None:
         """Replays the node's backlog if the session is locked, then waits until cancelled."""
         while self.link.session.state is SessionState.ADMITTED:
-            async with self._link_manager.turns:
-                await self._take_turn()
+            async with self._link_manager.replay_slots:
+                await self._replay_backlog()
         if self.link.session.state is SessionState.LIVE:
             await self._resolve()
         await asyncio.Event().wait()
 
     def take(self, chunk: nodelink_pb2.ReplayChunk) -> None:
         """Stages a chunk of the backlog and checks it."""
-        staging, verdict = self._staging, self._verdict
-        if staging is None or verdict is None or verdict.done():
+        staging, result = self._staging, self._result
+        if staging is None or result is None or result.done():
             return
         self._heard_s = time.monotonic()
         if chunk.number == 1 and self._is_resumed:
@@ -93,10 +93,10 @@ class Reconnect:
                 self._note_staged(staging)
             if chunk.signature:
                 staging.check_end(chunk, self.link.session.token, self._is_signed)
-                verdict.set_result(chunk.remaining_reports)
+                result.set_result(chunk.remaining_reports)
         except Violation as violation:
             self._evidence = evidence_of(before, chunk, self._public_key, self.link.run)
-            verdict.set_result(violation)
+            result.set_result(violation)
 
     def _durable(self, reports: int) -> None:
         self._link_manager.replica.connectivity.durable(self.link.node, reports, time.monotonic())
@@ -106,11 +106,11 @@ class Reconnect:
     def lost(self) -> None:
         """Keeps the staged reports for the node's next link. May be called more than once."""
         if self._staging is not None:
-            self._link_manager.suspended_replays.park(self._staging, time.monotonic())
+            self._link_manager.suspended_replays.suspend(self._staging, time.monotonic())
             self._staging = None
         self._link_manager.replays.move(self._replay, SessionState.ENDED, time.monotonic())
 
-    async def _take_turn(self) -> None:
+    async def _replay_backlog(self) -> None:
         link, link_manager = self.link, self._link_manager
         self._heard_s = time.monotonic()
         staging = link_manager.suspended_replays.resume(
@@ -118,13 +118,13 @@ class Reconnect:
         )
         self._staging = staging
         self._is_resumed = staging.next_chunk > 1
-        self._verdict = asyncio.get_running_loop().create_future()
-        link_manager.replica.connectivity.replay_begins(link.node, self._heard_s)
+        self._result = asyncio.get_running_loop().create_future()
+        link_manager.replica.connectivity.replay_started(link.node, self._heard_s)
         if self._replay.turn_s is None:
             self._replay.turn_s = self._heard_s
             self._replay.resumed = len(staging.reports)
         self._note_staged(staging)
-        self._move(Step.TURN_CAME)
+        self._move(Step.SLOT_GRANTED)
         turn = nodelink_pb2.ReplayTurn(
             first_sequence=staging.first,
             staged_sequence=staging.last,
@@ -134,29 +134,31 @@ class Reconnect:
             max_bytes=MAX_BYTES,
         )
         link.send(Response(replay_turn=turn))
-        verdict = await self._heard_out(self._verdict)
-        if isinstance(verdict, Violation):
-            await self._isolate(verdict)
-        elif verdict is not None:
+        result = await self._wait_for_result(self._result)
+        if isinstance(result, Violation):
+            await self._isolate(result)
+        elif result is not None:
             self._move(Step.END_VERIFIED)
             self._staging = None
             await self.intake.replay(staging.reports)
-            if verdict:
-                self._move(Step.MORE_WAITS)
+            if result:
+                self._move(Step.MORE_BACKLOG)
             else:
                 self._release()
 
-    async def _heard_out(self, verdict: asyncio.Future[int | Violation]) -> int | Violation | None:
+    async def _wait_for_result(
+        self, result: asyncio.Future[int | Violation]
+    ) -> int | Violation | None:
         """Returns how many reports remain at the node after the replay, or a violation. None: the node was silent."""
-        while not verdict.done():
+        while not result.done():
             left_s = self._heard_s + STALLED_AFTER_S - time.monotonic()
             if left_s <= 0:
                 message = f"nothing of the backlog came for {STALLED_AFTER_S:g} s"
                 reason = nodelink_pb2.LINK_END_UNSPECIFIED
                 self.link.end(reason, "replay_stalled", message, retry_after_s=BUSY_RETRY_S)
                 return None
-            await asyncio.wait({verdict}, timeout=left_s)
-        return verdict.result()
+            await asyncio.wait({result}, timeout=left_s)
+        return result.result()
 
     def _release(self) -> None:
         """Unlocks the session."""
@@ -166,10 +168,10 @@ class Reconnect:
         link_manager.connectivity.reconciled(link)
         link.send(Response(lock_released=nodelink_pb2.LockReleased()))
         link_manager.dispatcher.link_opened(link)
-        link_manager.attesting.link_opened(link)
-        link_manager.correction.link_opened(link)
-        facts = {"node": link.node, "reports": self._replay.applied}
-        _log.info("a node has returned", extra=facts)
+        link_manager.attestation.link_opened(link)
+        link_manager.drift_corrector.link_opened(link)
+        fields = {"node": link.node, "reports": self._replay.applied}
+        _log.info("node reconnected", extra=fields)
 
     async def _isolate(self, violation: Violation) -> None:
         link = self.link
@@ -180,26 +182,28 @@ class Reconnect:
             source=link.peer,
             reason=violation.reason,
             relay=link.relay,
-            certificate=link.vouched.fingerprint if link.vouched is not None else "",
+            certificate=link.certificate_owner.fingerprint
+            if link.certificate_owner is not None
+            else "",
             backlog=self._evidence,
         )
         # Shielded, because the agent may disconnect now: the refused backlog must be recorded anyway.
         refuse = self._link_manager.incidents.refuse_backlog
         await asyncio.shield(
-            self._link_manager.keep(refuse(self.journal, link.domain, link.node, incident))
+            self._link_manager.spawn(refuse(self.journal, link.domain, link.node, incident))
         )
         self._replay.reason = violation.reason
         self._move(Step.VIOLATION)
         isolated = nodelink_pb2.Isolated(reason=violation.reason, message=violation.evidence)
         link.send(Response(isolated=isolated))
         self._link_manager.dispatcher.link_opened(link)
-        self._link_manager.attesting.link_opened(link)
-        _log.warning("a backlog was refused", extra={"node": link.node, "cause": str(violation)})
+        self._link_manager.attestation.link_opened(link)
+        _log.warning("node backlog rejected", extra={"node": link.node, "cause": str(violation)})
 
     async def _resolve(self) -> None:
         """Resolves the node's open incident, if any, because the node returned correctly."""
         link = self.link
-        if standing_incident(self._link_manager.replica.state, link.domain, link.node) is not None:
+        if open_incident(self._link_manager.replica.state, link.domain, link.node) is not None:
             await self._link_manager.incidents.resolve(self.journal, link.domain, link.node)
 
     def _drift_objects(self) -> int | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from controller.nodelink.handshake import UNWELCOME_RETRY_S, ConnectionRejected
+from controller.nodelink.handshake import REJECTED_RETRY_S, ConnectionRejected
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.controller_proofs import FrameTags, challenge_message
@@ -34,7 +34,7 @@ class Sealer:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_PROTOCOL_ERROR,
                 "exchange_key is no X25519 key",
-                UNWELCOME_RETRY_S,
+                REJECTED_RETRY_S,
             ) from error
         sealed = nodelink_pb2.SealedFrame(
             frame=raw,

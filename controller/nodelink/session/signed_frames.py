@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from controller.nodelink.reports import ProtocolBroken
 from federation.events.chain import Verifier
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import SIGNED_KINDS, said_message
+from souverix.trust.agent_proofs import SIGNED_KINDS, signed_frame_message
 
 
 class SignedFrames:
@@ -36,19 +36,19 @@ class SignedFrames:
         if kind != "signed":
             return request
         signed = request.signed
-        message = said_message(self._token, signed.number, signed.frame)
+        message = signed_frame_message(self._token, signed.number, signed.frame)
         if not self._verifier.verify(self._public_key, message, signed.signature):
-            raise ProtocolBroken("a frame came through a relay that the agent did not sign so")
+            raise ProtocolBroken("a relayed frame has an invalid signature")
         if signed.number <= self._count:
             return None
         self._count += 1
         if signed.number != self._count:
             raise ProtocolBroken(f"signed frame {signed.number} came in place of {self._count}")
         try:
-            said = nodelink_pb2.ConnectRequest.FromString(signed.frame)
+            frame = nodelink_pb2.ConnectRequest.FromString(signed.frame)
         except DecodeError as error:
-            raise ProtocolBroken("a signed frame is none") from error
-        if said.WhichOneof("kind") not in SIGNED_KINDS:
+            raise ProtocolBroken("a signed frame cannot be parsed") from error
+        if frame.WhichOneof("kind") not in SIGNED_KINDS:
             kinds = ", ".join(sorted(SIGNED_KINDS))
             raise ProtocolBroken(f"a frame was signed that is none of {kinds}")
-        return said
+        return frame

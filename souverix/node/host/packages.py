@@ -115,10 +115,10 @@ def packages_value(packages: Packages) -> Blob | None:
     content = rfc8785.dumps(document)
     if len(content) > MAX_VALUE_BYTES:
         return None
-    return cut(content, VALUE_NAME, MEDIA_TYPE)
+    return split_into_chunks(content, VALUE_NAME, MEDIA_TYPE)
 
 
-def cut(content: bytes, name: str, media_type: str) -> Blob:
+def split_into_chunks(content: bytes, name: str, media_type: str) -> Blob:
     """Split the content into chunks, and make a reference to it."""
     pieces = [content[at : at + CHUNK_BYTES] for at in range(0, len(content), CHUNK_BYTES)]
     chunks = {sha256_digest(piece): piece for piece in pieces}

@@ -9,7 +9,13 @@ from __future__ import annotations
 import rfc8785
 from packageurl import PackageURL
 
-from souverix.node.host.packages import Blob, DebianPackage, Packages, PythonPackage, cut
+from souverix.node.host.packages import (
+    Blob,
+    DebianPackage,
+    Packages,
+    PythonPackage,
+    split_into_chunks,
+)
 from souverix.trust.documents import Json
 from souverix.v1 import observation_pb2
 
@@ -53,7 +59,11 @@ def sbom_value(packages: Packages, os: observation_pb2.OperatingSystem) -> Blob 
         "components": list(components.values()),
     }
     content = rfc8785.dumps(document)
-    return cut(content, VALUE_NAME, MEDIA_TYPE) if len(content) <= MAX_SBOM_BYTES else None
+    return (
+        split_into_chunks(content, VALUE_NAME, MEDIA_TYPE)
+        if len(content) <= MAX_SBOM_BYTES
+        else None
+    )
 
 
 def _host(os: observation_pb2.OperatingSystem) -> Json:

@@ -37,7 +37,7 @@ class Authenticator:
         hello.exchange_key = self._own_key.public_key().public_bytes_raw()
         self._hello = hello.SerializeToString(deterministic=True)
 
-    def opened(self, frame: Response) -> Response:
+    def open(self, frame: Response) -> Response:
         """Returns what a frame may tell the node. Raises NotAuthentic; the stream must then be left."""
         match frame.WhichOneof("kind"):
             case "sealed":
@@ -99,4 +99,4 @@ def _parsed(raw: bytes) -> Response:
     try:
         return Response.FromString(raw)
     except DecodeError as error:
-        raise NotAuthentic("a sealed frame is none") from error
+        raise NotAuthentic("a sealed frame cannot be parsed") from error

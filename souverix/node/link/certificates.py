@@ -28,19 +28,19 @@ from souverix.trust.keys import TlsKey, sign_as_bearer
 from souverix.trust.keys import to_pem as key_to_pem
 from souverix.v1 import reconnect_pb2
 
-LOOK_S = 5.0
+POLL_S = 5.0
 """How often the files are checked, in seconds: a renewed certificate is in use within this time."""
 
-PROOF_TIMEOUT_S = 10.0
+PROBE_TIMEOUT_S = 10.0
 """Time limit for the other side to accept a renewed certificate."""
 
-_LEAF, _ABOVE = "x509_pem_cert", "x509_pem_cert_chain"
+_LEAF, _CHAIN = "x509_pem_cert", "x509_pem_cert_chain"
 """gRPC's names for the certificates that a client presented, in PEM: its leaf, and the chain above it."""
 
-_PROOF = "/grpc.health.v1.Health/Check"
+_PROBE_METHOD = "/grpc.health.v1.Health/Check"
 """Called to learn whether a certificate is accepted. The answer itself does not matter."""
 
-_NOT_TAKEN = (
+_REJECTED_CODES = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.UNAUTHENTICATED,
     grpc.StatusCode.PERMISSION_DENIED,
@@ -55,22 +55,22 @@ class AgentCertificate:
         self.files = files
         self._log = log
         try:
-            self._held = ReloadedCredentials(files)
-            self.identity: Identity = self._held.current.identity
+            self._credentials = ReloadedCredentials(files)
+            self.identity: Identity = self._credentials.current.identity
         except (FilesUnusable, CertificateRefused) as error:
             raise SettingsInvalid(f"tls: {error}") from error
 
     def current(self) -> Credentials:
         """The credentials in use. Reads replaced files; files that cannot be used are logged and ignored."""
         try:
-            if self._held.reload():
-                until = self._held.current.leaf.not_valid_after_utc.isoformat()
+            if self._credentials.reload():
+                until = self._credentials.current.leaf.not_valid_after_utc.isoformat()
                 self._log.info("certificate_renewed", valid_until=until)
         except TrustError as error:
             self._log.error("certificate_unreadable", cause=error)
-        return self._held.current
+        return self._credentials.current
 
-    def to_nodes_service(self) -> ClientTls:
+    def agent_tls(self) -> ClientTls:
         """For an agent: TLS settings to dial the controller of its domain, or a relay."""
         credentials = self.current()
         return ClientTls.of(credentials, nodes_name_of(credentials.controller_name()))
@@ -82,28 +82,30 @@ class AgentCertificate:
 
     def listener(self) -> grpc.ServerCredentials:
         """For a relay: TLS settings of the listener for its agents."""
-        return ListenerTls(self._held).credentials()
+        return ListenerTls(self._credentials).credentials()
 
     async def renewed(self, used: ClientTls, address: str, options: Options) -> None:
         """Returns once there is a certificate other than `used`, and the server at `address` has accepted it."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             credentials = self.current()
             if credentials.chain_pem == used.chain_pem:
                 continue
             fresh = ClientTls.of(credentials, used.server_name)
-            if await _is_taken(fresh, address, options):
+            if await _is_accepted(fresh, address, options):
                 return
-            self._log.warning("certificate_not_taken", controller=address)
+            self._log.warning("certificate_rejected", controller=address)
 
     def confirmed(self, public_key: bytes) -> reconnect_pb2.EncryptionKey:
         """A key for secret values, confirmed by the current certificate for everybody who trusts its root."""
-        held = self.current()
+        credentials = self.current()
         message = encryption_key_message(self.identity.name, public_key)
         return reconnect_pb2.EncryptionKey(
             public_key=public_key,
-            certificates=[to_der(each) for each in held.certificates if each not in held.roots],
-            signature=sign_as_bearer(held.key, message),
+            certificates=[
+                to_der(each) for each in credentials.certificates if each not in credentials.roots
+            ],
+            signature=sign_as_bearer(credentials.key, message),
         )
 
     def replace(self, key: TlsKey, certificates: Sequence[x509.Certificate]) -> None:
@@ -123,12 +125,12 @@ class AgentCertificate:
         Without `node`, it may be that of any node in this domain.
         """
         presented = context.auth_context()
-        leaf, above = presented.get(_LEAF), presented.get(_ABOVE, [b""])
+        leaf, intermediates = presented.get(_LEAF), presented.get(_CHAIN, [b""])
         if not leaf:
             return "no certificate was shown"
-        own = self._held.current
+        own = self._credentials.current
         try:
-            certificates = dict.fromkeys(parse_pem(leaf[0] + above[0]))
+            certificates = dict.fromkeys(parse_pem(leaf[0] + intermediates[0]))
             chain = verify_chain(tuple(certificates), own.roots, datetime.now(UTC))
             # Compare the path, not the authority. While the domain's authority is replaced, leaves of both are
             # presented. The controller decides which of them are valid: it gets the certificate that vouches for the
@@ -137,13 +139,16 @@ class AgentCertificate:
                 return f"{chain.identity} was issued by way of {' > '.join(chain.path)}, not {' > '.join(own.path)}"
         except CertificateRefused as error:
             return str(error)
-        named = chain.identity
-        if named.kind is Kind.RELAY or (named.kind, named.name) == (Kind.NODE, node or named.name):
+        identity = chain.identity
+        if identity.kind is Kind.RELAY or (identity.kind, identity.name) == (
+            Kind.NODE,
+            node or identity.name,
+        ):
             return ""
-        return f"the certificate is of {named.principal}, not of {node or 'a node'}"
+        return f"the certificate is of {identity.principal}, not of {node or 'a node'}"
 
 
-def vouch_by(credentials: Credentials, message: bytes) -> nodelink_pb2.KeyBinding:
+def sign_key_binding(credentials: Credentials, message: bytes) -> nodelink_pb2.KeyBinding:
     """Signs a message with the key of a certificate."""
     return nodelink_pb2.KeyBinding(
         certificate=to_der(credentials.leaf), signature=sign_as_bearer(credentials.key, message)
@@ -161,11 +166,11 @@ def certificate_of(files: TrustFiles, name: str, kinds: Sequence[Kind]) -> Agent
     return certificate
 
 
-async def _is_taken(tls: ClientTls, address: str, options: Options) -> bool:
+async def _is_accepted(tls: ClientTls, address: str, options: Options) -> bool:
     async with open_channel(address, options, tls) as channel:
-        ask: Any = channel.unary_unary(_PROOF)
+        probe: Any = channel.unary_unary(_PROBE_METHOD)
         try:
-            await ask(b"", timeout=PROOF_TIMEOUT_S)
+            await probe(b"", timeout=PROBE_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            return error.code() not in _NOT_TAKEN
+            return error.code() not in _REJECTED_CODES
         return True

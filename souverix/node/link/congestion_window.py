@@ -7,22 +7,22 @@ measured by the answers to heartbeats. The module is sans-IO: times are argument
 
 from __future__ import annotations
 
-FIRST_BYTES = 32 * 1024
+INITIAL_BYTES = 32 * 1024
 """Window before the first measurement: half a lease of the default ten seconds at 50 kbit/s."""
 
-LEAST_BYTES = 4 * 1024
+MIN_BYTES = 4 * 1024
 """Smallest window. Below it, the overhead of frames would exceed their content."""
 
-MOST_BYTES = 256 * 1024
+MAX_BYTES = 256 * 1024
 """Largest window: two chunks of a backlog, as much as a satellite link carries in one round trip."""
 
-SOON_SHARE = 1 / 5
+GROW_BELOW_SHARE = 1 / 5
 """Fraction of the lease TTL. If at least half a window was queued for no longer than this, the window doubles.
 
 A full new window then takes at most four fifths of the TTL.
 """
 
-LATE_SHARE = 1 / 2
+SHRINK_ABOVE_SHARE = 1 / 2
 """Fraction of the lease TTL. If data was queued for longer than this, the window is halved."""
 
 
@@ -30,10 +30,10 @@ class CongestionWindow:
     """The window of one network path. It outlives a link, because the next link most likely takes the same path."""
 
     def __init__(self) -> None:
-        self._allowed = FIRST_BYTES
+        self._size_bytes = INITIAL_BYTES
         #: Bytes sent before the heartbeat that waits for its answer, and after it.
-        self._before = 0
-        self._after = 0
+        self._bytes_before_ping = 0
+        self._bytes_after_ping = 0
         self._ping_ms: int | None = None
         #: The shortest answer time of this link. This is its latency, which is no sign of low bandwidth.
         self._delay_s = float("inf")
@@ -41,24 +41,24 @@ class CongestionWindow:
     @property
     def piece_bytes(self) -> int:
         """The size for parts of large data: half the window, so that two parts fit in flight."""
-        return self._allowed // 2
+        return self._size_bytes // 2
 
     @property
     def has_room(self) -> bool:
         """Whether more may be sent. One frame may exceed the window, so that a large frame can be sent at all."""
-        return self._before + self._after < self._allowed
+        return self._bytes_before_ping + self._bytes_after_ping < self._size_bytes
 
     @property
-    def asks(self) -> bool:
+    def needs_heartbeat(self) -> bool:
         """Whether a heartbeat must be sent now, because its answer tells what has arrived."""
-        return self._ping_ms is None and self._before >= self.piece_bytes
+        return self._ping_ms is None and self._bytes_before_ping >= self.piece_bytes
 
     def sent(self, size: int) -> None:
         """Count `size` bytes as in flight."""
         if self._ping_ms is None:
-            self._before += size
+            self._bytes_before_ping += size
         else:
-            self._after += size
+            self._bytes_after_ping += size
 
     def pinged(self, ping_ms: int) -> None:
         """Record a heartbeat with its time, sent after these bytes."""
@@ -75,15 +75,22 @@ class CongestionWindow:
         took_s = now_s - self._ping_ms / 1000
         self._delay_s = min(self._delay_s, took_s)
         waited_s = took_s - self._delay_s
-        if waited_s > lease_ttl_s * LATE_SHARE:
-            self._allowed = max(LEAST_BYTES, self._allowed // 2)
-        elif self._before >= self.piece_bytes and waited_s <= lease_ttl_s * SOON_SHARE:
-            self._allowed = min(MOST_BYTES, self._allowed * 2)
-        self._before, self._after, self._ping_ms = self._after, 0, None
+        if waited_s > lease_ttl_s * SHRINK_ABOVE_SHARE:
+            self._size_bytes = max(MIN_BYTES, self._size_bytes // 2)
+        elif (
+            self._bytes_before_ping >= self.piece_bytes
+            and waited_s <= lease_ttl_s * GROW_BELOW_SHARE
+        ):
+            self._size_bytes = min(MAX_BYTES, self._size_bytes * 2)
+        self._bytes_before_ping, self._bytes_after_ping, self._ping_ms = (
+            self._bytes_after_ping,
+            0,
+            None,
+        )
 
-    def cut(self) -> None:
+    def reset(self) -> None:
         """Reset after the link was lost. If the window was full, it is halved: the bandwidth may have been too low."""
         if not self.has_room:
-            self._allowed = max(LEAST_BYTES, self._allowed // 2)
-        self._before, self._after, self._ping_ms = 0, 0, None
+            self._size_bytes = max(MIN_BYTES, self._size_bytes // 2)
+        self._bytes_before_ping, self._bytes_after_ping, self._ping_ms = 0, 0, None
         self._delay_s = float("inf")

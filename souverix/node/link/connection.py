@@ -79,26 +79,26 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
 
     @asynccontextmanager
     async def dial(address: str) -> AsyncIterator[Call]:
-        tls = certificate.to_nodes_service() if certificate else None
+        tls = certificate.agent_tls() if certificate else None
         async with open_channel(address, CHANNEL_OPTIONS, tls) as channel:
             call: Call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
 
-            async def change_over() -> None:
+            async def cancel_on_renewal() -> None:
                 if certificate and tls:
                     await certificate.renewed(tls, address, CHANNEL_OPTIONS)
                     call.cancel()
 
-            changing = asyncio.create_task(change_over())
+            renewal_watch = asyncio.create_task(cancel_on_renewal())
             try:
                 yield call
             finally:
-                changing.cancel()
-                await asyncio.gather(changing, return_exceptions=True)
+                renewal_watch.cancel()
+                await asyncio.gather(renewal_watch, return_exceptions=True)
 
     return dial
 
 
-DIAL_IN_CLEAR = new_dialler(None)
+DIAL_INSECURE = new_dialler(None)
 
 
 @dataclass(eq=False)
@@ -123,9 +123,9 @@ class Connection:
     def __post_init__(self) -> None:
         self._now_s = self.clock.monotonic_s
         self._to_send = asyncio.Event()
-        self._moved = asyncio.Event()
+        self._state_changed = asyncio.Event()
 
-    def something_to_send(self) -> None:
+    def wake_writer(self) -> None:
         """Wake the writer: a report or a result is ready."""
         self._to_send.set()
 
@@ -138,7 +138,7 @@ class Connection:
                     self.apply(effect)
                     if isinstance(effect, Dial):
                         await self._stream(effect.address)
-                await self._until_moved()
+                await self._wait_for_change()
         finally:
             stopper.cancel()
 
@@ -146,7 +146,7 @@ class Connection:
         await stop.wait()
         self.link.stop(self._now_s())
         self._to_send.set()
-        self._moved.set()
+        self._state_changed.set()
 
     async def _stream(self, address: str) -> None:
         async with self.dial(address) as call:
@@ -161,10 +161,10 @@ class Connection:
                 call.cancel()
                 for task in (reader, writer, watcher):
                     task.cancel()
-                ends = await asyncio.gather(reader, writer, watcher, return_exceptions=True)
-        for end in ends:
-            if isinstance(end, Exception):
-                raise end
+                results = await asyncio.gather(reader, writer, watcher, return_exceptions=True)
+        for result in results:
+            if isinstance(result, Exception):
+                raise result
 
     async def _read(self, call: Call) -> None:
         """Hand frames to the link until the stream ends or the link leaves it."""
@@ -173,9 +173,9 @@ class Connection:
             while (frame := await call.read()) is not grpc.aio.EOF:
                 if frame.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY:
                     self.refused()
-                self._carry_out(self.link.receive(self.opened(frame), self._now_s()))
+                self._apply_all(self.link.receive(self.opened(frame), self._now_s()))
                 self._to_send.set()
-                self._moved.set()
+                self._state_changed.set()
                 if self.link.state is LinkState.DISCONNECTED:
                     return
         except NotAuthentic as error:
@@ -199,21 +199,21 @@ class Connection:
                 if frame.HasField("goodbye"):
                     self.link.sent(SendGoodbye(), self._now_s())
                     await call.done_writing()
-                    self._moved.set()
+                    self._state_changed.set()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             return
 
     async def _watch(self) -> None:
         """Call the link's `tick`, so that it notices silence. Returns when the link has left the stream."""
         while self.link.state not in (LinkState.DISCONNECTED, LinkState.STOPPED):
-            self._carry_out(self.link.tick(self._now_s()))
-            await self._until_moved()
+            self._apply_all(self.link.tick(self._now_s()))
+            await self._wait_for_change()
 
     def _next_frame(self) -> nodelink_pb2.ConnectRequest | None:
         """The most urgent frame, or None. It is noted as sent before it leaves, because the answer may come at once."""
         now_s = self._now_s()
         try:
-            for send in self.link.willing(now_s):
+            for send in self.link.sendable(now_s):
                 frame = self.fetch(send)
                 if frame is None:
                     self.link.drop(send)
@@ -228,7 +228,7 @@ class Connection:
             self._leave(Trigger.OWN_FAILURE, str(error))
         return None
 
-    def _carry_out(self, effects: list[Effect]) -> None:
+    def _apply_all(self, effects: list[Effect]) -> None:
         try:
             for effect in effects:
                 self.apply(effect)
@@ -240,13 +240,13 @@ class Connection:
     def _leave(self, trigger: Trigger, detail: str) -> None:
         for effect in self.link.leave(trigger, detail, self._now_s()):
             self.apply(effect)
-        self._moved.set()
+        self._state_changed.set()
 
-    async def _until_moved(self) -> None:
+    async def _wait_for_change(self) -> None:
         """Wait until the link may have something to do: at its deadline, or when its state may have changed."""
-        self._moved.clear()
+        self._state_changed.clear()
         if self.link.state is not LinkState.STOPPED:
-            await self._until(self._moved, self.link.deadline_s())
+            await self._until(self._state_changed, self.link.deadline_s())
 
     async def _until(self, event: asyncio.Event, deadline_s: float) -> None:
         left_s = max(deadline_s - self._now_s(), 0.0)

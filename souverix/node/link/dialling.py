@@ -14,19 +14,19 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-FIRST_PAUSE_S = 0.25
+INITIAL_PAUSE_S = 0.25
 """Pause after the first failed round. It is short, because most outages are fail-overs."""
 
-LONGEST_PAUSE_S = 10.0
+MAX_PAUSE_S = 10.0
 """Longest pause of our own back-off: a controller that is back is found within this time."""
 
 NEXT_ADDRESS_PAUSE_S = 0.1
 """Pause before the next address of the same round, so that a list of dead addresses causes no busy loop."""
 
-LONGEST_RETRY_AFTER_S = 300.0
+MAX_RETRY_AFTER_S = 300.0
 """Longest retry_after accepted from a controller, so that a wrong value cannot silence a node for days."""
 
-LONGEST_SPREAD_S = 60.0
+MAX_SPREAD_S = 60.0
 """Longest return_spread accepted from a controller. Beyond it, a healthy node would seem lost."""
 
 RETRY_AFTER_JITTER = 0.2
@@ -37,7 +37,7 @@ Chance = Callable[[], float]
 
 
 @dataclass(frozen=True, slots=True)
-class Dialling:
+class NextDial:
     """An address and the monotonic time, in seconds, from which it may be dialled."""
 
     address: str
@@ -56,16 +56,16 @@ class DialPlan:
         self._spread_s = 0.0
         self._closed_until_s = dict.fromkeys(self._addresses, 0.0)
 
-    def next(self) -> Dialling:
+    def next(self) -> NextDial:
         """The address that may be dialled soonest. Among equals, the next one in the order of the list."""
         count = len(self._addresses)
         walk = [self._addresses[(self._position + step) % count] for step in range(count)]
         address = min(walk, key=self._opens_at)
-        return Dialling(address, self._opens_at(address))
+        return NextDial(address, self._opens_at(address))
 
     def spread_over(self, spread_s: float) -> None:
         """Set the time, in seconds, over which the nodes of this controller spread their attempts."""
-        self._spread_s = min(max(spread_s, 0.0), LONGEST_SPREAD_S)
+        self._spread_s = min(max(spread_s, 0.0), MAX_SPREAD_S)
 
     def ended(
         self, address: str, now_s: float, *, steady: bool, retry_after_s: float | None
@@ -76,7 +76,7 @@ class DialPlan:
         self._position = self._addresses.index(address) + 1
         round_over = self._position % len(self._addresses) == 0
         if round_over:
-            pause_s = min(FIRST_PAUSE_S * 2**self._failed_rounds, LONGEST_PAUSE_S)
+            pause_s = min(INITIAL_PAUSE_S * 2**self._failed_rounds, MAX_PAUSE_S)
             self._failed_rounds = min(self._failed_rounds + 1, 16)
         else:
             pause_s = NEXT_ADDRESS_PAUSE_S
@@ -85,7 +85,7 @@ class DialPlan:
             if steady or round_over:
                 self._pause_until_s += self._spread_s * self._chance()
         else:
-            asked_s = min(max(retry_after_s, 0.0), LONGEST_RETRY_AFTER_S)
+            asked_s = min(max(retry_after_s, 0.0), MAX_RETRY_AFTER_S)
             self._closed_until_s[address] = now_s + asked_s * (
                 1 + RETRY_AFTER_JITTER * self._chance()
             )

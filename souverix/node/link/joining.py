@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
-from souverix.node.errors import JoiningRefused, JoiningUnavailable, SettingsInvalid
+from souverix.node.errors import JoinRefused, JoinUnavailable, SettingsInvalid
 from souverix.node.link.connection import channel_options
 from souverix.trust import files
 from souverix.trust.authority import new_request
@@ -57,7 +57,7 @@ OPTIONS = channel_options(256 * 1024)
 DETAILS = "grpc-status-details-bin"
 """Metadata in which a server gives the reason of a refusal."""
 
-_LATER = (
+_RETRYABLE_CODES = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -82,7 +82,7 @@ class Pinned:
         found = tuple(root for root in offered if fingerprint(root) == self.fingerprint)
         if not found:
             presented = ", ".join(fingerprint(root) for root in offered) or "none"
-            raise JoiningRefused(
+            raise JoinRefused(
                 f"no root there has the fingerprint {self.fingerprint} (they are: {presented}); this is another "
                 "federation, or somebody in between. Nothing was sent; ask whoever made the token"
             )
@@ -100,7 +100,7 @@ class VerifiedController:
 
 
 @dataclass(frozen=True, slots=True)
-class Waiting:
+class PendingApproval:
     """Somebody must first approve this machine."""
 
     retry_after_s: float
@@ -126,30 +126,30 @@ async def verify_controller(
         # Accept only this certificate first, because gRPC knows no root yet. Its chain is fetched and verified below.
         only = ClientTls(to_pem([presented]), next(iter(dns_names_of(presented)), None))
         async with _stub(address, only) as stub:
-            reply = await _asked(address, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
+            reply = await _call(address, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest())
         roots = pinned.of([parse_der(root) for root in reply.roots])
         chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now())
     except OSError as error:
-        raise JoiningUnavailable(f"{address}: {error.strerror or error}") from error
+        raise JoinUnavailable(f"{address}: {error.strerror or error}") from error
     except TrustError as error:
-        raise JoiningRefused(f"{address} is not to be believed: {error}") from error
-    who = chain.identity
-    if chain.leaf != presented or (who.kind, who.domain) != (Kind.CONTROLLER, domain):
-        raise JoiningRefused(
-            f"{address} is {who.principal} of domain {who.domain}, not the controller of {domain}; nothing was sent"
+        raise JoinRefused(f"{address} is not trusted: {error}") from error
+    peer = chain.identity
+    if chain.leaf != presented or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
+        raise JoinRefused(
+            f"{address} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; nothing was sent"
         )
-    name = dns_name_of(chain.path, who.trust_domain)
+    name = dns_name_of(chain.path, peer.trust_domain)
     return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path)
 
 
-async def _own_controller(address: str, held: files.Credentials) -> VerifiedController:
+async def _own_controller(address: str, own: files.Credentials) -> VerifiedController:
     """Like `verify_controller`, for a machine that has a certificate. Any authority can name a domain below it like the
     machine's, so the whole path must be the same.
     """
-    verified = await verify_controller(address, held.identity.domain, Pinned(roots=held.roots))
-    if verified.path != held.path:
-        raise JoiningRefused(
-            f"{address} is the controller of {' > '.join(verified.path)}, not of {' > '.join(held.path)}; nothing "
+    verified = await verify_controller(address, own.identity.domain, Pinned(roots=own.roots))
+    if verified.path != own.path:
+        raise JoinRefused(
+            f"{address} is the controller of {' > '.join(verified.path)}, not of {' > '.join(own.path)}; nothing "
             "was sent"
         )
     return verified
@@ -157,33 +157,37 @@ async def _own_controller(address: str, held: files.Credentials) -> VerifiedCont
 
 async def enroll(
     address: str, pinned: Pinned, token: str, node: str, key: TlsKey
-) -> Issued | Waiting:
+) -> Issued | PendingApproval:
     """Requests a certificate with a token; may be repeated. Raises JoiningRefused, JoiningUnavailable."""
     domain = token.partition(".")[0]
     verified = await verify_controller(address, domain, pinned)
     request = join_pb2.EnrollRequest(token=token, node=node, request=new_request(key))
     async with _stub(address, verified.tls) as stub:
-        answer = await _asked(address, stub.Enroll, request)
+        answer = await _call(address, stub.Enroll, request)
     if answer.HasField("pending"):
-        return Waiting(max(1.0, answer.pending.retry_after.ToTimedelta().total_seconds()))
-    return checked(answer.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node)
+        return PendingApproval(max(1.0, answer.pending.retry_after.ToTimedelta().total_seconds()))
+    return check_issued(
+        answer.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
+    )
 
 
 async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
     """Has an expired certificate issued again, for a new key. Raises JoiningRefused, JoiningUnavailable."""
-    who = old.identity
+    identity = old.identity
     verified = await _own_controller(address, old)
     async with _stub(address, verified.tls) as stub:
-        begun = await _asked(address, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
+        challenge = await _call(address, stub.BeginRecovery, join_pb2.BeginRecoveryRequest())
         request = new_request(key)
-        asked = join_pb2.RecoverCertificateRequest(
+        call_request = join_pb2.RecoverCertificateRequest(
             certificate=to_der(old.leaf),
             request=request,
-            nonce=begun.nonce,
-            signature=sign(old.key, begun.nonce, request),
+            nonce=challenge.nonce,
+            signature=sign(old.key, challenge.nonce, request),
         )
-        answer = await _asked(address, stub.RecoverCertificate, asked)
-    return checked(answer.issued, verified.roots, key, (who.kind,), verified.path, who.name)
+        answer = await _call(address, stub.RecoverCertificate, call_request)
+    return check_issued(
+        answer.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
+    )
 
 
 async def wipe_order(address: str, old: files.Credentials) -> str:
@@ -193,7 +197,7 @@ async def wipe_order(address: str, old: files.Credentials) -> str:
     verified = await _own_controller(address, old)
     async with _stub(address, verified.tls) as stub:
         request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
-        answer = await _asked(address, stub.GetWipeOrder, request)
+        answer = await _call(address, stub.GetWipeOrder, request)
     return str(answer.order)
 
 
@@ -208,12 +212,12 @@ async def confirm_wipe(
     async def confirm(address: str) -> None:
         verified = await verify_controller(address, domain, Pinned(roots=roots))
         async with _stub(address, verified.tls) as stub:
-            await _asked(address, stub.ConfirmWipe, confirmation)
+            await _call(address, stub.ConfirmWipe, confirmation)
 
-    await _at_any(addresses, time.monotonic(), confirm)
+    await _first_answer(addresses, time.monotonic(), confirm)
 
 
-def checked(
+def check_issued(
     issued: join_pb2.IssuedCertificate,
     roots: tuple[x509.Certificate, ...],
     key: TlsKey,
@@ -226,14 +230,14 @@ def checked(
         certificates = tuple(parse_der(c) for c in issued.certificates)
         chain = verify_chain(certificates, roots, datetime.now(UTC))
     except TrustError as error:
-        raise JoiningRefused(f"what was issued is not to be used: {error}") from error
-    who = chain.identity
+        raise JoinRefused(f"the issued certificate is invalid: {error}") from error
+    identity = chain.identity
     if (
-        who.kind not in kinds
-        or (chain.path, who.name) != (path, name)
+        identity.kind not in kinds
+        or (chain.path, identity.name) != (path, name)
         or chain.leaf.public_key() != key.public_key()
     ):
-        raise JoiningRefused(f"what was issued is a certificate of {who}, not the one asked for")
+        raise JoinRefused(f"the issued certificate is for {identity}, not the requested identity")
     return Issued(certificates, roots)
 
 
@@ -243,15 +247,15 @@ async def _stub(address: str, tls: ClientTls) -> Any:
         yield join_pb2_grpc.JoinServiceStub(channel)
 
 
-async def _asked(address: str, method: Any, request: Message) -> Any:
+async def _call(address: str, method: Any, request: Message) -> Any:
     """The answer to a call. Raises JoiningRefused, JoiningUnavailable."""
     try:
         return await method(request, timeout=CALL_TIMEOUT_S)
     except grpc.aio.AioRpcError as error:
         text = f"{address}: {refusal_text(error)}"
-        if error.code() in _LATER:
-            raise JoiningUnavailable(text) from error
-        raise JoiningRefused(text) from error
+        if error.code() in _RETRYABLE_CODES:
+            raise JoinUnavailable(text) from error
+        raise JoinRefused(text) from error
 
 
 def refusal_text(error: grpc.aio.AioRpcError) -> str:
@@ -284,7 +288,7 @@ def pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> Pinne
     path = roots or directory / files.ROOTS_FILE
     if roots is None and not path.exists():
         raise SettingsInvalid(
-            "whom is the controller to be believed by? Give --root-fingerprint as it was told with the token, or "
+            "no trusted root: give the --root-fingerprint that came with the token, or "
             f"--roots FILE, or put {files.ROOTS_FILE} into {directory}"
         )
     return Pinned(roots=files.read_roots(path))
@@ -307,23 +311,23 @@ async def enroll_into(
             "the token is not of the form DOMAIN.ID.SECRET; was all of it copied?"
         )
     domain = token.partition(".")[0]
-    key = _kept_key(directory)
+    key = _load_or_create_key(directory)
     deadline_s = time.monotonic() + timeout_s
     has_announced = False
 
-    def ask(address: str) -> Awaitable[Issued | Waiting]:
+    def call(address: str) -> Awaitable[Issued | PendingApproval]:
         return enroll(address, pinned, token, node, key)
 
-    while isinstance(outcome := await _at_any(addresses, deadline_s, ask), Waiting):
+    while isinstance(outcome := await _first_answer(addresses, deadline_s, call), PendingApproval):
         if not has_announced:
             has_announced = True
             presented = public_key_hash(key.public_key()).hex()
             click.echo(
-                f"{node} waits for approval; its key is {presented}. Whoever may approves it by:\n"
+                f"{node} waits for approval; its key is {presented}. An operator approves it with:\n"
                 f"  souverixctl enrollment approve {domain}/{node}"
             )
         if time.monotonic() + outcome.retry_after_s > deadline_s:
-            raise JoiningUnavailable(
+            raise JoinUnavailable(
                 f"{node} still waits for approval; run the same command again to go on waiting"
             )
         await asyncio.sleep(outcome.retry_after_s)
@@ -339,7 +343,7 @@ async def recover_in(directory: Path, addresses: Sequence[str], timeout_s: float
     """Has the certificate in a directory issued again. Raises JoiningRefused, JoiningUnavailable, TrustError."""
     old = files.TrustFiles.in_directory(directory).read()
     key, deadline_s = new_tls_key(), time.monotonic() + timeout_s
-    issued = await _at_any(addresses, deadline_s, lambda address: recover(address, old, key))
+    issued = await _first_answer(addresses, deadline_s, lambda address: recover(address, old, key))
     _write(directory, key, issued)
     until = issued.certificates[0].not_valid_after_utc
     click.echo(
@@ -347,22 +351,22 @@ async def recover_in(directory: Path, addresses: Sequence[str], timeout_s: float
     )
 
 
-async def _at_any(
-    addresses: Sequence[str], deadline_s: float, ask: Callable[[str], Awaitable[T]]
+async def _first_answer(
+    addresses: Sequence[str], deadline_s: float, call: Callable[[str], Awaitable[T]]
 ) -> T:
     """The first answer from any of the addresses. Raises JoiningRefused, JoiningUnavailable."""
     while True:
         for address in addresses:
             try:
-                return await ask(address)
-            except JoiningUnavailable as error:
+                return await call(address)
+            except JoinUnavailable as error:
                 last = error
         if time.monotonic() + RETRY_S > deadline_s:
             raise last
         await asyncio.sleep(RETRY_S)
 
 
-def _kept_key(directory: Path) -> TlsKey:
+def _load_or_create_key(directory: Path) -> TlsKey:
     """The key of an enrollment that was started here earlier, or a new one."""
     path = directory / KEY_FILE
     try:

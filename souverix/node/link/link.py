@@ -6,7 +6,7 @@ which frames are refused. The transitions are in `souverix.node.link.link_states
 The module is sans-IO: frames and times come in, effects and permissions to send come out. It must never read a clock,
 open a socket or touch storage.
 
-There is no send queue. `willing` names what may be sent now, most urgent first, and the driver reads it from durable
+There is no send queue. `sendable` names what may be sent now, most urgent first, and the driver reads it from durable
 storage. So nothing piles up in memory, however slow the stream is.
 """
 
@@ -23,8 +23,8 @@ from souverix.node.clock import span_s
 from souverix.node.link.congestion_window import CongestionWindow
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.link_states import (
-    IN_PLACE,
-    STANDING,
+    ALLOWED_FRAMES,
+    ESTABLISHED,
     TRANSITIONS,
     UNFENCED,
     LinkState,
@@ -40,13 +40,13 @@ CLOSING_TIMEOUT_S = 2.0
 DEFAULT_LEASE_TTL_S = 10.0
 """Lease TTL if the controller sets none."""
 
-SHORTEST_HEARTBEAT_S = 0.05
+MIN_HEARTBEAT_S = 0.05
 """Shortest heartbeat interval accepted, so that a wrong value cannot make the node flood its controller."""
 
-SHORTEST_LEASE_TTL_S = 0.2
+MIN_LEASE_TTL_S = 0.2
 """Shortest lease TTL accepted. Below it, ordinary scheduling delays would look like silence."""
 
-LONGEST_LEASE_TTL_S = 300.0
+MAX_LEASE_TTL_S = 300.0
 """Longest lease TTL accepted. So a dead stream is closed within this time, whatever the controller says."""
 
 HEARTBEATS_PER_LEASE = 2
@@ -83,7 +83,7 @@ class Dial:
 
 
 @dataclass(frozen=True, slots=True)
-class KeepFence:
+class StoreFence:
     """Effect: store this fence durably before any later effect is carried out."""
 
     fence: nodelink_pb2.Fence
@@ -98,16 +98,16 @@ class FrameAccepted:
 
 
 @dataclass(frozen=True, slots=True)
-class LinkLeft:
-    """Effect: close the stream. `stood` is true if the controller had welcomed us."""
+class LinkClosed:
+    """Effect: close the stream. `was_established` is true if the controller had welcomed us."""
 
     address: str
     trigger: Trigger
     detail: str
-    stood: bool
+    was_established: bool
 
 
-Effect = Dial | KeepFence | FrameAccepted | LinkLeft
+Effect = Dial | StoreFence | FrameAccepted | LinkClosed
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +197,7 @@ class Link:
         self.state = LinkState.DISCONNECTED
         self.rtt_s: float | None = None
         self._plan = plan
-        self._pace = CongestionWindow()
+        self._window = CongestionWindow()
         self._fence = fence
         self._default_heartbeat_s = heartbeat_s
         #: The address that was dialled last.
@@ -211,7 +211,7 @@ class Link:
         self._confirm_at_s = 0.0
         self._nonce = b""
         #: When the nonce was first sent, and the earliest time at which the controller can have opened the link.
-        self._asked_s = math.inf
+        self._nonce_sent_s = math.inf
         self._opened_s = 0.0
         self._hello_sent = False
         self._challenge: SendProof | None = None
@@ -222,7 +222,7 @@ class Link:
         self._reports_sent = 0
         self._reports_acknowledged = 0
         self._results: deque[str] = deque()
-        self._wanted: deque[str] = deque()
+        self._requested_chunks: deque[str] = deque()
 
     def deadline_s(self) -> float:
         """When `tick` must be called next."""
@@ -232,22 +232,22 @@ class Link:
 
     def heartbeat_due_s(self) -> float:
         """When the next heartbeat is due; infinity if no link stands."""
-        return self._heartbeat_at_s if self.state in STANDING else float("inf")
+        return self._heartbeat_at_s if self.state in ESTABLISHED else float("inf")
 
     def tick(self, now_s: float) -> list[Effect]:
         """Act on the time: dial when the pause is over, and leave a stream that is silent for too long."""
         if self.state is LinkState.DISCONNECTED:
-            dialling = self._plan.next()
-            if now_s < dialling.not_before_s:
+            next_dial = self._plan.next()
+            if now_s < next_dial.not_before_s:
                 return []
-            self._move(Trigger.DIAL_DUE)
-            self.address = dialling.address
+            self._transition(Trigger.DIAL_DUE)
+            self.address = next_dial.address
             self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
             self._hello_sent = False
             self._challenge = None
-            return [Dial(dialling.address)]
+            return [Dial(next_dial.address)]
         if now_s > self._silent_at_s:
-            return self.leave(Trigger.SILENCE, "nothing was heard for too long", now_s)
+            return self.leave(Trigger.SILENCE, "the controller did not answer in time", now_s)
         return []
 
     def receive(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> list[Effect]:
@@ -257,18 +257,18 @@ class Link:
         elected. A goodbye is accepted under any fence, and its fence is not kept: it can only end the stream, and
         replicas that are not the master send it, too.
         """
-        if self.state not in IN_PLACE:
+        if self.state not in ALLOWED_FRAMES:
             return []
         if now_s > self._silent_at_s:
             return self.tick(now_s)
         kind = frame.WhichOneof("kind")
         if kind == "goodbye":
-            detail, retry_after_s = goodbye_said(frame.goodbye)
+            detail, retry_after_s = parse_goodbye(frame.goodbye)
             return self.leave(Trigger.SENT_AWAY, detail, now_s, retry_after_s)
-        if kind not in IN_PLACE[self.state]:
+        if kind not in ALLOWED_FRAMES[self.state]:
             detail = f"a frame of kind {kind or 'unknown'} while {self.state.value}"
             return self.leave(Trigger.PROTOCOL_BROKEN, detail, now_s)
-        if self.state in STANDING and self._is_unconfirmed(now_s):
+        if self.state in ESTABLISHED and self._is_unconfirmed(now_s):
             detail = "heartbeats are answered, but not by the controller"
             return self.leave(Trigger.NOT_AUTHENTIC, detail, now_s)
         effects: list[Effect] = []
@@ -279,10 +279,10 @@ class Link:
                 detail = f"fence {fence_text(frame.fence)}, highest {fence_text(self._fence)}"
                 return self.leave(Trigger.STALE_FENCE, detail, now_s)
             if frame.fence != self._fence:
-                effects.append(KeepFence(frame.fence))
-        if self.state in STANDING:
+                effects.append(StoreFence(frame.fence))
+        if self.state in ESTABLISHED:
             self._silent_at_s = now_s + self._lease_ttl_s
-        problem = self._take(frame, now_s)
+        problem = self._handle_frame(frame, now_s)
         if problem:
             return effects + self.leave(Trigger.PROTOCOL_BROKEN, problem, now_s)
         if kind == "command" and frame.HasField("link_age"):
@@ -290,30 +290,30 @@ class Link:
             return [*effects, FrameAccepted(frame, delay_s)]
         return [*effects, FrameAccepted(frame)]
 
-    def _take(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> str:
+    def _handle_frame(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> str:
         """Processes a frame that is in place. Returns how it breaks the protocol; empty if it does not."""
         match frame.WhichOneof("kind"):
             case "challenge":
                 self._challenge = SendProof(frame.fence.controller, frame.challenge.nonce)
             case "welcome":
-                self._welcomed(frame.welcome, now_s)
+                self._on_welcome(frame.welcome, now_s)
             case "custody_offer":
-                self._move(Trigger.CUSTODY_OFFERED)
+                self._transition(Trigger.CUSTODY_OFFERED)
                 self._silent_at_s, self._has_turn = now_s + self._lease_ttl_s, True
             case "replay_turn":
                 self._has_turn = True
             case "lock_released":
-                self._move(Trigger.LOCK_RELEASED)
+                self._transition(Trigger.LOCK_RELEASED)
             case "isolated":
-                self._move(Trigger.ISOLATED)
+                self._transition(Trigger.ISOLATED)
             case "heartbeat_ack":
                 ping_ms = frame.heartbeat_ack.ping_ms
                 self.rtt_s = max(0.0, now_s - ping_ms / 1000)
-                self._pace.answered(ping_ms, now_s, self._lease_ttl_s)
+                self._window.answered(ping_ms, now_s, self._lease_ttl_s)
                 if frame.heartbeat_ack.nonce == self._nonce:
                     # The two clocks drift apart on a link that stands for months.
-                    self._opened_s = self._asked_s - span_s(frame.link_age)
-                    self._confirmed(now_s)
+                    self._opened_s = self._nonce_sent_s - span_s(frame.link_age)
+                    self._on_confirmed(now_s)
             case "report_ack":
                 sequence = frame.report_ack.sequence
                 if sequence > self._reports_sent:
@@ -322,8 +322,10 @@ class Link:
                     )
                 self._reports_acknowledged = max(self._reports_acknowledged, sequence)
             case "want_values":
-                self._wanted = deque(dict.fromkeys([*self._wanted, *frame.want_values.digests]))
-                if len(self._wanted) > MAX_WANTED_CHUNKS:
+                self._requested_chunks = deque(
+                    dict.fromkeys([*self._requested_chunks, *frame.want_values.digests])
+                )
+                if len(self._requested_chunks) > MAX_WANTED_CHUNKS:
                     return f"more than {MAX_WANTED_CHUNKS} chunks wanted at a time"
             case "attestation_challenge":
                 nonce = frame.attestation_challenge.nonce
@@ -332,33 +334,33 @@ class Link:
                 self._attestation, self._has_attested = nonce, False
         return ""
 
-    def _welcomed(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
-        self._move(Trigger.WELCOMED_LOCKED if welcome.locked else Trigger.WELCOMED)
+    def _on_welcome(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
+        self._transition(Trigger.WELCOMED_LOCKED if welcome.locked else Trigger.WELCOMED)
         ttl_s = span_s(welcome.lease_ttl) if welcome.HasField("lease_ttl") else DEFAULT_LEASE_TTL_S
-        self._lease_ttl_s = min(max(ttl_s, SHORTEST_LEASE_TTL_S), LONGEST_LEASE_TTL_S)
+        self._lease_ttl_s = min(max(ttl_s, MIN_LEASE_TTL_S), MAX_LEASE_TTL_S)
         self._plan.spread_over(span_s(welcome.return_spread))
         heartbeat_s = self._default_heartbeat_s
         if welcome.HasField("heartbeat_interval"):
             heartbeat_s = span_s(welcome.heartbeat_interval)
         heartbeat_s = min(heartbeat_s, self._lease_ttl_s / HEARTBEATS_PER_LEASE)
-        self._heartbeat_s = max(heartbeat_s, SHORTEST_HEARTBEAT_S)
+        self._heartbeat_s = max(heartbeat_s, MIN_HEARTBEAT_S)
         self._heartbeat_at_s = self._linked_at_s = now_s
-        self._confirmed(now_s)
+        self._on_confirmed(now_s)
         self._silent_at_s = now_s + self._lease_ttl_s
         self._reports_acknowledged = self._reports_sent = welcome.reports_acknowledged
         self._has_turn = False
         self._attestation, self._has_attested = b"", False
         self._results.clear()
-        self._wanted.clear()
+        self._requested_chunks.clear()
 
-    def _confirmed(self, now_s: float) -> None:
+    def _on_confirmed(self, now_s: float) -> None:
         self._confirm_at_s = now_s + CONFIRMATION_INTERVAL_S
-        self._nonce, self._asked_s = secrets.token_bytes(NONCE_BYTES), math.inf
+        self._nonce, self._nonce_sent_s = secrets.token_bytes(NONCE_BYTES), math.inf
 
     def _is_unconfirmed(self, now_s: float) -> bool:
         return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._lease_ttl_s)
 
-    def fence_kept(self, fence: nodelink_pb2.Fence) -> None:
+    def fence_stored(self, fence: nodelink_pb2.Fence) -> None:
         """Tells the link that the fence is durable. Until then, each frame with it causes another KeepFence."""
         self._fence = fence
 
@@ -366,18 +368,18 @@ class Link:
         self, trigger: Trigger, detail: str, now_s: float, retry_after_s: float | None = None
     ) -> list[Effect]:
         """End the stream because of `trigger`. The next address is dialled after its pause."""
-        stood = self.state in STANDING
-        if not self._move(trigger):
+        was_established = self.state in ESTABLISHED
+        if not self._transition(trigger):
             return []
         self.rtt_s = None
-        self._pace.cut()
-        steady = stood and now_s - self._linked_at_s >= STEADY_LINK_S
+        self._window.reset()
+        steady = was_established and now_s - self._linked_at_s >= STEADY_LINK_S
         self._plan.ended(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
-        return [LinkLeft(self.address, trigger, detail, stood)]
+        return [LinkClosed(self.address, trigger, detail, was_established)]
 
     def stop(self, now_s: float) -> None:
         """Stop the link. A link that stands says goodbye first."""
-        if self._move(Trigger.STOP_ASKED):
+        if self._transition(Trigger.STOP_ASKED):
             self._silent_at_s = now_s + CLOSING_TIMEOUT_S
 
     def result_ready(self, command_id: str) -> None:
@@ -389,7 +391,7 @@ class Link:
         """Tells the link that the statement for a challenge is ready. Ignored if another challenge is open, or none."""
         self._has_attested |= nonce == self._attestation and nonce != b""
 
-    def willing(self, now_s: float) -> Iterator[Send]:
+    def sendable(self, now_s: float) -> Iterator[Send]:
         """Yields what may be sent now, most urgent first. The driver sends the first that it can fetch.
 
         The order is: heartbeats, the replay, attestation statements, results, reports, and the chunks that reports
@@ -404,25 +406,25 @@ class Link:
         if self.state is LinkState.CLOSING:
             yield SendGoodbye()
         if self.state is LinkState.CUSTODY and self._has_turn:
-            yield SendReplayChunk(self._pace.piece_bytes)
-        if self.state not in STANDING:
+            yield SendReplayChunk(self._window.piece_bytes)
+        if self.state not in ESTABLISHED:
             return
-        if now_s >= self._heartbeat_at_s or self._pace.asks:
+        if now_s >= self._heartbeat_at_s or self._window.needs_heartbeat:
             nonce = self._nonce if now_s >= self._confirm_at_s else b""
             yield SendHeartbeat(round(now_s * 1000), self.rtt_s, nonce)
-        if self._has_turn and self.state is LinkState.RETURNING and self._pace.has_room:
-            yield SendReplayChunk(self._pace.piece_bytes)
+        if self._has_turn and self.state is LinkState.RETURNING and self._window.has_room:
+            yield SendReplayChunk(self._window.piece_bytes)
         if self._has_attested:
             yield SendAttestation(self._attestation)
         while self._results:
             yield SendResult(self._results[0])
-        if not self._pace.has_room:
+        if not self._window.has_room:
             return
         in_flight = self._reports_sent - self._reports_acknowledged
         if self.state is LinkState.LINKED and in_flight < REPORT_WINDOW:
             yield SendReport(self._reports_sent)
-        while self._wanted:
-            yield SendChunk(self._wanted[0])
+        while self._requested_chunks:
+            yield SendChunk(self._requested_chunks[0])
 
     def drop(self, send: Send) -> None:
         """Forget what `send` names: it was sent, or is missing and must not block the others."""
@@ -432,13 +434,13 @@ class Link:
             case SendAttestation():
                 self._attestation, self._has_attested = b"", False
             case SendChunk():
-                self._wanted.popleft()
+                self._requested_chunks.popleft()
 
     def sent(
         self, send: Send, now_s: float, report: int = 0, size: int = 0, *, is_end: bool = False
     ) -> None:
         """Record what was sent: its size, the number of its last report, and whether it ends the replay."""
-        self._pace.sent(size)
+        self._window.sent(size)
         self.drop(send)
         match send:
             case SendHello():
@@ -450,15 +452,15 @@ class Link:
                 self._has_turn = not is_end
             case SendHeartbeat():
                 self._heartbeat_at_s = now_s + self._heartbeat_s
-                self._pace.pinged(send.ping_ms)
+                self._window.pinged(send.ping_ms)
                 if send.nonce == self._nonce:
-                    self._asked_s = min(self._asked_s, send.ping_ms / 1000)
+                    self._nonce_sent_s = min(self._nonce_sent_s, send.ping_ms / 1000)
             case SendReport():
                 self._reports_sent = report
             case SendGoodbye():
-                self._move(Trigger.GOODBYE_SENT)
+                self._transition(Trigger.GOODBYE_SENT)
 
-    def _move(self, trigger: Trigger) -> bool:
+    def _transition(self, trigger: Trigger) -> bool:
         edge = TRANSITIONS.get((self.state, trigger))
         if edge is None:
             return False
@@ -466,7 +468,7 @@ class Link:
         return True
 
 
-def goodbye_said(goodbye: nodelink_pb2.LinkGoodbye) -> tuple[str, float | None]:
+def parse_goodbye(goodbye: nodelink_pb2.LinkGoodbye) -> tuple[str, float | None]:
     """The reason that a controller gives for its goodbye, and after how many seconds it wants to be dialled again."""
     known = goodbye.reason in nodelink_pb2.LinkEnd.values()
     reason = nodelink_pb2.LinkEnd.Name(goodbye.reason) if known else str(goodbye.reason)
@@ -482,8 +484,8 @@ def is_lower(offered: nodelink_pb2.Fence, highest: nodelink_pb2.Fence) -> bool:
     """
     if offered.placement_epoch != highest.placement_epoch:
         return offered.placement_epoch < highest.placement_epoch
-    theirs = (offered.incarnation, offered.fencing_token)
-    return offered.controller != highest.controller or theirs < (
+    offered_term = (offered.incarnation, offered.fencing_token)
+    return offered.controller != highest.controller or offered_term < (
         highest.incarnation,
         highest.fencing_token,
     )

@@ -51,7 +51,7 @@ _D, _G, _L = LinkState.DISCONNECTED, LinkState.HANDSHAKE, LinkState.LINKED
 _R, _I, _K = LinkState.RETURNING, LinkState.ISOLATED, LinkState.CUSTODY
 _C, _S = LinkState.CLOSING, LinkState.STOPPED
 
-STANDING = frozenset({_R, _L, _I})
+ESTABLISHED = frozenset({_R, _L, _I})
 """States in which the controller has welcomed us."""
 
 TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
@@ -60,17 +60,17 @@ TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
     (_G, Trigger.WELCOMED): Edge(_L, "the controller took the hello under a fence we accept"),
     (_G, Trigger.STREAM_ENDED): Edge(_D, "refused, unreachable, or lost before the welcome"),
     (_G, Trigger.SILENCE): Edge(_D, "no welcome within the handshake timeout"),
-    (_G, Trigger.STALE_FENCE): Edge(_D, "the speaker is not the master we know of"),
-    (_G, Trigger.NOT_AUTHENTIC): Edge(_D, "the speaker has not proved to be our controller"),
+    (_G, Trigger.STALE_FENCE): Edge(_D, "the sender is not the known master"),
+    (_G, Trigger.NOT_AUTHENTIC): Edge(_D, "the sender has not proved to be our controller"),
     (_G, Trigger.SENT_AWAY): Edge(_D, "the controller said goodbye instead of welcome"),
-    (_G, Trigger.PROTOCOL_BROKEN): Edge(_D, "what came first was no welcome"),
-    (_G, Trigger.OWN_FAILURE): Edge(_D, "we could not keep what we must keep: try again later"),
-    (_G, Trigger.STOP_ASKED): Edge(_S, "not welcomed yet, so there is no link to take leave of"),
+    (_G, Trigger.PROTOCOL_BROKEN): Edge(_D, "the first frame was not a welcome"),
+    (_G, Trigger.OWN_FAILURE): Edge(_D, "a write to the state directory failed: try again later"),
+    (_G, Trigger.STOP_ASKED): Edge(_S, "not welcomed yet, so no goodbye is needed"),
     (_G, Trigger.WELCOMED_LOCKED): Edge(
         _R, "what waits here must be reconciled before anything else"
     ),
     (_G, Trigger.CUSTODY_OFFERED): Edge(_K, "a relay stores a copy of our oldest reports"),
-    (_K, Trigger.STOP_ASKED): Edge(_S, "no controller is there to take leave of"),
+    (_K, Trigger.STOP_ASKED): Edge(_S, "no controller is connected, so no goodbye is needed"),
     **{
         (_K, trigger): Edge(_D, because)
         for trigger, because in (
@@ -83,24 +83,22 @@ TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
         )
     },
     (_R, Trigger.LOCK_RELEASED): Edge(_L, "the backlog is in effect at the controller"),
-    (_R, Trigger.ISOLATED): Edge(
-        _I, "the backlog was refused: it waits here until people have looked"
-    ),
+    (_R, Trigger.ISOLATED): Edge(_I, "the backlog was refused: it waits here for an operator"),
     **{
         (state, trigger): Edge(_D, because)
         for state in (_R, _L, _I)
         for trigger, because in (
             (Trigger.STREAM_ENDED, "the stream broke or the controller closed it"),
             (Trigger.SILENCE, "silent for a lease TTL: another may be master by now"),
-            (Trigger.STALE_FENCE, "the speaker has been superseded"),
+            (Trigger.STALE_FENCE, "the sender has been superseded"),
             (Trigger.NOT_AUTHENTIC, "somebody in between makes, changes or withholds frames"),
             (Trigger.SENT_AWAY, "the controller said goodbye"),
             (Trigger.PROTOCOL_BROKEN, "the controller contradicts the contract or our numbering"),
-            (Trigger.OWN_FAILURE, "we could not keep what we must keep: try again later"),
+            (Trigger.OWN_FAILURE, "a write to the state directory failed: try again later"),
         )
     },
     **{(state, Trigger.STOP_ASKED): Edge(_C, "say goodbye, then stop") for state in (_R, _L, _I)},
-    (_C, Trigger.GOODBYE_SENT): Edge(_S, "all is said"),
+    (_C, Trigger.GOODBYE_SENT): Edge(_S, "the goodbye was sent"),
     (_C, Trigger.STREAM_ENDED): Edge(_S, "the stream ended before the goodbye left"),
     (_C, Trigger.SILENCE): Edge(_S, "the goodbye could not leave in time"),
     (_C, Trigger.OWN_FAILURE): Edge(_S, "we stop anyway"),
@@ -109,7 +107,7 @@ TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
 
 _ANSWERS = frozenset({"heartbeat_ack", "report_ack", "result_ack", "want_values"})
 
-IN_PLACE: dict[LinkState, frozenset[str | None]] = {
+ALLOWED_FRAMES: dict[LinkState, frozenset[str | None]] = {
     _G: frozenset({"challenge", "welcome", "custody_offer"}),
     _K: frozenset(),
     _R: _ANSWERS | {"replay_turn", "lock_released", "isolated"},

@@ -18,13 +18,13 @@ from cryptography import x509
 
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
 from souverix.node.clock import first_set
-from souverix.node.errors import JoiningRefused, JoiningUnavailable
+from souverix.node.errors import JoinRefused, JoinUnavailable
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import (
     CALL_TIMEOUT_S,
     OPTIONS,
     Issued,
-    checked,
+    check_issued,
     recover,
     refusal_text,
 )
@@ -37,11 +37,11 @@ from souverix.trust.files import Credentials
 from souverix.trust.keys import TlsKey, new_tls_key
 from souverix.trust.renewal import sign
 
-LOOK_S = 30.0
+POLL_S = 30.0
 """How often, in seconds, the renewer checks whether the certificate is due."""
 
-FIRST_PAUSE_S = 30.0
-LONGEST_PAUSE_S = 900.0
+INITIAL_PAUSE_S = 30.0
+MAX_PAUSE_S = 900.0
 """Pauses after a failure, in seconds. They double, which gives about thirty attempts in eight hours."""
 
 SPREAD = 0.25
@@ -69,62 +69,64 @@ class Renewer:
     async def run(self, stop: asyncio.Event) -> None:
         """Renews until `stop` is set."""
         if not self.certificate.is_replaceable:
-            self._log.warning("not_renewed", cause="certificate and key lie in two files")
+            self._log.warning("renewal_failed", cause="certificate and key lie in two files")
             return
-        pause_s, part = FIRST_PAUSE_S, self.chance() * SPREAD
+        pause_s, part = INITIAL_PAUSE_S, self.chance() * SPREAD
         while not stop.is_set():
             leaf = self.certificate.current().leaf
             due = renewal_time(leaf)
             due += (leaf.not_valid_after_utc - due) * part
-            wait_s = LOOK_S
+            wait_s = POLL_S
             if datetime.now(UTC) >= due or _is_unusable(leaf):
                 if await self.renew():
-                    pause_s, part = FIRST_PAUSE_S, self.chance() * SPREAD
+                    pause_s, part = INITIAL_PAUSE_S, self.chance() * SPREAD
                 else:
                     wait_s = pause_s * (0.5 + self.chance() / 2)
-                    pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+                    pause_s = min(2 * pause_s, MAX_PAUSE_S)
             await first_set(stop, timeout_s=wait_s)
 
     async def renew(self) -> bool:
         """Renews now, at the first address that answers. Returns whether it succeeded."""
         old, key = self.certificate.current(), new_tls_key()
-        addresses, ask = self.addresses, self._renewed
+        addresses, call = self.addresses, self._request_renewal
         if _is_unusable(old.leaf):
-            addresses, ask = self.enrollment, recover
+            addresses, call = self.enrollment, recover
             if not addresses:
                 self._log.error(
-                    "certificate_not_valid_now",
+                    "certificate_invalid",
                     cause="name the enrollment listener (--enrollment HOST:PORT), or run souverix-node recover",
                 )
         for address in addresses:
             try:
-                issued = await ask(address, old, key)
-            except (JoiningRefused, JoiningUnavailable) as error:
-                self._log.warning("not_renewed", controller=address, cause=error)
-                if isinstance(error, JoiningRefused):
+                issued = await call(address, old, key)
+            except (JoinRefused, JoinUnavailable) as error:
+                self._log.warning("renewal_failed", controller=address, cause=error)
+                if isinstance(error, JoinRefused):
                     self.refused()
                 continue
             try:
                 self.certificate.replace(key, issued.certificates)
                 return True
             except TrustError as error:
-                self._log.error("not_renewed", cause=error)
+                self._log.error("renewal_failed", cause=error)
                 return False
         return False
 
-    async def _renewed(self, address: str, old: Credentials, key: TlsKey) -> Issued:
+    async def _request_renewal(self, address: str, old: Credentials, key: TlsKey) -> Issued:
         request = new_request(key)
-        asked = renewal_pb2.RenewCertificateRequest(
+        call_request = renewal_pb2.RenewCertificateRequest(
             certificate=to_der(old.leaf), request=request, signature=sign(old.key, b"", request)
         )
         async with open_channel(address, OPTIONS, self.to_server()) as channel:
             stub = renewal_pb2_grpc.RenewalServiceStub(channel)
             try:
-                answer = await stub.RenewCertificate(asked, timeout=CALL_TIMEOUT_S)
+                answer = await stub.RenewCertificate(call_request, timeout=CALL_TIMEOUT_S)
             except grpc.aio.AioRpcError as error:
-                raise JoiningUnavailable(refusal_text(error)) from error
-        who = old.identity
-        return checked(answer.issued, old.roots, key, (who.kind,), old.path, who.name)
+                raise JoinUnavailable(refusal_text(error)) from error
+        identity = old.identity
+        return check_issued(
+            answer.issued, old.roots, key, (identity.kind,), old.path, identity.name
+        )
 
 
 def _is_unusable(leaf: x509.Certificate) -> bool:

@@ -48,7 +48,7 @@ class Replay:
                 f"the controller wants reports from {turn.first_sequence}, the oldest that waits is "
                 f"{backlog.acknowledged + 1}"
             )
-        self._left = backlog.waiting
+        self._remaining = backlog.waiting
         self._sent = 0
         self._size = 0
         self._number = 1
@@ -57,7 +57,7 @@ class Replay:
         self._skip_staged()
 
     @classmethod
-    def for_custody(cls, backlog: Backlog, identity: Identity) -> Replay:
+    def for_relay_store(cls, backlog: Backlog, identity: Identity) -> Replay:
         """The batch for a relay that offers to store reports. The relay has no say in it. Raises StateUnavailable."""
         turn = nodelink_pb2.ReplayTurn(
             first_sequence=backlog.acknowledged + 1,
@@ -77,7 +77,7 @@ class Replay:
         chunk = nodelink_pb2.ReplayChunk(number=self._number, first_sequence=self._last + 1)
         size = 0
         while len(chunk.reports) < CHUNK_REPORTS and size < max_bytes and not self._is_full():
-            raw = self._take()
+            raw = self._next_report()
             if raw is None:
                 break
             chunk.reports.append(raw)
@@ -85,43 +85,43 @@ class Replay:
         self._number += 1
         chunk.chain_hash = self._head
         if self._is_full() or not chunk.reports:
-            chunk.remaining_reports = self._left
+            chunk.remaining_reports = self._remaining
             if self._token is None:
                 end = custody_message(self._last, self._head)
             else:
-                end = end_message(self._token, self._last, self._left, self._head)
+                end = end_message(self._token, self._last, self._remaining, self._head)
             chunk.signature = self._identity.sign(end)
         return chunk
 
     def _skip_staged(self) -> None:
         """Continue after the reports that the controller staged before the link was lost, if the hashes agree."""
         turn = self._turn
-        fresh = (self._left, self._sent, self._size, self._last, self._head)
+        initial = (self._remaining, self._sent, self._size, self._last, self._head)
         while self._last < turn.staged_sequence:
-            if self._take() is None:
+            if self._next_report() is None:
                 break
         if self._last == turn.staged_sequence and self._head == turn.staged_hash:
             self._number = turn.next_chunk
         else:
-            self._left, self._sent, self._size, self._last, self._head = fresh
+            self._remaining, self._sent, self._size, self._last, self._head = initial
 
     def _is_full(self) -> bool:
         bounds = self._turn
         return (
-            not self._left
+            not self._remaining
             or self._sent >= bounds.max_reports
             or (bool(bounds.max_bytes) and self._size >= bounds.max_bytes)
         )
 
-    def _take(self) -> bytes | None:
+    def _next_report(self) -> bytes | None:
         report = self._backlog.next_after(self._last)
         if report is None:
-            self._left = 0
+            self._remaining = 0
             return None
         raw = report.SerializeToString(deterministic=True)
         self._head = chain_next(self._head, raw)
         self._last = report.sequence
-        self._left = max(0, self._left - 1)
+        self._remaining = max(0, self._remaining - 1)
         self._sent += 1
         self._size += len(raw)
         return raw

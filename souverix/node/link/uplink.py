@@ -22,10 +22,10 @@ from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
 from souverix.v1 import node_pb2
 
-LEAST_BYTES = 1024 * 1024
+MIN_SAMPLE_BYTES = 1024 * 1024
 """Size of a transfer from which on it tells the throughput. Shorter ones end before TCP has found its rate."""
 
-LEAST_SEGMENTS = 100
+MIN_SAMPLE_SEGMENTS = 100
 """Number of segments from which on they tell the loss, to a percent."""
 
 TCP_INFO_BYTES = 160
@@ -36,7 +36,7 @@ class Segments(NamedTuple):
     """How many segments with data were sent over a connection, and how many of them repeated a lost one."""
 
     sent: int = 0
-    repeated: int = 0
+    retransmitted: int = 0
 
 
 Connections = Mapping[Any, Segments]
@@ -47,22 +47,22 @@ class Loss:
 
     def __init__(self) -> None:
         self.percent: float | None = None
-        self._known: Connections = {}
+        self._previous: Connections = {}
         self._total = Segments()
 
-    def take(self, connections: Connections) -> None:
+    def update(self, connections: Connections) -> None:
         """Takes the present counts of the open connections."""
         for name, now in connections.items():
-            before = self._known.get(name, Segments())
+            before = self._previous.get(name, Segments())
             if now.sent < before.sent:
                 before = Segments()  # Another connection with the same ports.
             self._total = Segments(
                 self._total.sent + now.sent - before.sent,
-                self._total.repeated + now.repeated - before.repeated,
+                self._total.retransmitted + now.retransmitted - before.retransmitted,
             )
-        self._known = connections
-        if self._total.sent >= LEAST_SEGMENTS:
-            self.percent = round(100 * self._total.repeated / self._total.sent, 1)
+        self._previous = connections
+        if self._total.sent >= MIN_SAMPLE_SEGMENTS:
+            self.percent = round(100 * self._total.retransmitted / self._total.sent, 1)
             self._total = Segments()
 
 
@@ -88,7 +88,7 @@ class Uplink:
 
     def describe(self, state: node_pb2.ActualState) -> None:
         """Adds the quality of the link to a report."""
-        self._loss.take(connections_to(self._controllers))
+        self._loss.update(connections_to(self._controllers))
         state.ClearField("link_quality")
         if self._loss.percent is not None:
             state.link_quality.loss_pct = self._loss.percent
@@ -104,7 +104,7 @@ class Uplink:
                 begin_s = begin_s or time.monotonic()  # The first piece has no data.
                 size_bytes += len(piece.data)
                 yield piece
-        if size_bytes >= LEAST_BYTES and not limits.max_kib_per_s:
+        if size_bytes >= MIN_SAMPLE_BYTES and not limits.max_kib_per_s:
             took_s = time.monotonic() - begin_s
             self._kbps = max(1, round(size_bytes * 8 / 1000 / took_s))
 
@@ -126,6 +126,6 @@ def connections_to(addresses: Sequence[str]) -> Connections:
                     info = file.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
                     peer = file.getpeername()
                     if peer[1] in ports and len(info) == TCP_INFO_BYTES:
-                        repeated, sent = struct.unpack_from("=100xI52xI", info)
-                        found[file.getsockname(), peer] = Segments(sent, repeated)
+                        retransmitted, sent = struct.unpack_from("=100xI52xI", info)
+                        found[file.getsockname(), peer] = Segments(sent, retransmitted)
     return found

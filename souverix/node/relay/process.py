@@ -26,13 +26,13 @@ from souverix.node.relay.payloads import RelayPayloads
 from souverix.node.relay.server import RelayRenewal, RelayServer
 from souverix.node.relay.store import VERSIONS, RelayStore
 from souverix.node.settings import Settings
-from souverix.node.storage.statedir import StateDir, open_database, when_possible
+from souverix.node.storage.statedir import StateDir, open_database, open_when_writable
 from souverix.node.telemetry import (
     CARRIED,
     KEPT_BYTES,
     KEPT_REPORTS,
     RELAY_SERVICE_NAME,
-    begin_telemetry,
+    start_telemetry,
 )
 from souverix.node.version import AGENT_VERSION
 from souverix.payloads.link_limits import NO_LIMITS
@@ -44,7 +44,7 @@ from souverix.v1 import node_pb2, payload_pb2_grpc
 STOP_GRACE_S = 1.0
 """How long agents' streams may take to end when the relay stops."""
 
-MAX_STREAMS_A_CONNECTION = 20_000
+MAX_STREAMS_PER_CONNECTION = 20_000
 """Most streams on one connection. Many nodes may share one, as simulated nodes do."""
 
 
@@ -54,12 +54,12 @@ async def run_relay(settings: Settings) -> None:
     async def run(state: StateDir, stop: Stop) -> None:
         state.claim(settings.node)
         file, content, telemetry = state.path / "relay.db", "the reports that it keeps", OFF
-        database = await when_possible(lambda: open_database(file, VERSIONS, content), stop)
+        database = await open_when_writable(lambda: open_database(file, VERSIONS, content), stop)
         if database is None:
             return
         try:
             store = RelayStore(database, settings.node)
-            telemetry = begin_telemetry(settings.telemetry, settings.node, RELAY_SERVICE_NAME)
+            telemetry = start_telemetry(settings.telemetry, settings.node, RELAY_SERVICE_NAME)
             await _run_parts(settings, state, store, telemetry, stop)
         finally:
             database.close()
@@ -134,7 +134,7 @@ def _listener(
     server = grpc.aio.server(
         options=[
             ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
-            ("grpc.max_concurrent_streams", MAX_STREAMS_A_CONNECTION),
+            ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
             ("grpc.so_reuseport", 0),
         ]
     )

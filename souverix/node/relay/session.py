@@ -60,34 +60,34 @@ def unsealed(frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectRespons
     return frame
 
 
-class AgentPassage:
+class AgentStream:
     """One agent's stream: the frames that wait for it."""
 
     def __init__(self) -> None:
         self._waiting: deque[nodelink_pb2.ConnectResponse] = deque()
         #: Whether the controller sends nothing more.
         self.is_over = False
-        self._sent_away = False
-        self._moved = asyncio.Event()
+        self._has_goodbye = False
+        self._changed = asyncio.Event()
 
-    def hear(self, response: nodelink_pb2.ConnectResponse) -> None:
+    def deliver(self, response: nodelink_pb2.ConnectResponse) -> None:
         """Queue a frame from the controller to the node."""
         if self.is_over:
             return
-        self._sent_away |= response.HasField("goodbye")
+        self._has_goodbye |= response.HasField("goodbye")
         self._put(response)
 
-    def hear_ping(self, ping_ms: int) -> None:
+    def deliver_heartbeat_ack(self, ping_ms: int) -> None:
         """Queue the acknowledgement of the heartbeat that carried this ping."""
         answer = nodelink_pb2.HeartbeatAck(ping_ms=ping_ms)
         self._put(nodelink_pb2.ConnectResponse(heartbeat_ack=answer))
 
     def ended(self) -> None:
         """End the stream. If the controller said no goodbye, the agent is told that the relay lost its controller."""
-        if not self.is_over and not self._sent_away:
+        if not self.is_over and not self._has_goodbye:
             self._put(nodelink_pb2.ConnectResponse(goodbye=UPSTREAM_LOST))
         self.is_over = True
-        self._moved.set()
+        self._changed.set()
 
     async def frames(self) -> AsyncGenerator[nodelink_pb2.ConnectResponse, None]:
         """Yields the frames for the agent until the stream ends."""
@@ -96,8 +96,8 @@ class AgentPassage:
                 yield self._waiting.popleft()
             if self.is_over:
                 return
-            self._moved.clear()
-            await self._moved.wait()
+            self._changed.clear()
+            await self._changed.wait()
 
     def _put(self, response: nodelink_pb2.ConnectResponse) -> None:
         if len(self._waiting) >= MAX_WAITING_FRAMES:
@@ -105,7 +105,7 @@ class AgentPassage:
             self._waiting.clear()
         elif not self.is_over:
             self._waiting.append(response)
-        self._moved.set()
+        self._changed.set()
 
 
 class RelaySession:
@@ -121,17 +121,17 @@ class RelaySession:
             span_s(welcome.heartbeat_interval), self.lease_ttl_s / HEARTBEATS_PER_LEASE
         )
         self.heard_s = now_s
-        self._passages: dict[int, AgentPassage | None] = {}
+        self._streams: dict[int, AgentStream | None] = {}
         self._free: list[int] = []
         self._next_index = 0
         self._frames: deque[relay_pb2.RelayedRequest] = deque()
         self._heartbeats: dict[int, nodelink_pb2.AgentHeartbeat] = {}
         self._batch = 0
         self._batch_at_s = now_s
-        self._unanswered: dict[int, list[tuple[AgentPassage, int]]] = {}
+        self._unanswered: dict[int, list[tuple[AgentStream, int]]] = {}
 
     def __len__(self) -> int:
-        return sum(passage is not None for passage in self._passages.values())
+        return sum(stream is not None for stream in self._streams.values())
 
     @property
     def has_room(self) -> bool:
@@ -144,7 +144,7 @@ class RelaySession:
 
     # Frames from nodes.
 
-    def open(self, passage: AgentPassage, hello: nodelink_pb2.ConnectRequest) -> int:
+    def open(self, stream: AgentStream, hello: nodelink_pb2.ConnectRequest) -> int:
         """Adds a node and returns its index. Raises `RelaySessionFull`."""
         if self._free:
             index = heapq.heappop(self._free)
@@ -155,13 +155,13 @@ class RelaySession:
             raise RelaySessionFull(
                 f"the relay carries {self.max_nodes} nodes, as many as its controller allows"
             )
-        self._passages[index] = passage
-        self.say(index, hello)
+        self._streams[index] = stream
+        self.send(index, hello)
         return index
 
-    def say(self, index: int, request: nodelink_pb2.ConnectRequest) -> None:
+    def send(self, index: int, request: nodelink_pb2.ConnectRequest) -> None:
         """Queues a frame of a node. Of a node's heartbeats, only the newest is kept."""
-        if self._passages.get(index) is None:
+        if self._streams.get(index) is None:
             return
         if request.HasField("heartbeat") and not request.heartbeat.nonce:
             self._heartbeats[index] = request.heartbeat
@@ -171,12 +171,12 @@ class RelaySession:
 
     def close(self, index: int) -> None:
         """Closes a node's stream. Its index is free again once the controller has closed it, too."""
-        if self._passages.get(index) is None:
+        if self._streams.get(index) is None:
             return
-        self._passages[index] = None
-        self._say_closed(index)
+        self._streams[index] = None
+        self._send_closed(index)
 
-    def _say_closed(self, index: int) -> None:
+    def _send_closed(self, index: int) -> None:
         self._heartbeats.pop(index, None)
         closed = relay_pb2.StreamClosed()
         self._frames.append(relay_pb2.RelayedRequest(node=index, closed=closed))
@@ -198,27 +198,27 @@ class RelaySession:
             yield Request(requests=batch)
         while self._heartbeats or now_s - self._batch_at_s >= self.heartbeat_s:
             self._batch_at_s = now_s
-            yield Request(heartbeats=self._gathered())
+            yield Request(heartbeats=self._heartbeat_batch())
 
     def heartbeat_due_s(self) -> float:
         """When a heartbeat batch is due even if no node has sent a heartbeat."""
         return self._batch_at_s + self.heartbeat_s
 
-    def _gathered(self) -> relay_pb2.HeartbeatBatch:
+    def _heartbeat_batch(self) -> relay_pb2.HeartbeatBatch:
         self._batch += 1
         indices = list(self._heartbeats)[:MAX_BATCH_HEARTBEATS]
-        heard = [self._heartbeats.pop(index) for index in indices]
+        heartbeats = [self._heartbeats.pop(index) for index in indices]
         batch = relay_pb2.HeartbeatBatch(number=self._batch, nodes=indices)
-        rtts_us = [_rtt_us(heartbeat) for heartbeat in heard]
+        rtts_us = [_rtt_us(heartbeat) for heartbeat in heartbeats]
         if any(rtts_us):
             batch.rtts_us.extend(rtts_us)
-        backlogs = [heartbeat.backlog_reports for heartbeat in heard]
+        backlogs = [heartbeat.backlog_reports for heartbeat in heartbeats]
         if any(backlogs):
             batch.backlogs.extend(backlogs)
         self._unanswered[self._batch] = [
-            (passage, heartbeat.ping_ms)
-            for index, heartbeat in zip(indices, heard, strict=True)
-            if (passage := self._passages.get(index)) is not None
+            (stream, heartbeat.ping_ms)
+            for index, heartbeat in zip(indices, heartbeats, strict=True)
+            if (stream := self._streams.get(index)) is not None
         ]
         if len(self._unanswered) > MAX_UNANSWERED_BATCHES:
             del self._unanswered[next(iter(self._unanswered))]
@@ -231,34 +231,34 @@ class RelaySession:
         self.heard_s = now_s
         match response.WhichOneof("kind"):
             case "heartbeats":
-                for passage, ping_ms in self._unanswered.pop(response.heartbeats.number, ()):
-                    passage.hear_ping(ping_ms)
+                for stream, ping_ms in self._unanswered.pop(response.heartbeats.number, ()):
+                    stream.deliver_heartbeat_ack(ping_ms)
             case "responses":
                 for frame in response.responses.responses:
-                    self._hear(frame)
+                    self._deliver(frame)
             case kind:
                 raise RelaySessionBroken(f"a frame of kind {kind or 'unknown'} out of place")
 
-    def _hear(self, frame: relay_pb2.RelayedResponse) -> None:
+    def _deliver(self, frame: relay_pb2.RelayedResponse) -> None:
         index = frame.node
-        if index not in self._passages:
+        if index not in self._streams:
             raise RelaySessionBroken(f"a frame came under index {index}, which no node has")
-        passage = self._passages[index]
+        stream = self._streams[index]
         if frame.HasField("closed"):
-            if passage is not None:
-                passage.ended()
-                self._say_closed(index)
-            del self._passages[index]
+            if stream is not None:
+                stream.ended()
+                self._send_closed(index)
+            del self._streams[index]
             heapq.heappush(self._free, index)
-        elif passage is not None:
-            passage.hear(frame.response)
+        elif stream is not None:
+            stream.deliver(frame.response)
 
     def end(self) -> None:
         """Ends the session and the streams of all its nodes."""
-        for passage in list(self._passages.values()):
-            if passage is not None:
-                passage.ended()
-        self._passages.clear()
+        for stream in list(self._streams.values()):
+            if stream is not None:
+                stream.ended()
+        self._streams.clear()
         self._unanswered.clear()
 
 

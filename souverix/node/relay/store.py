@@ -17,7 +17,7 @@ from souverix.node.storage.statedir import Database
 MAX_KEPT_BYTES = 256 * 1024 * 1024
 """Most bytes of reports stored: a day's reports of a thousand nodes, but little for a small disk."""
 
-MAX_KEPT_AGE_S = 30 * 86_400
+MAX_STORED_AGE_S = 30 * 86_400
 """How long a report is stored that the controller does not accept, for example because its node was deleted."""
 
 MAX_WELCOMES = 100_000
@@ -51,7 +51,7 @@ CREATE TABLE welcome (
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class StoredBatch:
     """A stored batch. `source` names the numbering of its reports; `time_us` is the time when the relay received it."""
 
     node: str
@@ -66,7 +66,7 @@ class Kept:
 
 
 @dataclass(frozen=True, slots=True)
-class Remembered:
+class StoredWelcome:
     """A node's last welcome: the controller's frame, and the source id of the agent that got it."""
 
     source: str
@@ -77,10 +77,10 @@ class RelayStore:
     """The store of one relay. Every method raises StateUnavailable if the disk refuses."""
 
     def __init__(
-        self, database: Database, relay: str, max_kept_bytes: int = MAX_KEPT_BYTES
+        self, database: Database, relay: str, max_stored_bytes: int = MAX_KEPT_BYTES
     ) -> None:
         self._database = database
-        self._max_kept_bytes = max_kept_bytes
+        self._max_stored_bytes = max_stored_bytes
         row = database.row("SELECT relay, source FROM relay")
         if row is None:
             self.source = secrets.token_hex(16)
@@ -97,14 +97,14 @@ class RelayStore:
     @property
     def is_full(self) -> bool:
         """Whether no further report can be stored."""
-        return self.kept_bytes >= self._max_kept_bytes
+        return self.kept_bytes >= self._max_stored_bytes
 
     def oldest_us(self) -> int | None:
         """When the oldest batch was received; None if there is none."""
         row = self._database.row("SELECT MIN(time_us) FROM kept")
         return row[0] if row is not None else None
 
-    def remember(self, welcomes: Iterable[tuple[str, Remembered]]) -> None:
+    def store_welcomes(self, welcomes: Iterable[tuple[str, StoredWelcome]]) -> None:
         """Stores the last welcomes of nodes, in place of earlier ones."""
         with self._database.transaction():
             for node, welcome in welcomes:
@@ -115,20 +115,20 @@ class RelayStore:
                     welcome.source,
                     welcome.frame.SerializeToString(),
                 )
-            more = self._database.number("SELECT COUNT(*) FROM welcome") - MAX_WELCOMES
-            if more > 0:
+            excess = self._database.number("SELECT COUNT(*) FROM welcome") - MAX_WELCOMES
+            if excess > 0:
                 self._database.write(
-                    "DELETE FROM welcome WHERE node IN (SELECT node FROM welcome LIMIT ?)", more
+                    "DELETE FROM welcome WHERE node IN (SELECT node FROM welcome LIMIT ?)", excess
                 )
 
-    def welcome_of(self, node: str) -> Remembered | None:
+    def welcome_of(self, node: str) -> StoredWelcome | None:
         """A node's last welcome, or None."""
         row = self._database.row("SELECT source, welcome FROM welcome WHERE node = ?", node)
         if row is None:
             return None
-        return Remembered(row["source"], nodelink_pb2.ConnectResponse.FromString(row["welcome"]))
+        return StoredWelcome(row["source"], nodelink_pb2.ConnectResponse.FromString(row["welcome"]))
 
-    def keep(self, batches: Iterable[Kept]) -> None:
+    def store_batches(self, batches: Iterable[StoredBatch]) -> None:
         """Stores batches as far as there is room; durable on return.
 
         An agent's later batch starts with the first report that its controller lacks. So it replaces an earlier batch,
@@ -136,25 +136,25 @@ class RelayStore:
         """
         try:
             with self._database.transaction():
-                for kept in batches:
+                for stored in batches:
                     if self.is_full:
                         break
-                    raw = kept.batch.SerializeToString()
+                    raw = stored.batch.SerializeToString()
                     self.kept_bytes += len(raw) * self._database.write(
                         "INSERT INTO kept VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET last = excluded.last, "
                         "reports = excluded.reports, time_us = excluded.time_us, batch = excluded.batch "
                         "WHERE excluded.last > last",
-                        kept.node,
-                        kept.source,
-                        kept.last,
-                        len(kept.batch.reports),
-                        kept.time_us,
+                        stored.node,
+                        stored.source,
+                        stored.last,
+                        len(stored.batch.reports),
+                        stored.time_us,
                         raw,
                     )
         finally:
             self._count()
 
-    def kept_for(self) -> list[tuple[str, str]]:
+    def stored_batches(self) -> list[tuple[str, str]]:
         """Node and source of all stored batches, the oldest first."""
         rows = self._database.rows("SELECT node, source FROM kept ORDER BY time_us")
         return [(row["node"], row["source"]) for row in rows]
@@ -166,7 +166,7 @@ class RelayStore:
         )
         return None if row is None else nodelink_pb2.ReplayChunk.FromString(row["batch"])
 
-    def arrived(self, node: str, source: str, sequence: int) -> None:
+    def acknowledge(self, node: str, source: str, sequence: int) -> None:
         """Deletes the batch if the controller has all its reports, that is, those up to `sequence`."""
         self._database.write(
             "DELETE FROM kept WHERE node = ? AND source = ? AND last <= ?", node, source, sequence
@@ -175,12 +175,12 @@ class RelayStore:
 
     def expire(self, now_us: int) -> int:
         """Deletes batches that no controller accepted for too long. Returns how many."""
-        gone = self._database.write(
-            "DELETE FROM kept WHERE time_us < ?", now_us - MAX_KEPT_AGE_S * 1_000_000
+        deleted = self._database.write(
+            "DELETE FROM kept WHERE time_us < ?", now_us - MAX_STORED_AGE_S * 1_000_000
         )
-        if gone:
+        if deleted:
             self._count()
-        return gone
+        return deleted
 
     def _count(self) -> None:
         self.kept_reports = self._database.number("SELECT SUM(reports) FROM kept")

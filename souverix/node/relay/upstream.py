@@ -18,7 +18,7 @@ from souverix.node.clock import Clock, first_done, first_set
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import channel_options
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.link import STEADY_LINK_S, goodbye_said
+from souverix.node.link.link import STEADY_LINK_S, parse_goodbye
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import RelaySession, RelaySessionBroken
 from souverix.node.version import AGENT_VERSION
@@ -27,7 +27,7 @@ from souverix.trust.channels import ClientTls, open_channel
 HANDSHAKE_TIMEOUT_S = 10.0
 """Time limit for a dialled address to connect and welcome the relay."""
 
-GATHER_S = 0.02
+BATCH_DELAY_S = 0.02
 """Pause before data is sent, so that many nodes share messages. It is short compared to a round trip."""
 
 DEPOSIT_TIMEOUT_S = 60.0
@@ -63,9 +63,9 @@ class Upstream:
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
         self._deposits: list[relay_pb2.Deposit] = []
-        self._asked: dict[tuple[str, str], asyncio.Future[relay_pb2.DepositAck | None]] = {}
+        self._pending_acks: dict[tuple[str, str], asyncio.Future[relay_pb2.DepositAck | None]] = {}
 
-    async def room(self) -> None:
+    async def wait_for_room(self) -> None:
         """Wait until the session accepts further frames, or is over."""
         while (session := self.session) is not None and not session.has_room:
             self._room.clear()
@@ -79,30 +79,30 @@ class Upstream:
         if self.session is None:
             return None
         key = (deposit.node, deposit.source)
-        self._asked[key] = asyncio.Future()
+        self._pending_acks[key] = asyncio.Future()
         self._deposits.append(deposit)
         self._wake.set()
         try:
             async with asyncio.timeout(DEPOSIT_TIMEOUT_S):
-                return await self._asked[key]
+                return await self._pending_acks[key]
         except TimeoutError:
             return None
         finally:
-            self._asked.pop(key, None)
+            self._pending_acks.pop(key, None)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Dial again and again until `stop` is set; then say goodbye."""
         while not stop.is_set():
-            dialling = self.plan.next()
-            await first_set(stop, timeout_s=max(0.0, dialling.not_before_s - self._now_s()))
+            next_dial = self.plan.next()
+            await first_set(stop, timeout_s=max(0.0, next_dial.not_before_s - self._now_s()))
             if stop.is_set():
                 return
-            began_s = self._now_s()
-            cause, retry_after_s = await self._stream(dialling.address, stop)
-            self._log.info("upstream_left", controller=dialling.address, cause=cause)
+            start_s = self._now_s()
+            cause, retry_after_s = await self._stream(next_dial.address, stop)
+            self._log.info("upstream_lost", controller=next_dial.address, cause=cause)
             now_s = self._now_s()
-            steady = now_s - began_s >= STEADY_LINK_S
-            self.plan.ended(dialling.address, now_s, steady=steady, retry_after_s=retry_after_s)
+            steady = now_s - start_s >= STEADY_LINK_S
+            self.plan.ended(next_dial.address, now_s, steady=steady, retry_after_s=retry_after_s)
 
     async def _stream(self, address: str, stop: asyncio.Event) -> End:
         tls = self.certificate.to_controller() if self.certificate else None
@@ -110,7 +110,7 @@ class Upstream:
             call = relay_pb2_grpc.RelayLinkServiceStub(channel).Connect()
             self.channel = channel
             try:
-                return await self._converse(call, address, stop, tls)
+                return await self._run_session(call, address, stop, tls)
             except grpc.aio.AioRpcError as error:
                 return f"{error.code().name} {error.details()}", None
             except RelaySessionBroken as error:
@@ -120,9 +120,9 @@ class Upstream:
             finally:
                 self.channel = None
                 call.cancel()
-                self._over()
+                self._end_session()
 
-    async def _converse(
+    async def _run_session(
         self, call: Any, address: str, stop: asyncio.Event, tls: ClientTls | None
     ) -> End:
         hello = relay_pb2.RelayHello(
@@ -134,9 +134,9 @@ class Upstream:
         if first is grpc.aio.EOF:
             return "the controller closed the stream", None
         if first.HasField("goodbye"):
-            return goodbye_said(first.goodbye)
+            return parse_goodbye(first.goodbye)
         if not first.HasField("welcome"):
-            raise RelaySessionBroken("what came first was no welcome")
+            raise RelaySessionBroken("the first frame was not a welcome")
         session = RelaySession(first.welcome, self._now_s(), self._wake.set)
         self.session = session
         self._log.info("upstream_linked", controller=address)
@@ -159,16 +159,16 @@ class Upstream:
         while (response := await call.read()) is not grpc.aio.EOF:
             now_s = self._now_s()
             if session.is_silent(now_s):
-                return "nothing was heard for a lease", None
+                return "no message for a lease TTL", None
             match response.WhichOneof("kind"):
                 case "goodbye":
-                    return goodbye_said(response.goodbye)
+                    return parse_goodbye(response.goodbye)
                 case "deposit":
                     session.heard_s = now_s
                     ack = response.deposit
-                    asked = self._asked.get((ack.node, ack.source))
-                    if asked is not None and not asked.done():
-                        asked.set_result(ack)
+                    pending = self._pending_acks.get((ack.node, ack.source))
+                    if pending is not None and not pending.done():
+                        pending.set_result(ack)
                 case _:
                     session.receive(response, now_s)
                     self._wake.set()
@@ -179,7 +179,7 @@ class Upstream:
             self._wake.clear()
             now_s = self._now_s()
             if session.is_silent(now_s):
-                return "nothing was heard for a lease", None
+                return "no message for a lease TTL", None
             if stop.is_set():
                 goodbye = nodelink_pb2.AgentGoodbye(reason="the relay stops")
                 await call.write(relay_pb2.RelayLinkServiceConnectRequest(goodbye=goodbye))
@@ -194,16 +194,16 @@ class Upstream:
             if not self._wake.is_set():
                 wait_s = session.heartbeat_due_s() - self._now_s()
                 await first_set(self._wake, stop, timeout_s=max(0.0, wait_s))
-            await asyncio.sleep(GATHER_S)
+            await asyncio.sleep(BATCH_DELAY_S)
 
-    def _over(self) -> None:
+    def _end_session(self) -> None:
         session, self.session = self.session, None
         if session is None:
             return
         session.end()
         self._room.set()
         self._deposits.clear()
-        for answer in self._asked.values():
+        for answer in self._pending_acks.values():
             if not answer.done():
                 answer.set_result(None)
         self.changed()

@@ -29,7 +29,7 @@ MAX_REPORTS = 4096
 """Most reports kept besides events: two weeks of reports at five-minute intervals, a few MB. It is far above the send
 window."""
 
-MAX_CHUNK_BYTES_KEPT = 64 * 1024 * 1024
+MAX_STORED_CHUNK_BYTES = 64 * 1024 * 1024
 """Most bytes of chunks kept: hundreds of different package lists, but little for a small disk."""
 
 NUMBERING_BATCH = 32
@@ -44,7 +44,7 @@ class Backlog:
         database: Database,
         identity: Identity,
         max_reports: int = MAX_REPORTS,
-        max_chunk_bytes: int = MAX_CHUNK_BYTES_KEPT,
+        max_chunk_bytes: int = MAX_STORED_CHUNK_BYTES,
     ) -> None:
         self._database = database
         self._identity = identity
@@ -80,7 +80,7 @@ class Backlog:
                     "INSERT INTO chunk VALUES (?, ?) ON CONFLICT DO NOTHING", *chunk
                 )
                 self._database.write("INSERT INTO report_chunk VALUES (?, ?)", entry, chunk[0])
-            dropped = self._make_room()
+            dropped = self._evict()
             self._database.change_node(self._node, superseded=self.superseded + dropped)
         self.waiting = self._count()
         self.superseded += dropped
@@ -93,7 +93,7 @@ class Backlog:
         missing.
         """
         while (row := self._first_above(sequence)) is None:
-            if not self._number_some():
+            if not self._number_batch():
                 return None
         try:
             report = nodelink_pb2.Report.FromString(row["body"])
@@ -110,17 +110,17 @@ class Backlog:
         if sequence <= self.acknowledged:
             return 0
         with self._database.transaction():
-            gone = self._database.rows(
+            acknowledged_rows = self._database.rows(
                 "SELECT entry FROM report WHERE node = ? AND sequence <= ?", self._node, sequence
             )
-            for row in gone:
-                self._forget(row["entry"])
+            for row in acknowledged_rows:
+                self._delete(row["entry"])
             self._database.change_node(self._node, acknowledged=sequence)
         self.acknowledged = sequence
-        self.waiting -= len(gone)
+        self.waiting -= len(acknowledged_rows)
         if not self.waiting:
-            self._database.give_back()
-        return len(gone)
+            self._database.shrink()
+        return len(acknowledged_rows)
 
     def chunk(self, digest: str) -> bytes | None:
         """The chunk with this digest, or None if no waiting report names it."""
@@ -132,7 +132,7 @@ class Backlog:
         )
         return None if row is None else bytes(row["data"])
 
-    def begin_anew(self) -> None:
+    def reset_sequence(self) -> None:
         """Take a new source id and number reports from 1 again. No waiting report is lost, and all is reported again.
 
         Needed when the controller's count contradicts ours: one of the two was restored from an older copy. Otherwise
@@ -163,7 +163,7 @@ class Backlog:
             sequence,
         )
 
-    def _number_some(self) -> bool:
+    def _number_batch(self) -> bool:
         with self._database.transaction():
             rows = self._database.rows(
                 "SELECT entry FROM report WHERE node = ? AND sequence IS NULL ORDER BY entry LIMIT ?",
@@ -180,14 +180,14 @@ class Backlog:
         self.numbered = number
         return True
 
-    def _make_room(self) -> int:
+    def _evict(self) -> int:
         dropped = 0
-        while self._overfull() and (entry := self._oldest_superseded()):
-            self._forget(entry)
+        while self._is_over_limit() and (entry := self._oldest_superseded()):
+            self._delete(entry)
             dropped += 1
         return dropped
 
-    def _overfull(self) -> bool:
+    def _is_over_limit(self) -> bool:
         reports = self._database.number(
             "SELECT COUNT(*) FROM report WHERE node = ? AND kind NOT LIKE 'event %'", self._node
         )
@@ -206,7 +206,7 @@ class Backlog:
             self._node,
         )
 
-    def _forget(self, entry: int) -> None:
+    def _delete(self, entry: int) -> None:
         """Deletes a report, and the chunks that no other report names."""
         self._database.write(
             "DELETE FROM chunk WHERE digest IN (SELECT digest FROM report_chunk WHERE entry = ?) AND NOT EXISTS "

@@ -63,7 +63,7 @@ class ConfigurationStore:
         self._node = node
         self._secrets = NodeSecrets(directory.parent)
         #: The last shown configuration, so that a value that somebody has changed is always shown in the same way.
-        self._shown = ""
+        self._last_encrypted = ""
 
     def apply(
         self, name: str, document: dict[str, Json], now_us: int, policy: Policy | None = None
@@ -73,8 +73,8 @@ class ConfigurationStore:
         Raises CommandRefused for a bad name or document, and StateUnavailable if the disk refuses or a secret value
         cannot be decrypted. Then the previous configuration stays in force.
         """
-        spelled = check_document(name, document)
-        config = spelled.decode()
+        canonical = check_document(name, document)
+        config = canonical.decode()
         target = self._directory / f"{name}.json"
         try:
             readable = self._secrets.decrypted(config)
@@ -92,7 +92,7 @@ class ConfigurationStore:
             policy=policy.bundle if policy else None,
             policy_version=policy.version if policy else None,
         )
-        return Configuration(name, document, sha256_digest(spelled), now_us)
+        return Configuration(name, document, sha256_digest(canonical), now_us)
 
     def follow(self, policy: Policy, now_us: int) -> None:
         """Put a policy in force that has no document; durable on return. Raises StateUnavailable."""
@@ -119,11 +119,11 @@ class ConfigurationStore:
             return None
         file = self._directory / f"{row['config_name']}.json"
         try:
-            self._shown = self._without_secrets(row["config_name"])
+            self._last_encrypted = self._without_secrets(row["config_name"])
         except (OSError, ValueError, SecretUnreadable) as error:
             raise StateUnavailable(f"{file} cannot be read: {error}; apply it again") from error
-        document = json.loads(self._shown, parse_int=float)
-        digest = sha256_digest(self._shown.encode())
+        document = json.loads(self._last_encrypted, parse_int=float)
+        digest = sha256_digest(self._last_encrypted.encode())
         return Configuration(row["config_name"], document, digest, row["config_time_us"])
 
     def _without_secrets(self, name: str) -> str:
@@ -131,12 +131,12 @@ class ConfigurationStore:
 
         Raises OSError, ValueError, SecretUnreadable.
         """
-        spelled = canonical_object((self._directory / f"{name}.json").read_bytes())
+        canonical = canonical_object((self._directory / f"{name}.json").read_bytes())
         try:
             declared = json.loads(self._declared_file(name).read_bytes())
         except FileNotFoundError:  # An earlier release has stored it.
             declared = []
-        return self._secrets.hidden(spelled, [*declared, self._shown])
+        return self._secrets.hidden(canonical, [*declared, self._last_encrypted])
 
     def _remember_declared(self, name: str, config: str) -> None:
         """Stores how the secret values are declared, before the document itself changes. Raises OSError.
@@ -160,11 +160,11 @@ def check_document(name: str, document: dict[str, Json]) -> bytes:
             "beginning with a letter or digit"
         )
     try:
-        spelled = rfc8785.dumps(document)
+        canonical = rfc8785.dumps(document)
     except ValueError as error:
         raise CommandRefused(f"the document cannot be kept as JSON: {error}") from error
-    if len(spelled) > MAX_DOCUMENT_BYTES:
+    if len(canonical) > MAX_DOCUMENT_BYTES:
         raise CommandRefused(
-            f"the document has {len(spelled)} bytes, at most {MAX_DOCUMENT_BYTES} are kept; split it"
+            f"the document has {len(canonical)} bytes, at most {MAX_DOCUMENT_BYTES} are kept; split it"
         )
-    return spelled
+    return canonical

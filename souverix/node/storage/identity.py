@@ -44,18 +44,18 @@ class Identity:
         """Sign a message with the node's key: Ed25519, 64 bytes."""
         return self._key.sign(message)
 
-    def keep_fence(self, fence: Fence) -> None:
+    def store_fence(self, fence: Fence) -> None:
         """Store the highest fence met."""
         self._database.change_node(self.node, fence=fence.SerializeToString())
         self.fence = fence
 
-    def keep_domain(self, domain: str) -> None:
+    def store_domain(self, domain: str) -> None:
         """Store the domain that the node lives in, as the controller says."""
         if domain != self.domain:
             self._database.change_node(self.node, domain=domain)
             self.domain = domain
 
-    def keep_linked_program(self, program: str) -> None:
+    def store_linked_program(self, program: str) -> None:
         """Store which program of this node has reached its controller last."""
         if program != self._database.node(self.node)["linked_program"]:
             self._database.change_node(self.node, linked_program=program)
@@ -74,18 +74,18 @@ class Identity:
         """The firmware version in the last inventory put in the backlog. Empty: none was, or it had no version."""
         return self._database.node(self.node)["firmware_version"] or ""
 
-    def keep_reported_inventory(self, digest: bytes, firmware_version: str) -> None:
+    def store_reported_inventory(self, digest: bytes, firmware_version: str) -> None:
         """Store the change digest and the firmware version of an inventory that was put in the backlog."""
         self._database.change_node(
             self.node, inventory_digest=digest, firmware_version=firmware_version
         )
 
     def reported_state(self) -> str:
-        """The essence of the last state put in the backlog (`souverix.node.work.reported_state`). Empty: none was."""
+        """The fingerprint of the last state put in the backlog (`souverix.node.work.reported_state`). Empty: none was."""
         return self._database.node(self.node)["reported_state"] or ""
 
-    def keep_reported_state(self, fingerprint: str) -> None:
-        """Store the essence of a state that was put in the backlog."""
+    def store_reported_state(self, fingerprint: str) -> None:
+        """Store the fingerprint of a state that was put in the backlog."""
         self._database.change_node(self.node, reported_state=fingerprint)
 
     def renew_source(self) -> None:

@@ -68,8 +68,8 @@ class Ledger:
 
     def has_room(self, now_us: int) -> bool:
         """Whether one more command can be recorded. Deletes expired entries to make room."""
-        held = self._database.number("SELECT COUNT(*) FROM command WHERE node = ?", self._node)
-        return held < self._max_entries or self.purge(now_us, acknowledged_only=False) > 0
+        count = self._database.number("SELECT COUNT(*) FROM command WHERE node = ?", self._node)
+        return count < self._max_entries or self.purge(now_us, acknowledged_only=False) > 0
 
     def open_commands(self) -> int:
         """The number of commands that wait or run."""
@@ -98,12 +98,12 @@ class Ledger:
         """Commands recorded as running. After a restart, these are the interrupted ones."""
         return self._entries(EntryState.BEGUN, MAX_OPEN)
 
-    def _entries(self, state: EntryState, most: int) -> list[Entry]:
+    def _entries(self, state: EntryState, limit: int) -> list[Entry]:
         rows = self._database.rows(
             "SELECT * FROM command WHERE node = ? AND state = ? ORDER BY entry LIMIT ?",
             self._node,
             state,
-            most,
+            limit,
         )
         return [
             Entry(
@@ -118,18 +118,18 @@ class Ledger:
 
     def begin(self, command_id: str) -> bool:
         """Record that the command runs now; durable on return. Returns False if it no longer waits."""
-        return self._move(command_id, EntryState.PENDING, EntryState.BEGUN)
+        return self._transition(command_id, EntryState.PENDING, EntryState.BEGUN)
 
-    def put_back(self, command_id: str) -> bool:
+    def requeue(self, command_id: str) -> bool:
         """Let an interrupted command wait again."""
-        return self._move(command_id, EntryState.BEGUN, EntryState.PENDING)
+        return self._transition(command_id, EntryState.BEGUN, EntryState.PENDING)
 
     def finish(self, before: EntryState, result: nodelink_pb2.CommandResult) -> bool:
         """Record the result of a command; durable on return. Returns False if its state is not `before`."""
-        kept = {"result": result.SerializeToString(), "action": None}
-        return self._move(result.command_id, before, EntryState.FINISHED, **kept)
+        columns = {"result": result.SerializeToString(), "action": None}
+        return self._transition(result.command_id, before, EntryState.FINISHED, **columns)
 
-    def _move(
+    def _transition(
         self, command_id: str, before: EntryState, after: EntryState, **columns: object
     ) -> bool:
         if (before, after) not in TRANSITIONS:

@@ -27,7 +27,7 @@ FIELDS_FILE = "secret-fields.json"
 """Names the fields that ever had secret values on this node. It shows none of these values."""
 
 MAX_FIELDS_BYTES = 256 * 1024
-"""Largest list of these fields: as large as a configuration. Then it begins anew with the newest configuration."""
+"""Largest list of these fields: as large as a configuration. Then it starts over with the newest configuration."""
 
 
 class NodeSecrets:
@@ -44,7 +44,7 @@ class NodeSecrets:
             return config
         readable = secret_values.decrypted(_read(config), self._key())
         self._secret_fields([config])
-        return _spelled(readable)
+        return _canonical(readable)
 
     def hidden(self, config: str, declared: Iterable[str]) -> str:
         """The configuration as it may leave the node: with its secret values encrypted.
@@ -57,7 +57,7 @@ class NodeSecrets:
         fields = self._secret_fields(known) if config else {}
         if not fields:
             return config
-        return _spelled(
+        return _canonical(
             secret_values.hidden(_read(config), fields, [*map(_read, known)], self._key())
         )
 
@@ -123,5 +123,5 @@ def _read(config: str) -> Json:
     return document
 
 
-def _spelled(document: Json) -> str:
+def _canonical(document: Json) -> str:
     return rfc8785.dumps(document).decode()

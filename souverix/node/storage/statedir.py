@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from souverix.node.clock import first_set
-from souverix.node.errors import DiskRefuses, StateDirUnusable, StateUnavailable
+from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.trust.durable_files import make_private_directory
 
@@ -48,8 +48,8 @@ ROOM_TO_RESERVE_BYTES = 3 * RESERVED_BYTES
 JOURNAL_PAGES = 64
 """Pages in the journal after which it starts again from its beginning. They need much less than the reserved space."""
 
-_REFUSALS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
-_SQLITE_REFUSALS = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR})
+_DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
+_SQLITE_DISK_ERRORS = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR})
 _PRIMARY_CODE = 0xFF
 
 _INCREMENTAL = 2
@@ -190,7 +190,7 @@ class Database:
         finally:
             self._in_transaction = False
 
-    def give_back(self) -> None:
+    def shrink(self) -> None:
         """Shrink the file if much of it is free. A file of an earlier release is rewritten for this, once."""
         free_bytes = self.number("PRAGMA freelist_count") * self.number("PRAGMA page_size")
         if self._in_transaction or free_bytes < MIN_FREE_BYTES:
@@ -245,14 +245,14 @@ class StateDir:
             make_private_directory(path)
             lock_fd = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            refuse_by_disk(path, error)
+            raise_if_disk_error(path, error)
             raise StateDirUnusable(
                 f"cannot use {path} as state directory: {error.strerror}; name another with --state-dir"
             ) from error
         try:
             fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             database = open_database(path / "agent.db", _VERSIONS, "its reports and its ledger")
-        except (BlockingIOError, StateDirUnusable, DiskRefuses) as error:
+        except (BlockingIOError, StateDirUnusable, DiskUnwritable) as error:
             os.close(lock_fd)
             if not isinstance(error, BlockingIOError):
                 raise
@@ -282,13 +282,13 @@ class StateDir:
         os.close(self._lock_fd)
 
 
-async def when_possible(opens: Callable[[], T], stop: asyncio.Event) -> T | None:
-    """Returns the result of `opens`, once the disk accepts writes; None if `stop` is set first."""
+async def open_when_writable(open_function: Callable[[], T], stop: asyncio.Event) -> T | None:
+    """Returns the result of `open_function`, once the disk accepts writes; None if `stop` is set first."""
     has_logged = False
     while not stop.is_set():
         try:
-            return opens()
-        except DiskRefuses as error:
+            return open_function()
+        except DiskUnwritable as error:
             if not has_logged:
                 EventLog().error("waiting_for_disk", cause=error)
             has_logged = True
@@ -296,11 +296,11 @@ async def when_possible(opens: Callable[[], T], stop: asyncio.Event) -> T | None
     return None
 
 
-def refuse_by_disk(file: Path, error: Exception) -> None:
+def raise_if_disk_error(file: Path, error: Exception) -> None:
     """Raises DiskRefuses if `error` comes from the disk that holds `file`; returns for any other error."""
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK) & _PRIMARY_CODE
-    if code in _SQLITE_REFUSALS or getattr(error, "errno", None) in _REFUSALS:
-        raise DiskRefuses(
+    if code in _SQLITE_DISK_ERRORS or getattr(error, "errno", None) in _DISK_ERRORS:
+        raise DiskUnwritable(
             f"{file} cannot be opened now ({error}): make room on its disk, or look for its errors"
         ) from error
 
@@ -319,17 +319,17 @@ def open_database(file: Path, versions: Sequence[str], content: str) -> Database
             connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
-            found = connection.execute("PRAGMA user_version").fetchone()[0]
-            if found < len(versions):
-                script = " ".join(versions[found:]) if found else versions[0]
+            version = connection.execute("PRAGMA user_version").fetchone()[0]
+            if version < len(versions):
+                script = " ".join(versions[version:]) if version else versions[0]
                 connection.executescript(
                     f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {len(versions)}; COMMIT;"
                 )
             on_error.pop_all()
     except (sqlite3.Error, OSError) as error:
-        refuse_by_disk(file, error)
+        raise_if_disk_error(file, error)
         raise StateDirUnusable(
-            f"{file} cannot be opened ({error}); move it away to begin anew, which gives up {content}"
+            f"{file} cannot be opened ({error}); move it away to start over, which discards {content}"
         ) from error
     return Database(connection)
 
@@ -343,8 +343,8 @@ def open_to_read(path: Path) -> Database:
     with ExitStack() as on_error:
         on_error.callback(connection.close)
         connection.execute("PRAGMA query_only = ON")
-        found = connection.execute("PRAGMA user_version").fetchone()[0]
-        if found < len(_VERSIONS):
+        version = connection.execute("PRAGMA user_version").fetchone()[0]
+        if version < len(_VERSIONS):
             raise StateDirUnusable(
                 f"{file} is of an earlier version: start the agent of this version, or use the program that wrote it"
             )
@@ -364,4 +364,4 @@ def _storage_failures() -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        raise DiskRefuses(f"the state directory cannot be used now: {error}") from error
+        raise DiskUnwritable(f"the state directory cannot be used now: {error}") from error

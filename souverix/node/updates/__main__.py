@@ -28,7 +28,7 @@ from souverix.trust.durable_files import make_private_directory
 WITH_AGENT = "--with-agent"
 
 POLL_S = 1.0
-"""Seconds between two looks for new targets."""
+"""Seconds between two checks for new targets."""
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -33,12 +33,12 @@ from souverix.node.updates.records import (
 )
 from souverix.node.updates.states import FINAL, TRANSITIONS, VERBS, Outcome, State
 from souverix.node.updates.updater import (
-    LATER,
-    REFUSED,
+    EXIT_REFUSED,
+    EXIT_TEMPFAIL,
     RUN_VARIABLE,
-    Called,
+    CallResult,
     call,
-    end_leftovers,
+    kill_orphans,
     measured_in,
 )
 from souverix.node.updates.work_directory import PayloadUnusable, WorkDirectory
@@ -50,16 +50,16 @@ INSPECT_TIMEOUT_S = 30.0
 CHECK_PAUSE_S = 1.0
 """Pause between two inspections while a component comes up."""
 
-LATER_PAUSE_S = 30.0
+TEMPFAIL_PAUSE_S = 30.0
 """Pause before a verb is called again whose updater said "not now"."""
 
 DISK_PAUSE_S = 5.0
 """Pause after the disk refused."""
 
-MAX_LATER_S = 86_400.0
+MAX_TEMPFAIL_S = 86_400.0
 """How long an updater may say "not now" before the verb has failed."""
 
-SHORT_LATER_S = 600.0
+SHORT_TEMPFAIL_S = 600.0
 """The same for an update that a command asked for, because the node's other commands wait for its end, and for an
 updater that is killed again and again."""
 
@@ -114,7 +114,7 @@ class Component:
         self._next_s = 0.0
         #: For the present state: when it began, whether its verb is done, and since when the component is as
         #: it should be.
-        self._began_s = monotonic_s()
+        self._start_s = monotonic_s()
         self._verb_done = False
         self._good_since_s: float | None = None
         if self._shared.version_of(RUNNING_FILE) is not None:
@@ -122,7 +122,7 @@ class Component:
 
     def _clean_up(self) -> None:
         """Ends what is left of a call that was interrupted, and counts it."""
-        end_leftovers(self._shared.read(RUNNING_FILE).decode(errors="replace"))
+        kill_orphans(self._shared.read(RUNNING_FILE).decode(errors="replace"))
         update = self._record.update
         if update is not None:
             counted = replace(update, interruptions=update.interruptions + 1)
@@ -138,15 +138,15 @@ class Component:
             if not self._shared.exists():  # The node was wiped.
                 self._work.erase()
                 return DISK_PAUSE_S
-            changed = self._look_at_target()
+            changed = self._reload_target()
             if self._monotonic_s() >= self._next_s or (changed and self._record.update is None):
                 self._next_s = self._monotonic_s() + self._act(self._record.update)
         except OSError as error:
-            self._log.error("disk_refuses", cause=error)
+            self._log.error("disk_write_failed", cause=error)
             self._next_s = self._monotonic_s() + DISK_PAUSE_S
         return max(0.0, self._next_s - self._monotonic_s())
 
-    def _look_at_target(self) -> bool:
+    def _reload_target(self) -> bool:
         """Reads the target again if its file was replaced. Returns whether it was."""
         version = self._shared.version_of(TARGET_FILE)
         if version in (None, self._target_version):
@@ -233,27 +233,27 @@ class Component:
             reason = "; ".join(filter(None, (update.reason, why)))
             self._end_state(replace(update, reason=reason), Outcome.FAILED)
             return 0.0
-        wanted = update.previous if update.state is State.ROLLING_BACK else update.target
+        desired = update.previous if update.state is State.ROLLING_BACK else update.target
         if update.target.is_restart and update.state is State.APPLYING:
-            wanted = replace(wanted, version="", payload="", config="")
-        if update.state is State.STAGING and update.previous.version == wanted.version:
-            wanted = replace(wanted, version="", payload="")  # It is installed already.
+            desired = replace(desired, version="", payload="", config="")
+        if update.state is State.STAGING and update.previous.version == desired.version:
+            desired = replace(desired, version="", payload="")  # It is installed already.
         try:
-            called = self._provide_payload(update.state, wanted) or self._change(verb, wanted)
+            result = self._provide_payload(update.state, desired) or self._change(verb, desired)
         except PayloadUnusable as damage:
-            if not wanted.command:
+            if not desired.command:
                 # The agent fetches it again, as soon as a controller answers.
-                self._work.discard_fetched(wanted.payload)
-                return self._wait(update, wanted, str(damage))
-            called = Called(REFUSED, str(damage))
+                self._work.discard_fetched(desired.payload)
+                return self._wait(update, desired, str(damage))
+            result = CallResult(EXIT_REFUSED, str(damage))
         # Whoever killed the updater, such as a kernel without memory, has nothing against the version.
-        is_again = called.exit_code == LATER or called.exit_code < 0
-        is_patient = called.exit_code == LATER and not wanted.command
-        max_later_s = MAX_LATER_S if is_patient else SHORT_LATER_S
-        if is_again and self._monotonic_s() - self._began_s <= max_later_s:
-            return self._wait(update, wanted, called.reason)
-        failed = called.exit_code != 0
-        reason = f"{verb}: {called.reason}" if failed else ""
+        is_retryable = result.exit_code == EXIT_TEMPFAIL or result.exit_code < 0
+        may_wait_long = result.exit_code == EXIT_TEMPFAIL and not desired.command
+        max_later_s = MAX_TEMPFAIL_S if may_wait_long else SHORT_TEMPFAIL_S
+        if is_retryable and self._monotonic_s() - self._start_s <= max_later_s:
+            return self._wait(update, desired, result.reason)
+        failed = result.exit_code != 0
+        reason = f"{verb}: {result.reason}" if failed else ""
         if update.state in (State.STAGING, State.COMMITTING):
             outcome = Outcome.FAILED if failed else Outcome.DONE
             self._end_state(replace(update, reason=reason), outcome)
@@ -262,9 +262,9 @@ class Component:
         self._verb_done = True
         if update.state is State.APPLYING:
             measured = self._measure(update.target)
-            is_there = measured is not None and measured.fits(update.target)
+            is_applied = measured is not None and measured.fits(update.target)
             # A component that has not restarted looks the same.
-            is_proven = is_there and not update.target.is_restart
+            is_proven = is_applied and not update.target.is_restart
             outcome = Outcome.FAILED if failed and not is_proven else Outcome.DONE
             self._end_state(replace(update, reason=reason), outcome)
         elif failed:
@@ -272,29 +272,31 @@ class Component:
             self._write(replace(self._record, update=annotated))
         return 0.0
 
-    def _wait(self, update: Update, wanted: Target, reason: str) -> float:
+    def _wait(self, update: Update, desired: Target, reason: str) -> float:
         """Notes why a verb is called later. Meanwhile, the component is inspected."""
         waiting = replace(update, reason=reason)
-        self._write(replace(self._record, measured=self._measure(wanted), update=waiting))
-        return LATER_PAUSE_S
+        self._write(replace(self._record, measured=self._measure(desired), update=waiting))
+        return TEMPFAIL_PAUSE_S
 
     def _check(self, update: Update) -> float:
         """Inspects the component after a change, and ends the state once it is decided."""
-        wanted = update.previous if update.state is State.ROLLING_BACK else update.target
-        measured, now_s = self._measure(wanted), self._monotonic_s()
+        desired = update.previous if update.state is State.ROLLING_BACK else update.target
+        measured, now_s = self._measure(desired), self._monotonic_s()
         self._write(replace(self._record, measured=measured))
         # What was there before can have been degraded already, and there is nothing better to go back to.
-        good = ("", "ok", "degraded") if update.state is State.ROLLING_BACK else ("", "ok")
-        is_healthy = measured is not None and measured.health in good
-        if measured is not None and measured.fits(wanted) and is_healthy:
+        healthy_states = (
+            ("", "ok", "degraded") if update.state is State.ROLLING_BACK else ("", "ok")
+        )
+        is_healthy = measured is not None and measured.health in healthy_states
+        if measured is not None and measured.fits(desired) and is_healthy:
             self._good_since_s = now_s if self._good_since_s is None else self._good_since_s
             if now_s - self._good_since_s >= self._settings.healthy_s:
                 self._end_state(update, Outcome.DONE)
                 return 0.0
             return CHECK_PAUSE_S
         self._good_since_s = None
-        if now_s - self._began_s > self._settings.start_timeout_s:
-            problem = self._problem or _missing(measured, wanted)
+        if now_s - self._start_s > self._settings.start_timeout_s:
+            problem = self._problem or _missing(measured, desired)
             reason = "; ".join(filter(None, (update.reason, problem)))
             self._end_state(replace(update, reason=reason), Outcome.FAILED)
             return 0.0
@@ -302,11 +304,11 @@ class Component:
 
     def _measure(self, expected: Target) -> Measured | None:
         """Inspects the component, which should be like `expected`. None: nothing is known of it now."""
-        called = self._call("inspect", self._target or Target(), INSPECT_TIMEOUT_S)
-        measured, problem = None, called.reason
-        if called.exit_code == 0:
+        result = self._call("inspect", self._target or Target(), INSPECT_TIMEOUT_S)
+        measured, problem = None, result.reason
+        if result.exit_code == 0:
             try:
-                measured = self._without_secrets(measured_in(called.output), expected)
+                measured = self._without_secrets(measured_in(result.output), expected)
                 problem = ""
             except (ValueError, SecretUnreadable) as error:
                 problem = str(error)
@@ -326,50 +328,50 @@ class Component:
             known += [update.target.config, update.previous.config]
         return replace(measured, config=self._secrets.hidden(measured.config, known))
 
-    def _provide_payload(self, state: State, wanted: Target) -> Called | None:
+    def _provide_payload(self, state: State, desired: Target) -> CallResult | None:
         """Provides the version's content. Returns what counts as the result of the verb if it cannot be called.
 
         Raises PayloadUnusable while staging. Later, the agent may have deleted the content, and most updaters have
         their own copy.
         """
-        if not wanted.payload:
+        if not desired.payload:
             return None
         if state is not State.STAGING:
-            if not self._work.payload_file(wanted.payload).exists():
+            if not self._work.payload_file(desired.payload).exists():
                 with contextlib.suppress(PayloadUnusable, OSError):
-                    self._work.provide_payload(wanted.payload)
+                    self._work.provide_payload(desired.payload)
             return None
         try:
-            self._work.provide_payload(wanted.payload)
+            self._work.provide_payload(desired.payload)
         except OSError as error:
-            return Called(LATER, f"the content cannot be copied: {error.strerror}")
+            return CallResult(EXIT_TEMPFAIL, f"the content cannot be copied: {error.strerror}")
         return None
 
-    def _change(self, verb: str, wanted: Target) -> Called:
+    def _change(self, verb: str, desired: Target) -> CallResult:
         """Calls a verb that changes the component. Only now, the secret values in its configuration are decrypted."""
         try:
-            config = self._secrets.decrypted(wanted.config)
+            config = self._secrets.decrypted(desired.config)
         except SecretUnreadable as error:
-            return Called(REFUSED, str(error))
+            return CallResult(EXIT_REFUSED, str(error))
         run = secrets.token_hex(8)
         self._shared.write(RUNNING_FILE, run.encode())
         if config:
             self._work.write_config(config)
-        called = self._call(verb, wanted, self._settings.verb_timeout_s, {RUN_VARIABLE: run})
+        result = self._call(verb, desired, self._settings.verb_timeout_s, {RUN_VARIABLE: run})
         self._shared.remove(RUNNING_FILE)
-        return called
+        return result
 
     def _call(
-        self, verb: str, wanted: Target, timeout_s: float, more: Mapping[str, str] = NOTHING
-    ) -> Called:
+        self, verb: str, desired: Target, timeout_s: float, more: Mapping[str, str] = NOTHING
+    ) -> CallResult:
         directory = self._work.updater_directory()
-        payload = self._work.payload_file(wanted.payload) if wanted.payload else ""
+        payload = self._work.payload_file(desired.payload) if desired.payload else ""
         environment = {
             **self._settings.environment,
             "SOUVERIX_COMPONENT": self.name,
-            "SOUVERIX_VERSION": wanted.version,
+            "SOUVERIX_VERSION": desired.version,
             "SOUVERIX_PAYLOAD": str(payload),
-            "SOUVERIX_CONFIG": str(self._work.config_file) if wanted.config else "",
+            "SOUVERIX_CONFIG": str(self._work.config_file) if desired.config else "",
             "SOUVERIX_DIR": str(directory),
             "SOUVERIX_UPDATERS": str(SHIPPED),
             **more,
@@ -405,7 +407,7 @@ class Component:
             self._work.remove_copies()
         else:
             self._write(replace(record, update=update))
-        self._began_s, self._verb_done, self._good_since_s = self._monotonic_s(), False, None
+        self._start_s, self._verb_done, self._good_since_s = self._monotonic_s(), False, None
         is_bad = update.state in FINAL - {State.SUCCEEDED}
         log = self._log.warning if is_bad else self._log.info
         log("update", state=update.state, version=update.target.version, reason=update.reason)
@@ -418,12 +420,12 @@ class Component:
             self._record, self._record_version = record, self._shared.version_of(RECORD_FILE)
 
 
-def _missing(measured: Measured | None, wanted: Target) -> str:
+def _missing(measured: Measured | None, desired: Target) -> str:
     """Says in which way the component is not as it should be."""
     if measured is None:
         return "it cannot be inspected"
-    if measured.version != wanted.version and wanted.version:
-        return f"version {measured.version or 'none'} is there, not {wanted.version}"
-    if not measured.fits(wanted):
+    if measured.version != desired.version and desired.version:
+        return f"version {measured.version or 'none'} is there, not {desired.version}"
+    if not measured.fits(desired):
         return "it does not use the configuration"
     return f"it is {measured.health}: {measured.reason or 'no reason given'}"

@@ -17,10 +17,10 @@ from typing import Final
 from souverix.node.updates.records import Measured
 from souverix.trust.canonical_json import canonical_object
 
-LATER: Final = 75
+EXIT_TEMPFAIL: Final = 75
 """Exit code: not now, call the verb again. The value of EX_TEMPFAIL in sysexits.h."""
 
-REFUSED: Final = 77
+EXIT_REFUSED: Final = 77
 """Exit code: refused for good. The value of EX_NOPERM in sysexits.h."""
 
 TIMED_OUT: Final = 256
@@ -35,7 +35,7 @@ END_TIMEOUT_S = 5.0
 RUN_VARIABLE = "SOUVERIX_RUN"
 """Identifies a call in the environment of all processes that belong to it."""
 
-LOOK_S = 0.05
+POLL_S = 0.05
 """Pause until killed processes are gone."""
 
 MAX_OUTPUT_BYTES = 64 * 1024
@@ -44,8 +44,8 @@ MAX_OUTPUT_BYTES = 64 * 1024
 MAX_OUTPUT_ON_DISK_BYTES = 16 * 1024 * 1024
 """Above this, earlier output is deleted, so that an updater that prints without end does not fill the disk."""
 
-OUTPUT_LOOK_S = 1.0
-"""Pause between two looks at the size of the output."""
+OUTPUT_POLL_S = 1.0
+"""Pause between two checks of the size of the output."""
 
 MAX_REASON = 500
 """Longest reason, in characters."""
@@ -58,7 +58,7 @@ MAX_CONFIG_BYTES = 256 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Called:
+class CallResult:
     """How a call ended. `output` is the end of what the updater printed."""
 
     exit_code: int
@@ -76,7 +76,7 @@ class Called:
 
 def call(
     program: Path, verb: str, environment: Mapping[str, str], directory: Path, timeout_s: float
-) -> Called:
+) -> CallResult:
     """Runs the updater in `directory` and waits for its end. What it started ends with it, if it takes too long or if
     this process is stopped.
     """
@@ -93,21 +93,21 @@ def call(
             )
         except OSError as error:
             reason = f"{program} cannot be run: {error.strerror}"
-            return Called(LATER if error.errno in _TEMPORARY else REFUSED, reason)
+            return CallResult(EXIT_TEMPFAIL if error.errno in _TEMPORARY else EXIT_REFUSED, reason)
         exit_code, end_s = TIMED_OUT, time.monotonic() + timeout_s
         try:
             while exit_code == TIMED_OUT and time.monotonic() < end_s:
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    exit_code = process.wait(min(timeout_s, OUTPUT_LOOK_S))
+                    exit_code = process.wait(min(timeout_s, OUTPUT_POLL_S))
                 if os.fstat(output.fileno()).st_blocks * 512 > MAX_OUTPUT_ON_DISK_BYTES:
                     output.truncate(0)  # The updater goes on writing at its place.
         finally:
             _end(process)
         output.seek(max(0, output.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES))
-        return Called(exit_code, output.read().decode(errors="replace"))
+        return CallResult(exit_code, output.read().decode(errors="replace"))
 
 
-def end_leftovers(run: str) -> None:
+def kill_orphans(run: str) -> None:
     """Kills what is left of a call whose caller was killed: every process with this `SOUVERIX_RUN` in its environment.
 
     Otherwise two calls of one updater could write the same files.
@@ -117,7 +117,7 @@ def end_leftovers(run: str) -> None:
         for pid in left:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _process_ids() -> list[int]:
@@ -139,7 +139,7 @@ def _end(process: subprocess.Popen[bytes]) -> None:
     with contextlib.suppress(ProcessLookupError):  # All have ended.
         os.killpg(process.pid, signal.SIGTERM)
         while time.monotonic() < deadline_s:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
             process.poll()  # A process that has ended exists until then.
             os.killpg(process.pid, 0)
         os.killpg(process.pid, signal.SIGKILL)

@@ -81,16 +81,16 @@ class WorkDirectory:
     def _copy(self, fetched: BinaryIO, digest: str) -> None:
         file = self.payload_file(digest)
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        draft = file.with_name("draft")
+        temporary = file.with_name("draft")
         try:
-            with draft.open("w+b") as copy:
+            with temporary.open("w+b") as copy:
                 shutil.copyfileobj(fetched, copy)
                 copy.seek(0)
                 _check(copy, digest)
                 os.fsync(copy.fileno())
-            draft.replace(file)
+            temporary.replace(file)
         finally:
-            draft.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
 
 
 def take_over(components: AgentFiles, names: Iterable[str], work_dir: Path) -> None:
@@ -98,18 +98,18 @@ def take_over(components: AgentFiles, names: Iterable[str], work_dir: Path) -> N
 
     Updaters keep the configuration in force and their way back there. Without them, components would be restarted.
     """
-    taken, draft = work_dir / COMPONENTS_DIRECTORY, work_dir / "draft"
-    if taken.exists():
+    destination, temporary = work_dir / COMPONENTS_DIRECTORY, work_dir / "draft"
+    if destination.exists():
         return
-    erase(draft)
-    draft.mkdir(mode=0o700)
+    erase(temporary)
+    temporary.mkdir(mode=0o700)
     for name in names:
         earlier = components.below(name).below(UPDATER_DIRECTORY)
         if earlier.exists():
-            earlier.copy_to(draft / name / UPDATER_DIRECTORY)
-    if any(draft.iterdir()):
+            earlier.copy_to(temporary / name / UPDATER_DIRECTORY)
+    if any(temporary.iterdir()):
         os.sync()
-    draft.rename(taken)
+    temporary.rename(destination)
 
 
 def _name_of(digest: str) -> str:

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 from souverix.node.clock import timestamp
 from souverix.node.errors import CommandRefused
-from souverix.node.work.applier import Applier, Output, check_wanted
+from souverix.node.work.applier import Applier, Output, check_apply_config
 from souverix.node.work.collected_logs import CollectedLogs
-from souverix.node.work.decommissioning import OwnersPrograms
+from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.scripts import Scripts
 from souverix.v1 import command_pb2, lifecycle_pb2
 
@@ -27,7 +27,7 @@ class Workers:
     """The parts of the agent that perform actions."""
 
     applier: Applier
-    programs: OwnersPrograms
+    programs: DecommissionHooks
     scripts: Scripts
     logs: CollectedLogs
     #: Restarts the agent once the present command has its result. Raises CommandRefused.
@@ -138,7 +138,7 @@ def _check_apply_desired_state(action: command_pb2.Action) -> None:
 HANDLERS = {
     "ping": Handler(_ping, _check_ping),
     "refresh_inventory": Handler(_refresh_inventory),
-    "apply_config": Handler(_apply_config, lambda action: check_wanted(action.apply_config)),
+    "apply_config": Handler(_apply_config, lambda action: check_apply_config(action.apply_config)),
     # If a configuration or policy applies to the node, the controller sends it as apply_config. Otherwise it sends this
     # action.
     "apply_desired_state": Handler(_apply_config, _check_apply_desired_state),

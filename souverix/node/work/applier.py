@@ -31,7 +31,7 @@ from souverix.v1 import command_pb2
 CHECK_S = 30.0
 """Seconds between two checks whether the node still has its desired state."""
 
-MAX_WORD_BYTES = 128
+MAX_NAME_BYTES = 128
 """Longest id of a policy, and longest version, in bytes, by the protocol."""
 
 Output = dict[str, Json]
@@ -54,30 +54,30 @@ class Applier:
         self._desired: command_pb2.ApplyConfig | None = None
         self._received = asyncio.Event()
         #: One change at a time: the desired state must not replace what a command is doing.
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     @property
     def has_desired_state(self) -> bool:
         """Whether the node keeps to a desired state that it received, also before a restart."""
         if self._desired is not None:
             return bool(self._desired.ByteSize())
-        return any(map(self._components.standing_target, self._components.names))
+        return any(map(self._components.persistent_target, self._components.names))
 
-    async def apply(self, wanted: command_pb2.ApplyConfig, command: str) -> Output:
+    async def apply(self, request: command_pb2.ApplyConfig, command: str) -> Output:
         """Does what a command asks for, once. `command` identifies it, also after a restart.
 
         Raises CommandRefused, StateUnavailable, UpdateFailed.
         """
-        targets = targets_of(wanted, self._components.main, command)
+        targets = targets_of(request, self._components.main, command)
         known = {name: targets[name] for name in self._components.names if name in targets}
-        is_kept = not self._components.main and (wanted.HasField("document") or wanted.policy)
-        if not (known or is_kept):
+        has_files = not self._components.main and (request.HasField("document") or request.policy)
+        if not (known or has_files):
             raise UpdateFailed("this node has no component whose version could change")
-        async with self._turn:
-            if is_kept:
-                self._keep(wanted)
+        async with self._lock:
+            if has_files:
+                self._store_files(request)
             await _for_each(known, self._update)
-        return self._output(wanted)
+        return self._output(request)
 
     async def restart(self, name: str, command: str) -> None:
         """Has the updater of a component restart it, once. `command` identifies the command, also after a restart.
@@ -87,10 +87,10 @@ class Applier:
         if name not in self._components.names:
             known = ", ".join(self._components.names) or "none"
             raise CommandRefused(f"this node has no component {name[:63]!r}; it has: {known}")
-        async with self._turn:
-            present = self._components.target(name)
-            kept = present if self._components.fits(name, present) else Target()
-            update = await self._update(name, replace(kept, command=f"{RESTART}{command}"))
+        async with self._lock:
+            current = self._components.target(name)
+            base = current if self._components.fits(name, current) else Target()
+            update = await self._update(name, replace(base, command=f"{RESTART}{command}"))
         if update is None:
             raise UpdateFailed(
                 "the process that updates is older than the agent, and cannot restart components"
@@ -104,65 +104,65 @@ class Applier:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Keeps the node to its desired state until `stop` is set."""
-        detail = ""
+        last_cause = ""
         while not stop.is_set():
             self._received.clear()
             if self._desired is not None:
                 cause = ""
                 try:
-                    async with self._turn:
+                    async with self._lock:
                         # The content of a version can take hours to arrive.
                         replaced = first_set(stop, self._received, timeout_s=None)
-                        await first_done(self._keep_to(self._desired), replaced)
+                        await first_done(self._reconcile(self._desired), replaced)
                 except AgentError as error:
                     cause = str(error)
                     self._log.error("desired_state_not_applied", cause=cause)
-                if cause and cause != detail:
+                if cause and cause != last_cause:
                     events = self.reporter.events
-                    events.decided("desired_state_not_applied", cause, severity=WARNING)
-                detail = cause
+                    events.emit("desired_state_not_applied", cause, severity=WARNING)
+                last_cause = cause
             await first_set(stop, self._received, timeout_s=CHECK_S)
 
-    async def _keep_to(self, desired: command_pb2.ApplyConfig) -> None:
+    async def _reconcile(self, desired: command_pb2.ApplyConfig) -> None:
         """Brings the node to its desired state where it differs."""
         if not self._components.main:
-            self._keep_where_it_differs(desired)
+            self._reconcile_files(desired)
         targets = targets_of(desired, self._components.main)
-        wanted = {name: targets.get(name, Target()) for name in self._components.names}
-        await _for_each(wanted, self._want)
+        request = {name: targets.get(name, Target()) for name in self._components.names}
+        await _for_each(request, self._set_target)
 
-    async def _want(self, name: str, target: Target) -> None:
-        present = self._components.target(name)
-        if target != present or self._components.lacks_content(name, target):
+    async def _set_target(self, name: str, target: Target) -> None:
+        current = self._components.target(name)
+        if target != current or self._components.lacks_content(name, target):
             target = await self._with_content(name, target)
         self._components.fetching.pop(name, None)
-        if target != present:
-            self._components.want(name, target)
+        if target != current:
+            self._components.set_target(name, target)
 
-    def _keep_where_it_differs(self, desired: command_pb2.ApplyConfig) -> None:
+    def _reconcile_files(self, desired: command_pb2.ApplyConfig) -> None:
         store, policy = self.reporter.configuration, _policy_of(desired)
         is_followed = store.last_applied()[0] == policy
         if desired.HasField("document"):
             in_force, name = store.in_force(), _name_in(desired)
-            spelled = spelled_of(desired.document, name)
-            held = (in_force.name, in_force.digest) if in_force is not None else None
-            if not is_followed or held != (name, sha256_digest(spelled)):
-                self._keep(desired)
+            canonical = canonical_document(desired.document, name)
+            current = (in_force.name, in_force.digest) if in_force is not None else None
+            if not is_followed or current != (name, sha256_digest(canonical)):
+                self._store_files(desired)
         elif policy is not None and not is_followed:
-            self._keep(desired)
+            self._store_files(desired)
 
-    def _keep(self, wanted: command_pb2.ApplyConfig) -> None:
+    def _store_files(self, request: command_pb2.ApplyConfig) -> None:
         """Stores a configuration and its policy as files, and reports them."""
-        store, policy = self.reporter.configuration, _policy_of(wanted)
+        store, policy = self.reporter.configuration, _policy_of(request)
         now_us = self.reporter.clock.wall_us()
-        if wanted.HasField("document"):
-            name = _name_in(wanted)
-            store.apply(name, document_of(wanted.document), now_us, policy)
+        if request.HasField("document"):
+            name = _name_in(request)
+            store.apply(name, document_of(request.document), now_us, policy)
         elif policy is not None:
             store.follow(policy, now_us)
-        output = self._output(wanted)
-        name = str(output.get("config_name") or wanted.policy)
-        self.reporter.events.decided("configuration_applied", name, output)
+        output = self._output(request)
+        name = str(output.get("config_name") or request.policy)
+        self.reporter.events.emit("configuration_applied", name, output)
         self.reporter.report_actual_state()
 
     async def _update(self, name: str, target: Target) -> Update | None:
@@ -170,14 +170,14 @@ class Applier:
 
         Returns the update, or None if none was needed. Raises UpdateFailed.
         """
-        standing = self._components.standing_target(name)
+        persistent = self._components.persistent_target(name)
         try:
             target = await self._with_content(name, target)
         finally:
             self._components.fetching.pop(name, None)
-        update = await self._components.bring(name, replace(target, standing=standing))
-        if standing is not None:
-            self._components.want(name, standing)
+        update = await self._components.update_to(name, replace(target, standing=persistent))
+        if persistent is not None:
+            self._components.set_target(name, persistent)
         if update is not None and update.state is not State.SUCCEEDED:
             raise UpdateFailed(f"{update.state}: {update.reason}")
         return update
@@ -206,17 +206,17 @@ class Applier:
             raise UpdateFailed(reason) from error
         return target
 
-    def _output(self, wanted: command_pb2.ApplyConfig) -> Output:
+    def _output(self, request: command_pb2.ApplyConfig) -> Output:
         output: Output = {"apply_time": timestamp(self.reporter.clock.wall_us()).ToJsonString()}
-        if wanted.HasField("document"):
-            name = _name_in(wanted)
-            spelled = spelled_of(wanted.document, name)
-            output |= {"config_name": name, "config_hash": sha256_digest(spelled)}
-        if wanted.policy:
-            output |= {"policy": wanted.policy, "policy_version": wanted.policy_version}
-        if wanted.target_version and self._components.main:
-            output["version"] = wanted.target_version
-        ignored = sorted(set(wanted.components) - set(self._components.names))
+        if request.HasField("document"):
+            name = _name_in(request)
+            canonical = canonical_document(request.document, name)
+            output |= {"config_name": name, "config_hash": sha256_digest(canonical)}
+        if request.policy:
+            output |= {"policy": request.policy, "policy_version": request.policy_version}
+        if request.target_version and self._components.main:
+            output["version"] = request.target_version
+        ignored = sorted(set(request.components) - set(self._components.names))
         if ignored:
             output["ignored_components"] = [*ignored]
         return output
@@ -241,31 +241,33 @@ async def _for_each(
         raise UpdateFailed("; ".join(failures))
 
 
-def check_wanted(wanted: command_pb2.ApplyConfig) -> None:
+def check_apply_config(request: command_pb2.ApplyConfig) -> None:
     """Raises CommandRefused if a configuration, policy or version cannot be applied by any node."""
-    if not (_is_about_node(wanted) or wanted.components):
+    if not (_is_about_node(request) or request.components):
         raise CommandRefused("apply_config needs a document; an empty one is {}")
-    parts: list[Part] = [wanted, *wanted.components.values()]
+    parts: list[Part] = [request, *request.components.values()]
     for part in parts:
         if part.HasField("document"):
-            spelled_of(part.document, _name_in(wanted))
-    _check_names(wanted)
+            canonical_document(part.document, _name_in(request))
+    _check_names(request)
 
 
-def _check_names(wanted: command_pb2.ApplyConfig) -> None:
-    """Raises CommandRefused if a word cannot be passed on to an updater, or names a file outside of its directory."""
-    parts: list[Part] = [wanted, *wanted.components.values()]
-    for text in (wanted.policy, wanted.policy_version, *(part.target_version for part in parts)):
-        if len(text.encode()) > MAX_WORD_BYTES or not text.isprintable():
+def _check_names(request: command_pb2.ApplyConfig) -> None:
+    """Raises CommandRefused if a name or version cannot be passed on to an updater, or names a file outside of its
+    directory.
+    """
+    parts: list[Part] = [request, *request.components.values()]
+    for text in (request.policy, request.policy_version, *(part.target_version for part in parts)):
+        if len(text.encode()) > MAX_NAME_BYTES or not text.isprintable():
             raise CommandRefused(
-                f"policies and versions have at most {MAX_WORD_BYTES} bytes each, all printable"
+                f"policies and versions have at most {MAX_NAME_BYTES} bytes each, all printable"
             )
     for part in parts:
         if part.payload_digest and not is_digest(part.payload_digest):
             raise CommandRefused(f"{part.payload_digest[:80]!r} is no digest of a payload")
 
 
-def spelled_of(document: Struct, name: str) -> bytes:
+def canonical_document(document: Struct, name: str) -> bytes:
     """The canonical JSON of a document. Raises CommandRefused."""
     try:
         return check_document(name, document_of(document))
@@ -273,37 +275,39 @@ def spelled_of(document: Struct, name: str) -> bytes:
         raise CommandRefused(f"the document cannot be kept: {error}") from error
 
 
-def targets_of(wanted: command_pb2.ApplyConfig, main: str, command: str = "") -> dict[str, Target]:
+def targets_of(request: command_pb2.ApplyConfig, main: str, command: str = "") -> dict[str, Target]:
     """What the components should be, by name. Raises CommandRefused.
 
     What is wanted of the node itself is for the main component, unless something is wanted of that by its name.
     """
-    _check_names(wanted)
-    parts: dict[str, Part] = {**wanted.components}
-    if main and _is_about_node(wanted):
-        parts.setdefault(main, wanted)
-    name = _name_in(wanted)
+    _check_names(request)
+    parts: dict[str, Part] = {**request.components}
+    if main and _is_about_node(request):
+        parts.setdefault(main, request)
+    name = _name_in(request)
     return {
         component: Target(
             version=part.target_version,
             payload=part.payload_digest,
-            config=spelled_of(part.document, name).decode() if part.HasField("document") else "",
+            config=canonical_document(part.document, name).decode()
+            if part.HasField("document")
+            else "",
             config_name=name if part.HasField("document") else "",
             command=command,
-            policy=wanted.policy,
-            policy_version=wanted.policy_version,
+            policy=request.policy,
+            policy_version=request.policy_version,
         )
         for component, part in parts.items()
     }
 
 
-def _is_about_node(wanted: command_pb2.ApplyConfig) -> bool:
-    return wanted.HasField("document") or bool(wanted.policy or wanted.target_version)
+def _is_about_node(request: command_pb2.ApplyConfig) -> bool:
+    return request.HasField("document") or bool(request.policy or request.target_version)
 
 
-def _name_in(wanted: command_pb2.ApplyConfig) -> str:
-    return wanted.config_name or DEFAULT_NAME
+def _name_in(request: command_pb2.ApplyConfig) -> str:
+    return request.config_name or DEFAULT_NAME
 
 
-def _policy_of(wanted: command_pb2.ApplyConfig) -> Policy | None:
-    return Policy(wanted.policy, wanted.policy_version) if wanted.policy else None
+def _policy_of(request: command_pb2.ApplyConfig) -> Policy | None:
+    return Policy(request.policy, request.policy_version) if request.policy else None

@@ -33,7 +33,7 @@ KEY_FILE = "attestation.key"
 
 def sign(key_file: Path, speaker: Speaker, statement: AttestationStatement) -> None:
     """Adds scheme, key and signature. Makes the key if it is missing. Raises StateUnavailable."""
-    key = _read_or_make(key_file)
+    key = _load_or_create_key(key_file)
     statement.scheme = SOFTWARE_SCHEME
     statement.public_key = key.public_key().public_bytes_raw()
     statement.signature = key.sign(statement_message(statement, speaker))
@@ -56,13 +56,13 @@ class Attestations:
     def __post_init__(self) -> None:
         self._log = EventLog(self.identity.node)
         self._challenge: tuple[str, bytes] | None = None
-        self._asked = asyncio.Event()
+        self._challenged = asyncio.Event()
         self._statement = AttestationStatement()
 
     def challenged(self, controller: str, nonce: bytes) -> None:
         """Start on a controller's challenge. It replaces an earlier one that was not answered yet."""
         self._challenge = (controller, nonce)
-        self._asked.set()
+        self._challenged.set()
 
     def statement(self, nonce: bytes) -> AttestationStatement | None:
         """The statement for a challenge, or None if it is no longer there."""
@@ -71,19 +71,19 @@ class Attestations:
     async def run(self, stop: asyncio.Event) -> None:
         """Answer challenges until `stop` is set."""
         while not stop.is_set():
-            await first_set(stop, self._asked, timeout_s=None)
-            self._asked.clear()
+            await first_set(stop, self._challenged, timeout_s=None)
+            self._challenged.clear()
             challenge, self._challenge = self._challenge, None
             if challenge is None or stop.is_set():
                 continue
             try:
-                self._statement = await self._made(*challenge)
+                self._statement = await self._build_statement(*challenge)
             except StateUnavailable as error:
-                self._log.error("not_attested", cause=error)
+                self._log.error("attestation_failed", cause=error)
                 continue
             self.ready(self._statement.nonce)
 
-    async def _made(self, controller: str, nonce: bytes) -> AttestationStatement:
+    async def _build_statement(self, controller: str, nonce: bytes) -> AttestationStatement:
         speaker = Speaker(controller, self.identity.node, self.identity.source, self.run_id)
         statement = AttestationStatement(nonce=nonce, time=timestamp(self.clock.wall_us()))
         # Read here, because the database may only be used in this thread.
@@ -130,7 +130,7 @@ def _bytes_of(digest: str) -> bytes:
     return bytes.fromhex(digest.removeprefix("sha256:"))
 
 
-def _read_or_make(file: Path) -> Ed25519PrivateKey:
+def _load_or_create_key(file: Path) -> Ed25519PrivateKey:
     """Reads the key from a file, or makes one that only the owner can read. Raises StateUnavailable."""
     try:
         if file.exists():

@@ -9,8 +9,8 @@ import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from souverix.node.errors import CommandRefused, DiskRefuses
-from souverix.node.host.packages import Blob, cut
+from souverix.node.errors import CommandRefused, DiskUnwritable
+from souverix.node.host.packages import Blob, split_into_chunks
 from souverix.trust.durable_files import write_durably
 
 VALUE_NAME = "logs"
@@ -52,13 +52,13 @@ class CollectedLogs:
         try:
             write_durably(self._file, archive.getvalue(), private=True)
         except OSError as error:
-            raise DiskRefuses(f"{self._file} cannot be written: {error.strerror}") from error
-        return cut(archive.getvalue(), VALUE_NAME, MEDIA_TYPE)
+            raise DiskUnwritable(f"{self._file} cannot be written: {error.strerror}") from error
+        return split_into_chunks(archive.getvalue(), VALUE_NAME, MEDIA_TYPE)
 
     def kept(self) -> Blob | None:
         """The archive of the last collection. None: there is none, or it cannot be read."""
         try:
-            return cut(self._file.read_bytes(), VALUE_NAME, MEDIA_TYPE)
+            return split_into_chunks(self._file.read_bytes(), VALUE_NAME, MEDIA_TYPE)
         except OSError:
             return None
 

@@ -62,8 +62,8 @@ class Commands:
         """
         for entry in self.ledger.begun():
             if not entry.at_most_once:
-                self.ledger.put_back(entry.command_id)
-                self._log.info("command_again", command=entry.command_id)
+                self.ledger.requeue(entry.command_id)
+                self._log.info("command_requeued", command=entry.command_id)
                 continue
             failed = command_pb2.DELIVERY_STATE_FAILED
             result = outcome(entry.command_id, failed, self._clock.wall_us(), INTERRUPTED)
@@ -77,10 +77,10 @@ class Commands:
         """
         command_id = frame.command_id
         if not command_id or len(command_id.encode()) > MAX_COMMAND_ID_BYTES:
-            self._log.warning("command_without_usable_id", length=len(command_id))
+            self._log.warning("command_id_invalid", length=len(command_id))
             return
         if self.ledger.knows(command_id):
-            self._log.info("command_repeated", command=command_id, attempt=frame.attempt)
+            self._log.info("command_duplicate", command=command_id, attempt=frame.attempt)
             if self.ledger.result(command_id) is not None:
                 self.finished(command_id)
             return
@@ -99,34 +99,36 @@ class Commands:
         else:
             left_us = frame.expire_time.ToMicroseconds() - frame.send_time.ToMicroseconds()
             self.ledger.record(frame, now_us, now_us + left_us - round(delay_s * US_PER_S))
-            self._log.info("command_taken", command=command_id, attempt=frame.attempt)
+            self._log.info("command_accepted", command=command_id, attempt=frame.attempt)
             self._wake.set()
 
     def cancel(self, command_id: str) -> None:
         """Cancel a command if it still waits. Otherwise its result tells what happened. Raises StateUnavailable."""
         granted = self._end(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
-        self._log.info("cancel_asked", command=command_id, granted=granted)
+        self._log.info("cancel_requested", command=command_id, granted=granted)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run commands in the order of arrival until `stop` is set. A running command may finish first.
 
         They run one at a time, except those that can take days.
         """
-        async with asyncio.TaskGroup() as long:
+        async with asyncio.TaskGroup() as long_running:
             while not stop.is_set():
                 self._wake.clear()
                 pause_s: float | None = None
                 try:
                     entry = self.ledger.next_pending()
                     if entry is not None:
-                        await self._carry_out(entry, stop, long)
+                        await self._execute(entry, stop, long_running)
                         continue
                 except StateUnavailable as error:
                     self._log.error("ledger_unavailable", cause=error)
                     pause_s = STORAGE_RETRY_S
                 await first_set(stop, self._wake, timeout_s=pause_s)
 
-    async def _carry_out(self, entry: Entry, stop: asyncio.Event, long: asyncio.TaskGroup) -> None:
+    async def _execute(
+        self, entry: Entry, stop: asyncio.Event, long_running: asyncio.TaskGroup
+    ) -> None:
         if self._clock.wall_us() >= entry.expire_us:
             self._end(entry.command_id, command_pb2.DELIVERY_STATE_EXPIRED)
             return
@@ -139,19 +141,19 @@ class Commands:
         if not self.ledger.begin(entry.command_id):
             return
         if handler.is_long:
-            long.create_task(self._perform(handler, entry, stop))
+            long_running.create_task(self._perform(handler, entry, stop))
         else:
             await self._perform(handler, entry, stop)
 
     async def _perform(self, handler: Handler, entry: Entry, stop: asyncio.Event) -> None:
         """Runs a command that was recorded as begun, and records its result."""
-        named = {
+        attributes = {
             "souverix.command.id": entry.command_id,
             "souverix.node": self._node,
         }
         parent = self._traces.get(entry.command_id, "")
         with self.telemetry.span(
-            "command.run", kind="CONSUMER", parent=parent, attributes=named
+            "command.run", kind="CONSUMER", parent=parent, attributes=attributes
         ) as span:
             result = outcome(entry.command_id, command_pb2.DELIVERY_STATE_SUCCEEDED, 0)
             try:
@@ -168,7 +170,7 @@ class Commands:
                 result.error_message = str(failure)
             result.time.CopyFrom(timestamp(self._clock.wall_us()))
             result.traceparent = span.context
-            await self._keep_result(result, stop)
+            await self._store_result(result, stop)
 
     async def _output_of(
         self, handler: Handler, entry: Entry, stop: asyncio.Event
@@ -184,14 +186,14 @@ class Commands:
             stopped.cancel()
             work.cancel()
 
-    async def _keep_result(self, result: nodelink_pb2.CommandResult, stop: asyncio.Event) -> None:
+    async def _store_result(self, result: nodelink_pb2.CommandResult, stop: asyncio.Event) -> None:
         """Record the result of a command that ran, before any other runs. Retries while the disk refuses."""
         while True:
             try:
                 self._finish(EntryState.BEGUN, result)
                 return
             except StateUnavailable as error:
-                self._log.error("result_not_kept", command=result.command_id, cause=error)
+                self._log.error("result_write_failed", command=result.command_id, cause=error)
             if stop.is_set():
                 return
             await asyncio.sleep(STORAGE_RETRY_S)
@@ -206,7 +208,7 @@ class Commands:
         ended = self._finish(EntryState.PENDING, result)
         if ended and state == command_pb2.DELIVERY_STATE_REJECTED:
             values = {"command": command_id}
-            self._reporter.events.decided("command_refused", reason, values, WARNING)
+            self._reporter.events.emit("command_refused", reason, values, WARNING)
         return ended
 
     def _finish(self, before: EntryState, result: nodelink_pb2.CommandResult) -> bool:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from souverix.node.clock import first_set, timestamp
-from souverix.node.errors import DiskRefuses, StateUnavailable, UpdateFailed
+from souverix.node.errors import DiskUnwritable, StateUnavailable, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.updates.declaration import (
     COMPONENTS_DIRECTORY,
@@ -34,13 +34,13 @@ from souverix.v1 import node_pb2
 
 T = TypeVar("T")
 
-LOOK_S = 1.0
-"""Seconds between two looks at the records."""
+POLL_S = 1.0
+"""Seconds between two reads of the records."""
 
 RESTART_S = 5.0
 """Pause before the updating process is started again after it ended unexpectedly."""
 
-MAX_ABSENCE_S = 60.0
+MAX_UPDATER_DOWN_S = 60.0
 """How long a command waits for an updating process. The agent starts one again after seconds, a service manager too."""
 
 INSPECTION_WAIT_S = 10.0
@@ -79,7 +79,7 @@ class Components:
         self, state_dir: Path, declared: Mapping[str, ComponentSettings], component_type: str
     ) -> None:
         self._directory = state_dir / COMPONENTS_DIRECTORY
-        #: For each component, when the last update began whose end was told.
+        #: For each component, when the last update began whose end was reported.
         self._reported_file = state_dir / "told_updates.json"
         self.names = sorted(declared)
         only = self.names[0] if len(self.names) == 1 else ""
@@ -94,14 +94,14 @@ class Components:
         """What a component should be. Raises StateUnavailable."""
         return self._read(name, Target) or Target()
 
-    def standing_target(self, name: str) -> Target | None:
+    def persistent_target(self, name: str) -> Target | None:
         """What a component should be until something else is desired; after a command, if one is in progress.
 
         None: nothing.
         """
         target = self._known_target(name)
-        standing = target.standing if target.command else target
-        return None if standing is None or standing.is_empty else standing
+        persistent = target.standing if target.command else target
+        return None if persistent is None or persistent.is_empty else persistent
 
     def lacks_content(self, name: str, target: Target) -> bool:
         """Whether a component may need the content of a target, and does not have it."""
@@ -131,7 +131,7 @@ class Components:
                 raise StateUnavailable(
                     f"component {self.main}: {record.problem or 'not inspected'}"
                 )
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             record = self._record(self.main)
         return record.measured.config
 
@@ -146,30 +146,30 @@ class Components:
         """
         record = self._record(name)
         good = (update for update in record.history if update.state is State.SUCCEEDED)
-        wanted = [next_target, self.target(name), *(update.target for update in islice(good, 2))]
+        needed = [next_target, self.target(name), *(update.target for update in islice(good, 2))]
         if record.update is not None:
-            wanted += [record.update.target, record.update.previous]
-        kept = {target.payload.removeprefix("sha256:") for target in wanted}
+            needed += [record.update.target, record.update.previous]
+        kept = {target.payload.removeprefix("sha256:") for target in needed}
         with contextlib.suppress(OSError):  # The next time, then.
             for file in self.payloads(name).iterdir():
                 if file.stem not in kept:
                     file.unlink()
 
-    def want(self, name: str, target: Target) -> None:
+    def set_target(self, name: str, target: Target) -> None:
         """Sets what a component should be; durable on return. Raises DiskRefuses."""
         directory = self._directory / name
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_record(directory, target)
         except OSError as error:
-            raise DiskRefuses(f"{directory} cannot be written: {error.strerror}") from error
+            raise DiskUnwritable(f"{directory} cannot be written: {error.strerror}") from error
 
-    async def bring(self, name: str, target: Target) -> Update | None:
+    async def update_to(self, name: str, target: Target) -> Update | None:
         """Sets what a component should be, and waits until that was tried. None: it was so already.
 
         Raises DiskRefuses, and UpdateFailed if it cannot be tried now. Then it is not tried later either.
         """
-        self.want(name, target)
+        self.set_target(name, target)
         updated_s = time.monotonic()
         while True:
             record = self._complete_record(name)
@@ -179,27 +179,27 @@ class Components:
                     return next(iter(tried), None)
                 problem = f"the component cannot be inspected: {record.problem}"
                 break
-            if self._is_updated():
+            if self._is_updater_running():
                 updated_s = time.monotonic()
-            elif time.monotonic() - updated_s > MAX_ABSENCE_S:
+            elif time.monotonic() - updated_s > MAX_UPDATER_DOWN_S:
                 problem = "no process updates the components"
                 break
-            await asyncio.sleep(LOOK_S)
-        self.want(name, target.standing or Target())
+            await asyncio.sleep(POLL_S)
+        self.set_target(name, target.standing or Target())
         raise UpdateFailed(problem)
 
     def describe(self, state: node_pb2.ActualState) -> None:
         """Adds the components to a report. What the main one runs is what the node runs."""
         if not self.names:
             return
-        is_updated = self._is_updated()
+        is_updater_running = self._is_updater_running()
         for name in self.names:
             record = self._record(name)
-            shown = state.components.add(name=name)
-            _fill(shown, record)
-            if not is_updated:
-                shown.health = _UNKNOWN
-                shown.health_reason = "no process updates the components"
+            component = state.components.add(name=name)
+            _fill(component, record)
+            if not is_updater_running:
+                component.health = _UNKNOWN
+                component.health_reason = "no process updates the components"
             if name == self.main:
                 self._describe_main(state, record)
         _aggregate_health(state)
@@ -232,7 +232,7 @@ class Components:
         known, values = self._fingerprint(records), SteadyValues(_values_in(records))
         self._report_ended(records, ended)
         while self.names and not stop.is_set():
-            await first_set(stop, timeout_s=LOOK_S)
+            await first_set(stop, timeout_s=POLL_S)
             records = self._records()
             fingerprint = self._fingerprint(records)
             has_new_value = values.have_changed(_values_in(records), time.monotonic())
@@ -247,7 +247,7 @@ class Components:
     ) -> None:
         """Calls `ended` for each update that has ended since the last call, also while the agent did not run."""
         reported: dict[str, int] = {}
-        with contextlib.suppress(OSError, ValueError):  # None was told yet.
+        with contextlib.suppress(OSError, ValueError):  # None was reported yet.
             reported = json.loads(self._reported_file.read_bytes())
         newest = dict(reported)
         for name, record in records.items():
@@ -255,7 +255,7 @@ class Components:
                 ended(name, update)
                 newest[name] = update.start_us
         if newest != reported:
-            with contextlib.suppress(OSError):  # They are told again at the next change.
+            with contextlib.suppress(OSError):  # They are reported again at the next change.
                 write_durably(self._reported_file, json.dumps(newest).encode())
 
     def _records(self) -> dict[str, Record]:
@@ -263,7 +263,7 @@ class Components:
 
     def _fingerprint(self, records: Mapping[str, Record]) -> object:
         """What is always reported at once when it changes."""
-        return self._is_updated(), [
+        return self._is_updater_running(), [
             (record.measured and replace(record.measured, values={}), record.update, record.history)
             for record in records.values()
         ]
@@ -298,7 +298,7 @@ class Components:
             self._log.error("record_unreadable", component=name, cause=error)
             return Record()
 
-    def _is_updated(self) -> bool:
+    def _is_updater_running(self) -> bool:
         """Whether an updating process runs: it holds the lock."""
         try:
             with (self._directory / "lock").open() as lock:
@@ -315,22 +315,22 @@ class SteadyValues:
 
     def __init__(self, values: Mapping[tuple[str, str], str]) -> None:
         #: Each value, and when it last changed.
-        self._known = {name: (value, -math.inf) for name, value in values.items()}
+        self._previous = {name: (value, -math.inf) for name, value in values.items()}
 
     def have_changed(self, values: Mapping[tuple[str, str], str], now_s: float) -> bool:
         """Whether one of the present values has changed since the last call, after it was the same for STEADY_S."""
-        before, self._known = self._known, {}
-        found = False
+        before, self._previous = self._previous, {}
+        has_changed = False
         for name, value in values.items():
             known, changed_s = before.get(name, (value, -math.inf))
             if value != known:
-                found = found or now_s - changed_s >= STEADY_S
+                has_changed = has_changed or now_s - changed_s >= STEADY_S
                 changed_s = now_s
-            self._known[name] = value, changed_s
-        return found
+            self._previous[name] = value, changed_s
+        return has_changed
 
 
-async def keep_updating(settings_file: Path, state_dir: Path, stop: asyncio.Event) -> None:
+async def supervise_updater(settings_file: Path, state_dir: Path, stop: asyncio.Event) -> None:
     """Runs the updating process until `stop` is set. It then ends after the step that it is doing."""
     program = (sys.executable, "-P", "-m", "souverix.node.updates")
     arguments = (str(settings_file), str(state_dir), "--with-agent")
@@ -343,7 +343,7 @@ async def keep_updating(settings_file: Path, state_dir: Path, stop: asyncio.Even
         await asyncio.wait((ended, stopped), return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
         if ended.done():
-            EventLog().error("updates_ended", exit_code=process.returncode)
+            EventLog().error("updater_exited", exit_code=process.returncode)
             await first_set(stop, timeout_s=RESTART_S)
         elif process.stdin is not None:
             process.stdin.close()  # This program may go on for long, to wipe the node.
@@ -366,20 +366,20 @@ def _values_in(records: Mapping[str, Record]) -> dict[tuple[str, str], str]:
     }
 
 
-def _fill(shown: node_pb2.ComponentState, record: Record) -> None:
+def _fill(component: node_pb2.ComponentState, record: Record) -> None:
     measured = record.measured
     if measured is None:
         why = f": {record.problem}" if record.problem else " yet"
-        shown.health, shown.health_reason = _UNKNOWN, f"it cannot be inspected{why}"
+        component.health, component.health_reason = _UNKNOWN, f"it cannot be inspected{why}"
     else:
-        shown.version = measured.version
-        shown.health = _HEALTH.get(measured.health, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
-        shown.health_reason = measured.reason
-        shown.values.update(measured.values)
+        component.version = measured.version
+        component.health = _HEALTH.get(measured.health, node_pb2.RUNTIME_HEALTH_UNSPECIFIED)
+        component.health_reason = measured.reason
+        component.values.update(measured.values)
         if measured.config:
-            shown.config_hash = sha256_digest(measured.config.encode())
+            component.config_hash = sha256_digest(measured.config.encode())
     for update in (*filter(None, [record.update]), *record.history)[:MAX_REPORTED_UPDATES]:
-        shown.updates.add(
+        component.updates.add(
             version=update.target.version,
             config_hash=update.target.config_hash,
             state=node_pb2.UpdateState.Value(f"UPDATE_STATE_{update.state}"),
@@ -392,8 +392,8 @@ def _fill(shown: node_pb2.ComponentState, record: Record) -> None:
 
 def _aggregate_health(state: node_pb2.ActualState) -> None:
     """Sets the node's health to the worst of its host's and its components'."""
-    found = [(state.runtime.health, state.runtime.health_reason)]
-    found += [(each.health, f"{each.name}: {each.health_reason}") for each in state.components]
-    known = [each for each in found if each[0] in _WORST_FIRST]
-    worst = min(known, key=lambda each: _WORST_FIRST.index(each[0]), default=found[0])
+    healths = [(state.runtime.health, state.runtime.health_reason)]
+    healths += [(each.health, f"{each.name}: {each.health_reason}") for each in state.components]
+    known = [each for each in healths if each[0] in _WORST_FIRST]
+    worst = min(known, key=lambda each: _WORST_FIRST.index(each[0]), default=healths[0])
     state.runtime.health, state.runtime.health_reason = worst

@@ -14,8 +14,8 @@ from typing import Annotated, Final
 
 from souverix.node.errors import CommandRefused, StepFailed
 from souverix.node.logs import EventLog
-from souverix.node.updates.updater import LATER
-from souverix.node.work.owners_programs import ProgramCaller
+from souverix.node.updates.updater import EXIT_TEMPFAIL
+from souverix.node.work.hooks import HookRunner
 from souverix.settings.declaration import Rule, above_zero
 from souverix.trust.documents import Json
 from souverix.v1 import lifecycle_pb2
@@ -24,7 +24,7 @@ from souverix.v1 import lifecycle_pb2
 DIRECTORY: Final = "decommissioning"
 
 #: Pause before a program is called again that said "not now".
-LATER_S = 60.0
+TEMPFAIL_PAUSE_S = 60.0
 
 _Program = Annotated[
     str, Rule("the path of a program from /", lambda path: Path(path).is_absolute())
@@ -47,12 +47,12 @@ class DecommissioningSettings:
     timeout_s: Annotated[float, above_zero(86_400)] = 1_800.0
 
 
-class OwnersPrograms:
+class DecommissionHooks:
     """The programs of one node. `state_dir` is the agent's state directory."""
 
     def __init__(self, settings: DecommissioningSettings, state_dir: Path, node: str) -> None:
         self._timeout_s = settings.timeout_s
-        self._caller = ProgramCaller(state_dir / DIRECTORY)
+        self._caller = HookRunner(state_dir / DIRECTORY)
         self._log = EventLog(node)
         #: Verb and program of each step.
         self._programs = {
@@ -76,15 +76,15 @@ class OwnersPrograms:
                 f"this node has no program for {name}: do it by hand, and confirm the step"
             )
         while (
-            called := await self._caller.call(Path(program), verb, self._timeout_s)
-        ).exit_code == LATER:
-            self._log.info("step_postponed", step=verb, cause=called.reason)
-            await asyncio.sleep(LATER_S)
-        if called.exit_code != 0:
-            raise StepFailed(f"{verb} failed: {called.reason}")
+            result := await self._caller.call(Path(program), verb, self._timeout_s)
+        ).exit_code == EXIT_TEMPFAIL:
+            self._log.info("step_postponed", step=verb, cause=result.reason)
+            await asyncio.sleep(TEMPFAIL_PAUSE_S)
+        if result.exit_code != 0:
+            raise StepFailed(f"{verb} failed: {result.reason}")
         evidence: dict[str, Json] = {"program": program}
         if step == lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED:
-            evidence |= await asyncio.to_thread(self._exported, called.output)
+            evidence |= await asyncio.to_thread(self._exported, result.output)
         return evidence
 
     def _exported(self, output: str) -> dict[str, Json]:

@@ -1,4 +1,4 @@
-"""The Unix socket on which programs of the node tell events to the agent.
+"""The Unix socket on which programs of the node send events to the agent.
 
 A program sends an event as one line of JSON. The agent answers each with one line: "ok" once the event is durable, or
 "error: " and the reason. An event that is refused does not affect others. docs/how-to/report-events.md describes the
@@ -35,7 +35,7 @@ MAX_IDLE_S = 60.0
 """A connection without an event for this time is closed, so that a forgotten one does not keep others out."""
 
 REFUSAL_PAUSE_S = 0.1
-"""Pause before an error is answered. It slows down a program that tells events in a loop."""
+"""Pause before an error is answered. It slows down a program that sends events in a loop."""
 
 ANSWER_TIMEOUT_S = 10.0
 """How long a program waits for the answer. The agent answers as soon as its disk has the event."""
@@ -44,7 +44,7 @@ ANSWER_TIMEOUT_S = 10.0
 async def serve_events(path: str, events: LocalEvents, stop: asyncio.Event) -> None:
     """Take events on the socket until `stop` is set. If it cannot be opened, log that and go on without it.
 
-    Everybody who may enter the socket's directory may tell events.
+    Everybody who may enter the socket's directory may send events.
     """
     log = EventLog()
     open_connections: set[asyncio.Task[None]] = set()
@@ -54,7 +54,7 @@ async def serve_events(path: str, events: LocalEvents, stop: asyncio.Event) -> N
             writer.write(b"error: too many programs are connected; try again later\n")
             writer.close()
             return
-        task = asyncio.create_task(_converse(reader, writer, events))
+        task = asyncio.create_task(_serve_connection(reader, writer, events))
         open_connections.add(task)
         task.add_done_callback(open_connections.discard)
         task.add_done_callback(lambda _: writer.close())
@@ -72,7 +72,7 @@ async def serve_events(path: str, events: LocalEvents, stop: asyncio.Event) -> N
     await asyncio.gather(*open_connections, return_exceptions=True)
 
 
-async def _converse(
+async def _serve_connection(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, events: LocalEvents
 ) -> None:
     """Answers the events of one connection until it is closed, idle, or sends a line that is too long."""
@@ -84,7 +84,7 @@ async def _converse(
             if not line:
                 return
             try:
-                events.take(_event(line))
+                events.submit(_event(line))
                 answer = "ok"
             except (EventRefused, StateUnavailable) as error:
                 answer = f"error: {' '.join(str(error).split())}"

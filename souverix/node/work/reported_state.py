@@ -17,11 +17,11 @@ from souverix.v1 import node_pb2
 
 
 class _Quantity(NamedTuple):
-    """A value that varies. A change matters if it is at least `least`, and this share of the larger value."""
+    """A value that varies. A change matters if it is at least `min_change`, and this share of the larger value."""
 
     read: Callable[[node_pb2.ActualState], float | None]
-    least: float = 0.0
-    share: float = 0.0
+    min_change: float = 0.0
+    min_share: float = 0.0
 
 
 def _host_start_s(state: node_pb2.ActualState) -> float | None:
@@ -33,15 +33,15 @@ def _host_start_s(state: node_pb2.ActualState) -> float | None:
 
 _QUANTITIES: Mapping[str, _Quantity] = {
     # Half of what a node's clock may be ahead before its controller says so.
-    "host_start_s": _Quantity(_host_start_s, least=60),
+    "host_start_s": _Quantity(_host_start_s, min_change=60),
     "battery_pct": _Quantity(
-        lambda s: s.runtime.battery_pct if s.runtime.HasField("battery_pct") else None, least=5
+        lambda s: s.runtime.battery_pct if s.runtime.HasField("battery_pct") else None, min_change=5
     ),
     # Both are measured from what the link happens to carry.
-    "loss_pct": _Quantity(lambda s: s.link_quality.loss_pct, least=2, share=0.5),
-    "bandwidth_kbps": _Quantity(lambda s: s.link_quality.bandwidth_kbps, share=0.5),
-    "relay.nodes": _Quantity(lambda s: s.relay.nodes, share=0.1),
-    "relay.kept_reports": _Quantity(lambda s: s.relay.kept_reports, share=0.5),
+    "loss_pct": _Quantity(lambda s: s.link_quality.loss_pct, min_change=2, min_share=0.5),
+    "bandwidth_kbps": _Quantity(lambda s: s.link_quality.bandwidth_kbps, min_share=0.5),
+    "relay.nodes": _Quantity(lambda s: s.relay.nodes, min_share=0.1),
+    "relay.kept_reports": _Quantity(lambda s: s.relay.kept_reports, min_share=0.5),
 }
 
 
@@ -64,7 +64,7 @@ def fingerprint_of(state: node_pb2.ActualState) -> str:
 
 
 def needs_report(fingerprint: str, reported: str, max_age_s: float) -> bool:
-    """Tells whether a state is worth a report. `reported` is the essence of the last reported one; empty: none was."""
+    """Tells whether a state is worth a report. `reported` is the fingerprint of the last reported one; empty: none was."""
     if not reported:
         return True
     now, before = json.loads(fingerprint), json.loads(reported)
@@ -83,4 +83,4 @@ def _differs(quantity: _Quantity, now: float | None, before: float | None) -> bo
     if now is None or before is None:
         return now is not before
     change = abs(now - before)
-    return change > 0 and change >= max(quantity.least, quantity.share * max(now, before))
+    return change > 0 and change >= max(quantity.min_change, quantity.min_share * max(now, before))

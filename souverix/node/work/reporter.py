@@ -57,38 +57,38 @@ class Reporter:
         self.events = LocalEvents(self.identity.node, self.backlog, self.clock, self.made)
         self._log = EventLog(self.identity.node)
         self._health = (node_pb2.RUNTIME_HEALTH_UNSPECIFIED, "")
-        self._asked = asyncio.Event()
-        self._is_back = False
+        self._requested = asyncio.Event()
+        self._has_reconnected = False
 
     async def run(self, stop: asyncio.Event, interval_s: float) -> None:
         """Look at the node at the start, after each interval, and on request, until `stop` is set."""
         while not stop.is_set():
-            is_back, self._is_back = self._is_back, False
-            self._asked.clear()
+            has_reconnected, self._has_reconnected = self._has_reconnected, False
+            self._requested.clear()
             self.events.report_refused()
             try:
                 await self.report_inventory()
             except StateUnavailable as error:
-                self._log.error("report_not_kept", cause=error)
+                self._log.error("report_write_failed", cause=error)
             try:
-                self.report_actual_state(always=is_back)
+                self.report_actual_state(always=has_reconnected)
             except StateUnavailable as error:
-                self._log.error("report_not_kept", cause=error)
+                self._log.error("report_write_failed", cause=error)
             pause_s = interval_s * (1 + INTERVAL_JITTER * (2 * self.chance() - 1))
-            await first_set(stop, self._asked, timeout_s=pause_s)
+            await first_set(stop, self._requested, timeout_s=pause_s)
 
-    def look_now(self) -> None:
+    def report_soon(self) -> None:
         """Look at the node soon, and not only after the interval."""
-        self._asked.set()
+        self._requested.set()
 
-    def controller_is_back(self) -> None:
-        """Tell operators about a long absence, and report the state after it, even if nothing has changed.
+    def on_reconnected(self) -> None:
+        """Report a long outage, and the state after it, even if nothing has changed.
 
         The controllers above learn only from events that the node was there.
         """
-        if self.events.absence_ended():
-            self._is_back = True
-            self.look_now()
+        if self.events.outage_ended():
+            self._has_reconnected = True
+            self.report_soon()
 
     async def report_inventory(self, *, always: bool = False) -> Observed:
         """Inspect the host, and report it if it has changed or `always` is set. Raises StateUnavailable."""
@@ -98,7 +98,7 @@ class Reporter:
         if always or digest != self.identity.reported_inventory():
             self._append(nodelink_pb2.Report(inventory=observed.inventory), observed.chunks)
             self._report_firmware(observed.inventory.firmware_version)
-            self.identity.keep_reported_inventory(digest, observed.inventory.firmware_version)
+            self.identity.store_reported_inventory(digest, observed.inventory.firmware_version)
         return observed
 
     def _observe(self) -> Observed:
@@ -112,7 +112,7 @@ class Reporter:
         before = self.identity.reported_firmware()
         if before and version not in ("", before):
             versions = {"version": version, "previous_version": before}
-            self.events.decided("firmware_updated", values=versions)
+            self.events.emit("firmware_updated", values=versions)
 
     def report_actual_state(self, *, always: bool = False) -> None:
         """Report what the node runs, and its health, if they have changed or `always` is set.
@@ -124,9 +124,9 @@ class Reporter:
         if always or needs_report(
             fingerprint, self.identity.reported_state(), self.max_report_age_s
         ):
-            self._shorten(state)
+            self._truncate(state)
             self._append(nodelink_pb2.Report(actual_state=state), {})
-            self.identity.keep_reported_state(fingerprint)
+            self.identity.store_reported_state(fingerprint)
 
     def _actual_state(self) -> node_pb2.ActualState:
         health, reason = self._health
@@ -156,7 +156,7 @@ class Reporter:
         self.describe(state)
         return state
 
-    def _shorten(self, state: node_pb2.ActualState) -> None:
+    def _truncate(self, state: node_pb2.ActualState) -> None:
         """Leaves out what makes a report too large: first the configuration, whose hash stays, then measured values."""
         size_bytes = state.ByteSize()
         if size_bytes <= MAX_STATE_BYTES:
@@ -165,7 +165,7 @@ class Reporter:
         if state.ByteSize() > MAX_STATE_BYTES:
             for component in state.components:
                 component.ClearField("values")
-        self._log.warning("report_shortened", size_bytes=size_bytes, left_bytes=state.ByteSize())
+        self._log.warning("report_truncated", size_bytes=size_bytes, left_bytes=state.ByteSize())
 
     def _append(self, report: nodelink_pb2.Report, chunks: Mapping[str, bytes]) -> None:
         report.time.CopyFrom(timestamp(self.clock.wall_us()))

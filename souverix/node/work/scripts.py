@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from souverix.node.errors import CommandRefused, StepFailed
-from souverix.node.work.owners_programs import ProgramCaller
+from souverix.node.work.hooks import HookRunner
 from souverix.trust.documents import Json
 
 DIRECTORY = "scripts"
@@ -24,7 +24,7 @@ class Scripts:
 
     def __init__(self, allowed: Mapping[str, str], state_dir: Path) -> None:
         self._allowed = allowed
-        self._caller = ProgramCaller(state_dir / DIRECTORY)
+        self._caller = HookRunner(state_dir / DIRECTORY)
 
     async def run(self, name: str) -> dict[str, Json]:
         """Runs a script to its end, and returns what it printed last.
@@ -36,8 +36,8 @@ class Scripts:
             raise CommandRefused(
                 f"the owner of this node has not allowed a script {name[:63]!r}; allowed are: {known}"
             )
-        called = await self._caller.call(Path(self._allowed[name]), name, TIMEOUT_S)
-        if called.exit_code != 0:
-            raise StepFailed(f"{name} failed: {called.reason}")
-        end = called.output.encode()[-MAX_OUTPUT_BYTES:]
+        result = await self._caller.call(Path(self._allowed[name]), name, TIMEOUT_S)
+        if result.exit_code != 0:
+            raise StepFailed(f"{name} failed: {result.reason}")
+        end = result.output.encode()[-MAX_OUTPUT_BYTES:]
         return {"script": name, "output": end.decode(errors="ignore").strip()}

@@ -19,7 +19,7 @@ from typing import Final
 
 from souverix.agent.v1 import join_pb2
 from souverix.node.clock import first_set
-from souverix.node.errors import AgentError, JoiningRefused, JoiningUnavailable, StateDirUnusable
+from souverix.node.errors import AgentError, JoinRefused, JoinUnavailable, StateDirUnusable
 from souverix.node.host.erasing import erase
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import confirm_wipe, wipe_order
@@ -27,8 +27,8 @@ from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY
 from souverix.node.updates.records import RUNNING_FILE
-from souverix.node.updates.updater import end_leftovers
-from souverix.node.work.decommissioning import OwnersPrograms
+from souverix.node.updates.updater import kill_orphans
+from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.settings.declaration import from_table
 from souverix.trust.agent_proofs import wiped_message
 from souverix.trust.certificates import parse_pem, to_der, to_pem
@@ -44,7 +44,7 @@ ORDER_FILE: Final = "wipe.json"
 _KEPT: Final = frozenset({ORDER_FILE, "lock"})
 
 #: Pause between two questions for an order.
-ASK_PAUSE_S = 30.0
+ORDER_POLL_S = 30.0
 
 #: Pause before a part of the wipe that failed is tried again.
 RETRY_S = 60.0
@@ -84,31 +84,31 @@ async def watch_for_order(
         for address in settings.enrollment:
             try:
                 order = await wipe_order(address, certificate.current())
-            except (JoiningRefused, JoiningUnavailable):
+            except (JoinRefused, JoinUnavailable):
                 continue
             try:
-                _write(Path(settings.state_dir), _written(order, settings, certificate))
+                _write(Path(settings.state_dir), _build_order(order, settings, certificate))
             except OSError as error:
-                EventLog(settings.node).error("disk_refuses", cause=error)
+                EventLog(settings.node).error("disk_write_failed", cause=error)
                 break
             stop.set()
             return
-        await first_set(stop, timeout_s=ASK_PAUSE_S)
+        await first_set(stop, timeout_s=ORDER_POLL_S)
 
 
-def _written(order: str, settings: Settings, certificate: AgentCertificate) -> Order:
-    held, files = certificate.current(), certificate.files
+def _build_order(order: str, settings: Settings, certificate: AgentCertificate) -> Order:
+    credentials, files = certificate.current(), certificate.files
     data_wiped = bool(settings.decommissioning.wipe_data)
     confirmation = join_pb2.ConfirmWipeRequest(
-        certificate=to_der(held.leaf),
+        certificate=to_der(credentials.leaf),
         order=order,
         data_wiped=data_wiped,
-        signature=sign_as_bearer(held.key, wiped_message(order, data_wiped=data_wiped)),
+        signature=sign_as_bearer(credentials.key, wiped_message(order, data_wiped=data_wiped)),
     )
     return Order(
-        domain=held.identity.domain,
+        domain=credentials.identity.domain,
         enrollment=settings.enrollment,
-        roots=to_pem(held.roots).decode(),
+        roots=to_pem(credentials.roots).decode(),
         certificate=str(files.certificate.absolute()),
         key=str(files.key.absolute()),
         confirmation=confirmation.SerializeToString().hex(),
@@ -140,16 +140,16 @@ async def wipe(settings: Settings, stop: asyncio.Event) -> None:
 def _is_enrolled_again(order: Order) -> bool:
     confirmation = join_pb2.ConfirmWipeRequest.FromString(bytes.fromhex(order.confirmation))
     try:
-        present = parse_pem(Path(order.certificate).read_bytes())[0]
+        current = parse_pem(Path(order.certificate).read_bytes())[0]
     except (OSError, TrustError):  # It is deleted, or partly overwritten.
         return False
-    return to_der(present) != confirmation.certificate
+    return to_der(current) != confirmation.certificate
 
 
 async def _wipe(settings: Settings, state_dir: Path, order: Order) -> None:
     log = EventLog(settings.node)
-    log.warning("wipe_begins")
-    programs = OwnersPrograms(settings.decommissioning, state_dir, settings.node)
+    log.warning("wipe_started")
+    programs = DecommissionHooks(settings.decommissioning, state_dir, settings.node)
     confirmation = join_pb2.ConfirmWipeRequest.FromString(bytes.fromhex(order.confirmation))
 
     async def delete_files() -> None:
@@ -175,7 +175,7 @@ async def _until_done(part: Callable[[], Awaitable[None]], log: EventLog) -> Non
         try:
             return await part()
         except (OSError, AgentError, TrustError) as error:
-            log.error("wipe_not_finished", cause=error)
+            log.error("wipe_failed", cause=error)
         await asyncio.sleep(RETRY_S)
 
 
@@ -185,7 +185,7 @@ def _delete_files(order: Order, state_dir: Path) -> None:
     What cannot be deleted does not keep the others. Raises the first OSError.
     """
     for running in state_dir.glob(f"{COMPONENTS_DIRECTORY}/*/{RUNNING_FILE}"):
-        end_leftovers(running.read_text())  # It would install again what is deleted.
+        kill_orphans(running.read_text())  # It would install again what is deleted.
     stored = [path for path in state_dir.iterdir() if path.name not in _KEPT]
     # The files of the certificate may be links to those that have the content.
     keys = [Path(name).resolve() for name in (order.key, order.certificate)]

@@ -130,7 +130,7 @@ async def test_a_restart_keeps_what_is_known_of_the_component(
     node = Node(tmp_path)
     directory = tmp_path / COMPONENTS_DIRECTORY / "gateway"
     before = Target(version="1", command="earlier", policy="base")
-    node.components.want("gateway", before)
+    node.components.set_target("gateway", before)
     write_record(directory, Record(measured=Measured(version="1")))
     restarting = asyncio.create_task(node.applier.restart("gateway", "c1"))
     await until(lambda: node.components.target("gateway").is_restart)

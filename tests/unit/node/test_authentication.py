@@ -39,7 +39,7 @@ class Stream:
         self.controller = Sealer(self.signer, self.hello, CHALLENGE)
 
     def begun(self) -> Stream:
-        assert self.node.opened(self.controller.challenge).challenge.nonce == bytes(32)
+        assert self.node.open(self.controller.challenge).challenge.nonce == bytes(32)
         return self
 
     def command(self, command_id: str) -> Response:
@@ -54,7 +54,7 @@ def test_what_the_controller_sends_arrives(certificate_tree: CertificateTree) ->
         Response(heartbeat_ack={"ping_ms": 2, "nonce": b"n"}),
         Response(fence=FENCE, command=command("c")),
     ):
-        assert stream.node.opened(stream.controller.seal(frame)) == frame
+        assert stream.node.open(stream.controller.seal(frame)) == frame
 
 
 def test_the_answer_to_a_plain_heartbeat_costs_no_seal(certificate_tree: CertificateTree) -> None:
@@ -136,7 +136,7 @@ def test_a_challenge_is_valid_for_one_unchanged_hello(certificate_tree: Certific
     stream.hello.spec.labels["a"] = "changed"
     for challenge in (other.controller, Sealer(stream.signer, stream.hello, CHALLENGE)):
         with pytest.raises(NotAuthentic, match="another hello"):
-            stream.node.opened(challenge.challenge)
+            stream.node.open(challenge.challenge)
 
 
 @pytest.mark.parametrize("key", [b"short", bytes(32)])
@@ -156,7 +156,7 @@ def changed(stream: Stream, other: Stream) -> Response:
 
 def repeated(stream: Stream, other: Stream) -> Response:
     frame = stream.command("c")
-    stream.node.opened(frame)
+    stream.node.open(frame)
     return frame
 
 
@@ -182,7 +182,7 @@ def test_a_sealed_frame_is_valid_only_unchanged_and_at_its_place(
     stream = Stream(certificate_tree).begun()
     frame = forge(stream, Stream(certificate_tree))
     with pytest.raises(NotAuthentic, match="not the next"):
-        stream.node.opened(frame)
+        stream.node.open(frame)
 
 
 @pytest.mark.parametrize("is_begun", [False, True])
@@ -194,7 +194,7 @@ def test_without_a_seal_no_frame_carries_a_fence_a_nonce_or_an_order(
     for kind in Response.DESCRIPTOR.oneofs_by_name["kind"].fields:
         content = {"ping_ms": 7, "nonce": b"n"} if kind.name == "heartbeat_ack" else {}
         try:
-            taken.append(stream.node.opened(Response(fence=FENCE, **{kind.name: content})))
+            taken.append(stream.node.open(Response(fence=FENCE, **{kind.name: content})))
         except NotAuthentic:
             continue
     assert taken == [

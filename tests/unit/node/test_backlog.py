@@ -122,7 +122,7 @@ def test_beginning_anew_renumbers_what_waits_under_a_new_source(tmp_path: Path) 
         kept.append(state_report(f"v{number}"), {})
     assert kept.next_after(0)
     kept.acknowledge(1)
-    kept.begin_anew()
+    kept.reset_sequence()
     assert identity.source != source
     assert Identity(store, NODE).source == identity.source
     assert drained(kept) == [(1, "v1"), (2, "v2")]

@@ -45,7 +45,7 @@ class Shown:
 
 def test_the_names_that_are_demanded_follow_from_the_own_chain(files: TrustFiles) -> None:
     certificate = certificate_of(files, "n1", [Kind.NODE])
-    assert certificate.to_nodes_service().server_name == f"_nodes.{ZONE}"
+    assert certificate.agent_tls().server_name == f"_nodes.{ZONE}"
     assert certificate.to_controller().server_name == ZONE
 
 
@@ -107,20 +107,20 @@ def test_a_relay_takes_the_agents_of_its_own_domain_only(
 async def test_a_renewal_counts_once_the_other_side_takes_it(
     certificate_tree: CertificateTree, files: TrustFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(certificates, "LOOK_S", 0.01)
+    monkeypatch.setattr(certificates, "POLL_S", 0.01)
     server = grpc.aio.server()
     tls = ListenerTls(ReloadedCredentials(certificate_tree.controller("edge-zone-a1")))
     port = server.add_secure_port("127.0.0.1:0", tls.credentials())
     await server.start()
     certificate = certificate_of(files, "n1", [Kind.NODE])
-    used = certificate.to_nodes_service()
+    used = certificate.agent_tls()
     waiting = asyncio.create_task(certificate.renewed(used, f"127.0.0.1:{port}", ()))
     await asyncio.sleep(0.1)
     assert not waiting.done()
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)
     async with asyncio.timeout(60):
         await waiting
-    assert certificate.to_nodes_service() != used
+    assert certificate.agent_tls() != used
     await server.stop(0)
 
 
@@ -128,10 +128,10 @@ async def test_a_renewal_counts_once_the_other_side_takes_it(
 async def test_a_renewal_that_nobody_takes_is_not_put_to_use(
     certificate_tree: CertificateTree, files: TrustFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(certificates, "LOOK_S", 0.01)
-    monkeypatch.setattr(certificates, "PROOF_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(certificates, "POLL_S", 0.01)
+    monkeypatch.setattr(certificates, "PROBE_TIMEOUT_S", 0.2)
     certificate = certificate_of(files, "n1", [Kind.NODE])
-    used = certificate.to_nodes_service()
+    used = certificate.agent_tls()
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1):

@@ -25,7 +25,7 @@ from souverix.node.work.applier import Applier
 from souverix.node.work.collected_logs import MAX_LOG_BYTES, CollectedLogs
 from souverix.node.work.commands import Commands
 from souverix.node.work.components import Components
-from souverix.node.work.decommissioning import DecommissioningSettings, OwnersPrograms
+from souverix.node.work.decommissioning import DecommissionHooks, DecommissioningSettings
 from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import MAX_OUTPUT_BYTES, Scripts
@@ -69,7 +69,7 @@ class Desk:
         )
         self.finished: list[str] = []
         self.ledger = Ledger(store, NODE)
-        programs = OwnersPrograms(DecommissioningSettings(), path, NODE)
+        programs = DecommissionHooks(DecommissioningSettings(), path, NODE)
         self.restarts = 0
         workers = Workers(applier, programs, scripts, logs, self.restart)
         self.commands = Commands(self.ledger, workers, self.finished.append)

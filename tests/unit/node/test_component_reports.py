@@ -30,7 +30,7 @@ def components(path: Path, **measured: Measured) -> Components:
 
 @pytest.fixture
 def _updated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Components, "_is_updated", lambda self: True)
+    monkeypatch.setattr(Components, "_is_updater_running", lambda self: True)
 
 
 def described(known: Components, host: node_pb2.RuntimeHealth) -> node_pb2.ActualState:
@@ -67,7 +67,7 @@ def test_the_version_of_the_node_is_that_of_its_main_component(tmp_path: Path) -
     known = components(
         tmp_path, gateway=Measured(version="1", config="{}"), firmware=Measured(version="7")
     )
-    known.want("gateway", Target(version="1", policy="p1", policy_version="3"))
+    known.set_target("gateway", Target(version="1", policy="p1", policy_version="3"))
     state = described(known, OK)
     assert (state.reported_version, state.policy, state.policy_version) == ("1", "p1", "3")
     assert [(each.name, each.version) for each in state.components] == [
@@ -87,12 +87,12 @@ def test_without_the_updating_process_the_health_is_not_known(tmp_path: Path) ->
 def test_what_holds_after_a_command_is_known_also_after_a_restart(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measured(version="1"))
     standing = Target(version="1", policy="p1")
-    known.want("gateway", standing)
-    assert known.standing_target("gateway") == standing
-    known.want("gateway", Target(version="2", command="c1", standing=standing))
-    assert known.standing_target("gateway") == standing
-    known.want("gateway", Target(version="2", command="c2"))
-    assert known.standing_target("gateway") is None
+    known.set_target("gateway", standing)
+    assert known.persistent_target("gateway") == standing
+    known.set_target("gateway", Target(version="2", command="c1", standing=standing))
+    assert known.persistent_target("gateway") == standing
+    known.set_target("gateway", Target(version="2", command="c2"))
+    assert known.persistent_target("gateway") is None
 
 
 def test_content_is_needed_only_for_another_version(tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ async def test_an_attestation_waits_for_the_first_inspection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the node would say that it has no configuration."""
-    monkeypatch.setattr("souverix.node.work.components.LOOK_S", 0.01)
+    monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
     known = components(tmp_path, gateway=Measured(version="1", config="{}"))
     directory = tmp_path / "components/gateway"
     write_record(directory, Record())
@@ -144,7 +144,7 @@ def test_values_that_always_change_are_not_reported_at_each_change() -> None:
 async def test_a_changed_value_is_reported_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("souverix.node.work.components.LOOK_S", 0.01)
+    monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
     known = components(tmp_path, gateway=Measured(values={"certificate_end": "2027-03-01"}))
     stop = asyncio.Event()
     async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
@@ -179,12 +179,12 @@ async def test_updates_that_ended_without_the_agent_are_told_once(tmp_path: Path
 async def test_a_command_fails_if_nothing_updates_the_component(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("souverix.node.work.components.LOOK_S", 0.01)
-    monkeypatch.setattr("souverix.node.work.components.MAX_ABSENCE_S", 0)
+    monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
+    monkeypatch.setattr("souverix.node.work.components.MAX_UPDATER_DOWN_S", 0)
     known = components(tmp_path, gateway=Measured(version="1"))
     standing = Target(version="1")
     with pytest.raises(UpdateFailed, match="no process updates the components"):
-        await known.bring("gateway", Target(version="2", command="c1", standing=standing))
+        await known.update_to("gateway", Target(version="2", command="c1", standing=standing))
     assert known.target("gateway") == standing, "it is not tried later either"
 
 
@@ -207,6 +207,6 @@ def test_what_has_arrived_of_the_next_version_is_not_deleted(tmp_path: Path) -> 
     one, two, three = (digit * 64 for digit in "123")
     for name in (one, f"{two}.part", f"{three}.part"):
         (payloads / name).touch()
-    known.want("gateway", Target(version="1", payload=f"sha256:{one}"))
+    known.set_target("gateway", Target(version="1", payload=f"sha256:{one}"))
     known.remove_old_payloads("gateway", Target(version="3", payload=f"sha256:{three}"))
     assert {file.name for file in payloads.iterdir()} == {one, f"{three}.part"}

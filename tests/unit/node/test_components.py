@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from controller.nodelink.reports import MAX_REPORT_BYTES
-from souverix.node.work.components import keep_updating
+from souverix.node.work.components import supervise_updater
 from souverix.v1 import command_pb2, node_pb2
 from tests.unit.node.made_up import NODE, command
 from tests.unit.node.programs import program
@@ -203,7 +203,7 @@ async def test_the_updating_process_ends_although_the_agents_process_goes_on(
     settings, directory = tmp_path / "node.toml", tmp_path / "components"
     settings.write_text("[components.gateway]\nupdater = 'template'\n")
     stop = asyncio.Event()
-    updating = asyncio.create_task(keep_updating(settings, tmp_path, stop))
+    updating = asyncio.create_task(supervise_updater(settings, tmp_path, stop))
     await until((directory / "gateway/record.json").exists)
     stop.set()
     await updating

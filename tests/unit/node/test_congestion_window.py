@@ -10,9 +10,9 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import duration
 from souverix.node.link.congestion_window import (
-    FIRST_BYTES,
-    LEAST_BYTES,
-    MOST_BYTES,
+    INITIAL_BYTES,
+    MAX_BYTES,
+    MIN_BYTES,
     CongestionWindow,
 )
 from souverix.node.link.dialling import DialPlan
@@ -71,7 +71,7 @@ def replay_s(link: Link, line: Line, backlog: int, patience_s: float) -> float:
         link.tick(now_s)
         assert link.state is LinkState.RETURNING, f"left after {now_s:.1f} s, {left} bytes to go"
         # The stream takes whatever is written: buffers on the way are large.
-        while (send := next(link.willing(now_s), None)) is not None:
+        while (send := next(link.sendable(now_s), None)) is not None:
             if isinstance(send, SendReplayChunk):
                 size = min(send.max_bytes, left)
                 left -= size
@@ -107,35 +107,35 @@ def test_more_goes_while_answers_come_soon_and_less_when_they_are_late() -> None
     allowed = [2 * pace.piece_bytes]
     for took_s in (0.1, 0.1, 0.1, 0.1, 5.0, 2.5, 5.0):
         pace.sent(pace.piece_bytes)
-        asked = pace.asks
+        asked = pace.needs_heartbeat
         pace.pinged(round(now_s * 1000))
-        assert (asked, pace.asks) == (True, False)
+        assert (asked, pace.needs_heartbeat) == (True, False)
         now_s += took_s
         pace.answered(round((now_s - took_s) * 1000), now_s, lease_ttl_s=9.0)
         allowed.append(2 * pace.piece_bytes)
-    growing = [FIRST_BYTES, 2 * FIRST_BYTES, 4 * FIRST_BYTES, MOST_BYTES, MOST_BYTES]
-    assert allowed == [*growing, MOST_BYTES // 2, MOST_BYTES // 2, MOST_BYTES // 4]
+    growing = [INITIAL_BYTES, 2 * INITIAL_BYTES, 4 * INITIAL_BYTES, MAX_BYTES, MAX_BYTES]
+    assert allowed == [*growing, MAX_BYTES // 2, MAX_BYTES // 2, MAX_BYTES // 4]
 
 
 def test_what_was_sent_after_a_sign_of_life_is_not_heard_of_by_its_answer() -> None:
     pace = CongestionWindow()
-    pace.sent(FIRST_BYTES // 2)
+    pace.sent(INITIAL_BYTES // 2)
     pace.pinged(1000)
-    pace.sent(2 * FIRST_BYTES)
+    pace.sent(2 * INITIAL_BYTES)
     assert not pace.has_room
     pace.answered(999, 1.0, lease_ttl_s=9.0)
     assert not pace.has_room, "an older answer says nothing of it"
     pace.answered(1000, 5.0, lease_ttl_s=9.0)
     assert not pace.has_room
-    assert pace.asks, "the rest is to be heard of, too"
+    assert pace.needs_heartbeat, "the rest is to be heard of, too"
 
 
 def test_a_line_that_broke_full_is_given_less_and_one_that_broke_idle_is_not() -> None:
     pace = CongestionWindow()
-    pace.cut()
-    assert pace.piece_bytes == FIRST_BYTES // 2
+    pace.reset()
+    assert pace.piece_bytes == INITIAL_BYTES // 2
     for _ in range(10):
-        pace.sent(MOST_BYTES)
-        pace.cut()
+        pace.sent(MAX_BYTES)
+        pace.reset()
         assert pace.has_room
-    assert pace.piece_bytes == LEAST_BYTES // 2
+    assert pace.piece_bytes == MIN_BYTES // 2

@@ -9,7 +9,7 @@ import pytest
 
 from souverix.node.errors import CommandRefused, StepFailed
 from souverix.node.work import decommissioning
-from souverix.node.work.decommissioning import DecommissioningSettings, OwnersPrograms
+from souverix.node.work.decommissioning import DecommissionHooks, DecommissioningSettings
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import lifecycle_pb2
 from tools.lab.waiting import until
@@ -20,13 +20,13 @@ MOVED = lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED
 EXPORTED = lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED
 
 
-def programs(path: Path, script: str) -> OwnersPrograms:
+def programs(path: Path, script: str) -> DecommissionHooks:
     """Both steps are done by one shell script."""
     program = path / "program"
     program.write_text(f"#!/bin/sh\n{script}\n")
     program.chmod(0o700)
     settings = DecommissioningSettings(move_workload=str(program), export_data=str(program))
-    return OwnersPrograms(settings, path, "edge-7")
+    return DecommissionHooks(settings, path, "edge-7")
 
 
 async def test_an_export_is_named_with_its_digest(tmp_path: Path) -> None:
@@ -40,7 +40,7 @@ async def test_an_export_is_named_with_its_digest(tmp_path: Path) -> None:
 async def test_a_program_that_says_later_is_called_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(decommissioning, "LATER_S", 0.01)
+    monkeypatch.setattr(decommissioning, "TEMPFAIL_PAUSE_S", 0.01)
     script = 'echo "$1" >>calls; [ "$(wc -l <calls)" -ge 3 ] || exit 75'
     await programs(tmp_path, script).complete(MOVED)
     calls = tmp_path / "decommissioning" / "calls"
@@ -61,7 +61,7 @@ async def test_a_failed_step_says_why(tmp_path: Path, script: str, cause: str) -
 
 
 async def test_without_a_program_a_person_must_act(tmp_path: Path) -> None:
-    nothing = OwnersPrograms(DecommissioningSettings(), tmp_path, "edge-7")
+    nothing = DecommissionHooks(DecommissioningSettings(), tmp_path, "edge-7")
     with pytest.raises(CommandRefused, match="no program for DECOMMISSION_STEP_DATA_EXPORTED"):
         await nothing.complete(EXPORTED)
     with pytest.raises(CommandRefused):

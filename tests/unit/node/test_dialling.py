@@ -1,10 +1,10 @@
 from __future__ import annotations
 
 from souverix.node.link.dialling import (
-    FIRST_PAUSE_S,
-    LONGEST_PAUSE_S,
-    LONGEST_RETRY_AFTER_S,
-    LONGEST_SPREAD_S,
+    INITIAL_PAUSE_S,
+    MAX_PAUSE_S,
+    MAX_RETRY_AFTER_S,
+    MAX_SPREAD_S,
     NEXT_ADDRESS_PAUSE_S,
     RETRY_AFTER_JITTER,
     DialPlan,
@@ -32,7 +32,7 @@ def test_walks_through_all_addresses_and_pauses_after_each_round() -> None:
         walked.append(fail(plan, 10.0))
         pauses.append(plan.next().not_before_s - 10.0)
     assert walked == ["a", "b", "c", "a", "b", "c", "a"]
-    short, first = NEXT_ADDRESS_PAUSE_S, FIRST_PAUSE_S
+    short, first = NEXT_ADDRESS_PAUSE_S, INITIAL_PAUSE_S
     expected = [short, short, first, short, short, 2 * first, short]
     assert [round(pause, 6) for pause in pauses] == expected
 
@@ -41,15 +41,15 @@ def test_the_pause_grows_to_a_bound_and_shrinks_after_a_steady_link() -> None:
     plan = DialPlan(["a"], most)
     for _ in range(40):
         fail(plan, 0.0)
-    assert plan.next().not_before_s == LONGEST_PAUSE_S
+    assert plan.next().not_before_s == MAX_PAUSE_S
     plan.ended("a", 0.0, steady=True, retry_after_s=None)
-    assert plan.next().not_before_s == FIRST_PAUSE_S
+    assert plan.next().not_before_s == INITIAL_PAUSE_S
 
 
 def test_chance_spreads_the_pause_over_its_upper_half() -> None:
     plan = DialPlan(["a"], lambda: 0.0)
     fail(plan, 0.0)
-    assert plan.next().not_before_s == FIRST_PAUSE_S / 2
+    assert plan.next().not_before_s == INITIAL_PAUSE_S / 2
 
 
 def test_an_address_that_asked_for_patience_is_passed_over() -> None:
@@ -63,7 +63,7 @@ def test_retry_after_of_the_only_address_is_waited_for_with_jitter_and_bound() -
     fail(plan, 0.0, retry_after_s=20.0)
     assert plan.next().not_before_s == 20.0 * (1 + RETRY_AFTER_JITTER)
     fail(plan, 0.0, retry_after_s=1e9)
-    assert plan.next().not_before_s == LONGEST_RETRY_AFTER_S * (1 + RETRY_AFTER_JITTER)
+    assert plan.next().not_before_s == MAX_RETRY_AFTER_S * (1 + RETRY_AFTER_JITTER)
 
 
 def test_nodes_spread_their_tries_over_the_time_that_their_controller_names() -> None:
@@ -81,7 +81,7 @@ def test_nodes_spread_after_each_round_but_not_within_it() -> None:
     fail(plan, 0.0)
     assert plan.next().not_before_s == NEXT_ADDRESS_PAUSE_S
     fail(plan, 0.0)
-    assert plan.next().not_before_s == FIRST_PAUSE_S + 20.0
+    assert plan.next().not_before_s == INITIAL_PAUSE_S + 20.0
 
 
 def test_a_time_that_was_named_to_one_node_is_not_spread() -> None:
@@ -95,4 +95,4 @@ def test_a_spread_is_honoured_up_to_a_bound() -> None:
     plan = DialPlan(["a"], most)
     plan.spread_over(1e9)
     fail(plan, 0.0)
-    assert plan.next().not_before_s == FIRST_PAUSE_S + LONGEST_SPREAD_S
+    assert plan.next().not_before_s == INITIAL_PAUSE_S + MAX_SPREAD_S

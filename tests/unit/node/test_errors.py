@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.node.errors import DiskRefuses, SettingsInvalid, with_exit_code
+from souverix.node.errors import DiskUnwritable, SettingsInvalid, with_exit_code
 from souverix.trust.errors import FilesUnusable
 
 
 @pytest.mark.parametrize(
     ("failure", "code"),
-    [(SettingsInvalid("why"), 2), (FilesUnusable("why"), 2), (DiskRefuses("why"), 1)],
+    [(SettingsInvalid("why"), 2), (FilesUnusable("why"), 2), (DiskUnwritable("why"), 1)],
 )
 def test_a_failure_is_one_line_with_its_cause_however_deep_in_tasks(
     failure: Exception, code: int, capsys: pytest.CaptureFixture[str]

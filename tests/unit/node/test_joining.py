@@ -10,10 +10,10 @@ import grpc.aio
 import pytest
 
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
-from souverix.node.errors import JoiningRefused, JoiningUnavailable, SettingsInvalid
+from souverix.node.errors import JoinRefused, JoinUnavailable, SettingsInvalid
 from souverix.node.link.joining import (
     KEY_FILE,
-    checked,
+    check_issued,
     enroll_into,
     pinned_roots,
     recover_in,
@@ -54,7 +54,7 @@ async def test_the_key_is_kept_while_nobody_answers(
     pinned = pinned_roots(tmp_path, "", None)
     kept = []
     for _ in range(2):
-        with pytest.raises(JoiningUnavailable, match="refused"):
+        with pytest.raises(JoinUnavailable, match="refused"):
             await enroll_into(tmp_path, ["127.0.0.1:1"], TOKEN, "n1", pinned, 0)
         kept.append((tmp_path / KEY_FILE).read_bytes())
     assert kept[0] == kept[1]
@@ -81,8 +81,8 @@ def test_a_renewed_certificate_of_a_namesake_of_the_domain_is_refused(
     old = certificate_tree.leaf(ZONE, Kind.NODE, "n1").read()
     fed = of_a_namesake(certificate_tree, Kind.NODE, "n1").read()
     issued = join_pb2.IssuedCertificate(certificates=map(to_der, fed.certificates))
-    with pytest.raises(JoiningRefused, match="not the one asked for"):
-        checked(issued, old.roots, fed.key, [Kind.NODE], old.path, "n1")
+    with pytest.raises(JoinRefused, match="not the requested identity"):
+        check_issued(issued, old.roots, fed.key, [Kind.NODE], old.path, "n1")
 
 
 class Wiping(join_pb2_grpc.JoinServiceServicer):
@@ -119,7 +119,7 @@ async def test_only_the_own_controller_can_order_a_wipe(
         if server == "controller":
             assert await asking == "wipe"
         else:
-            with pytest.raises(JoiningRefused, match="nothing was sent"):
+            with pytest.raises(JoinRefused, match="nothing was sent"):
                 await asking
     finally:
         await listener.stop(None)

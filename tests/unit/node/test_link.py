@@ -18,9 +18,8 @@ from souverix.node.link.link import (
     STEADY_LINK_S,
     Dial,
     FrameAccepted,
-    KeepFence,
     Link,
-    LinkLeft,
+    LinkClosed,
     Send,
     SendAttestation,
     SendChunk,
@@ -30,6 +29,7 @@ from souverix.node.link.link import (
     SendReplayChunk,
     SendReport,
     SendResult,
+    StoreFence,
 )
 from souverix.node.link.link_states import TRANSITIONS, LinkState, Trigger
 from tests.unit.node.made_up import command
@@ -70,7 +70,7 @@ def linked(reports: int = 0) -> Link:
 
 
 def willing(link: Link, now_s: float = 0.0) -> Send | None:
-    return next(link.willing(now_s), None)
+    return next(link.sendable(now_s), None)
 
 
 def without_heartbeat(link: Link) -> Link:
@@ -80,7 +80,7 @@ def without_heartbeat(link: Link) -> Link:
 
 def left(link: Link, effects: list[Any]) -> Trigger:
     assert link.state is LinkState.DISCONNECTED
-    assert isinstance(effects[-1], LinkLeft)
+    assert isinstance(effects[-1], LinkClosed)
     return effects[-1].trigger
 
 
@@ -91,7 +91,7 @@ def test_every_state_but_the_last_has_a_way_out_and_each_edge_a_reason() -> None
 
 def test_says_hello_once_and_nothing_else_before_the_welcome() -> None:
     link = dialled()
-    assert list(link.willing(0.0)) == [SendHello()]
+    assert list(link.sendable(0.0)) == [SendHello()]
     link.sent(SendHello(), 0.0)
     assert willing(link) is None
     assert link.state is LinkState.HANDSHAKE
@@ -109,18 +109,18 @@ def test_a_lost_link_is_dialled_again_within_the_time_that_the_welcome_named() -
 
 def test_a_higher_fence_is_kept_before_the_frame_takes_effect() -> None:
     link, higher = dialled(), welcome(token=6)
-    assert link.receive(higher, 0.0) == [KeepFence(fence(6)), FrameAccepted(higher)]
+    assert link.receive(higher, 0.0) == [StoreFence(fence(6)), FrameAccepted(higher)]
 
 
 def test_any_fence_is_higher_than_none() -> None:
-    assert dialled(met=None).receive(welcome(), 0.0)[0] == KeepFence(MET)
+    assert dialled(met=None).receive(welcome(), 0.0)[0] == StoreFence(MET)
 
 
 def test_a_fence_that_could_not_be_kept_is_asked_for_again() -> None:
     link = dialled()
-    assert link.receive(welcome(token=6), 0.0)[0] == KeepFence(fence(6))
-    assert link.receive(frame(6, result_ack={}), 0.0)[0] == KeepFence(fence(6))
-    link.fence_kept(fence(6))
+    assert link.receive(welcome(token=6), 0.0)[0] == StoreFence(fence(6))
+    assert link.receive(frame(6, result_ack={}), 0.0)[0] == StoreFence(fence(6))
+    link.fence_stored(fence(6))
     accepted = frame(6, result_ack={})
     assert link.receive(accepted, 0.0) == [FrameAccepted(accepted)]
 
@@ -175,7 +175,7 @@ def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -
     def offered() -> Link:
         link, offer = dialled(), frame(6, custody_offer={})
         assert link.receive(offer, 0.0) == [FrameAccepted(offer)]
-        [batch] = link.willing(0.0)
+        [batch] = link.sendable(0.0)
         assert isinstance(batch, SendReplayChunk)
         link.sent(batch, 0.0, is_end=True)
         assert willing(link) is None
@@ -213,7 +213,9 @@ def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
         reason=nodelink_pb2.LINK_END_NOT_MASTER, message="ask b", retry_after=duration(7)
     )
     effects = link.receive(frame(1, goodbye=goodbye), 0.0)
-    assert effects == [LinkLeft("a", Trigger.SENT_AWAY, "LINK_END_NOT_MASTER ask b", stood=False)]
+    assert effects == [
+        LinkClosed("a", Trigger.SENT_AWAY, "LINK_END_NOT_MASTER ask b", was_established=False)
+    ]
     assert link.tick(6.9) == []
     assert link.tick(7.0) == [Dial("a")]
 
@@ -277,7 +279,7 @@ def test_results_go_before_reports_and_reports_before_chunks() -> None:
     link.sent(SendResult("c1"), 0.0)
     assert willing(link) == SendReport(0)
     fetched = []
-    for send in link.willing(0.0):
+    for send in link.sendable(0.0):
         fetched.append(send)
         link.drop(send)
     assert fetched == [SendReport(0), SendChunk("d1"), SendChunk("d2")]
@@ -310,7 +312,7 @@ def test_stopping_says_goodbye_and_ends() -> None:
     link = linked()
     link.stop(1.0)
     assert link.receive(frame(command=command("c")), 1.0) == []
-    assert list(link.willing(1.0)) == [SendGoodbye()]
+    assert list(link.sendable(1.0)) == [SendGoodbye()]
     link.sent(SendGoodbye(), 1.0)
     assert link.state is LinkState.STOPPED
 
@@ -338,11 +340,11 @@ def challenged(nonce: bytes = NONCE) -> nodelink_pb2.ConnectResponse:
 def test_a_challenge_is_answered_once_the_statement_is_there() -> None:
     link = without_heartbeat(linked())
     link.receive(challenged(), 0.0)
-    assert SendAttestation(NONCE) not in list(link.willing(0.0))
+    assert SendAttestation(NONCE) not in list(link.sendable(0.0))
     link.attested(NONCE)
     assert willing(link) == SendAttestation(NONCE)
     link.sent(SendAttestation(NONCE), 0.0)
-    assert SendAttestation(NONCE) not in list(link.willing(0.0))
+    assert SendAttestation(NONCE) not in list(link.sendable(0.0))
 
 
 def test_only_the_newest_challenge_of_this_link_is_answered() -> None:
@@ -350,11 +352,11 @@ def test_only_the_newest_challenge_of_this_link_is_answered() -> None:
     link.receive(challenged(), 0.0)
     link.receive(challenged(b"\x08" * 32), 0.0)
     link.attested(NONCE)
-    assert SendAttestation(NONCE) not in list(link.willing(0.0))
+    assert SendAttestation(NONCE) not in list(link.sendable(0.0))
     link.attested(b"\x08" * 32)
     assert willing(link) == SendAttestation(b"\x08" * 32)
     link.drop(SendAttestation(b"\x08" * 32))
-    assert not any(isinstance(send, SendAttestation) for send in link.willing(0.0))
+    assert not any(isinstance(send, SendAttestation) for send in link.sendable(0.0))
 
 
 def test_a_statement_of_an_earlier_link_is_not_sent_over_the_next() -> None:
@@ -365,11 +367,11 @@ def test_a_statement_of_an_earlier_link_is_not_sent_over_the_next() -> None:
     link.sent(SendHello(), 100.0)
     link.receive(welcome(), 100.0)
     link.attested(NONCE)
-    assert not any(isinstance(send, SendAttestation) for send in link.willing(100.0))
+    assert not any(isinstance(send, SendAttestation) for send in link.sendable(100.0))
 
 
 def test_a_challenge_of_another_size_ends_the_stream() -> None:
     link = linked()
     effects = link.receive(challenged(b"short"), 0.0)
-    assert isinstance(effects[-1], LinkLeft)
+    assert isinstance(effects[-1], LinkClosed)
     assert effects[-1].trigger is Trigger.PROTOCOL_BROKEN

@@ -12,7 +12,7 @@ from souverix.node.errors import EventRefused
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.statedir import StateDir
-from souverix.node.work.local_events import AGENT, INFO, LONG_ABSENCE_S, MAX_PROGRAMS, LocalEvents
+from souverix.node.work.local_events import AGENT, INFO, LONG_OUTAGE_S, MAX_PROGRAMS, LocalEvents
 from souverix.trust.event_limits import MAX_TEXT, MAX_VALUES
 from souverix.v1 import observation_pb2
 from tests.unit.node.made_up import NODE, NOW_US, SetClock, database, state_report
@@ -29,7 +29,7 @@ class Desk:
 
     def tell(self, text: str, program: str = "backup", count: int = 1) -> None:
         for _ in range(count):
-            self.events.take(event(text=text, program=program))
+            self.events.submit(event(text=text, program=program))
 
     def told(self) -> list[observation_pb2.LocalEvent]:
         """The events that are sent to the controller, in order."""
@@ -59,7 +59,7 @@ def desk(tmp_path: Path) -> Desk:
 def test_events_are_sent_in_order_with_the_other_reports(desk: Desk) -> None:
     desk.tell("first")
     desk.backlog.append(state_report("1.0"), {})
-    desk.events.decided("update_applied", "1.1 runs", {"version": "1.1"})
+    desk.events.emit("update_applied", "1.1 runs", {"version": "1.1"})
     first, state, second = drained(desk.backlog)
     assert [first.sequence, state.sequence, second.sequence] == [1, 2, 3]
     assert first.local_event.text == "first"
@@ -114,7 +114,7 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     backlog = Backlog(state.database, Identity(state.database, NODE))
     events = LocalEvents(NODE, backlog, SetClock().clock(), lambda: None)
-    events.take(event(text="before"))
+    events.submit(event(text="before"))
     state.close()
     after = Desk(tmp_path)
     after.tell("after")
@@ -138,20 +138,20 @@ def test_invalid_events_are_refused_and_cost_nothing(
     desk: Desk, fields: dict[str, object], problem: str
 ) -> None:
     with pytest.raises(EventRefused, match=problem):
-        desk.events.take(event(**fields))
+        desk.events.submit(event(**fields))
     desk.events.report_refused()
     assert desk.backlog.waiting == 0
 
 
 def test_only_a_long_absence_is_told(desk: Desk) -> None:
-    desk.events.absence_began("the controller restarts")
-    desk.events.absence_ended()
-    desk.events.absence_began("nothing was heard for too long")
-    desk.events.absence_began("no welcome")
-    desk.clock.monotonic_s += LONG_ABSENCE_S
-    desk.events.absence_ended()
-    desk.events.absence_ended()
+    desk.events.outage_began("the controller restarts")
+    desk.events.outage_ended()
+    desk.events.outage_began("the controller did not answer in time")
+    desk.events.outage_began("no welcome")
+    desk.clock.monotonic_s += LONG_OUTAGE_S
+    desk.events.outage_ended()
+    desk.events.outage_ended()
     [told] = desk.told()
     assert told.type == "absence_ended"
-    assert told.text.endswith("nothing was heard for too long")
+    assert told.text.endswith("the controller did not answer in time")
     assert told.values["since"] == "2027-01-15T08:00:00Z"

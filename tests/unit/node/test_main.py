@@ -36,7 +36,7 @@ async def test_reports_this_host_and_stops_cleanly(tmp_path: Path) -> None:
     events = [line.split()[2] for line in log.splitlines()]
     assert events[0] == "agent_started"
     assert events[-1] == "agent_stopped"
-    assert {"dialling", "fence_met", "linked"} <= set(events)
+    assert {"dialling", "fence_stored", "linked"} <= set(events)
 
 
 async def test_a_killed_agent_answers_a_repeated_command_from_its_ledger(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from souverix.node.relay.session import (
     MAX_SESSION_FRAMES,
     MAX_UNANSWERED_BATCHES,
     MAX_WAITING_FRAMES,
-    AgentPassage,
+    AgentStream,
     RelaySession,
     RelaySessionBroken,
     RelaySessionFull,
@@ -22,17 +22,17 @@ from souverix.node.relay.session import (
 )
 
 
-class Told(AgentPassage):
+class Told(AgentStream):
     """A passage that notes what it was told."""
 
     def __init__(self) -> None:
         super().__init__()
         self.heard: list[Any] = []
 
-    def hear(self, response: nodelink_pb2.ConnectResponse) -> None:
+    def deliver(self, response: nodelink_pb2.ConnectResponse) -> None:
         self.heard.append(response.WhichOneof("kind"))
 
-    def hear_ping(self, ping_ms: int) -> None:
+    def deliver_heartbeat_ack(self, ping_ms: int) -> None:
         self.heard.append(ping_ms)
 
     def ended(self) -> None:
@@ -70,8 +70,8 @@ def test_heartbeats_are_gathered_in_columns_after_the_handshakes_of_their_nodes(
     session = new_session()
     for ping_ms in (7, 8):
         index = session.open(Told(), hello())
-        session.say(index, heartbeat(ping_ms, rtt_s=0.02 * index, backlog=index))
-    session.say(0, heartbeat(9))
+        session.send(index, heartbeat(ping_ms, rtt_s=0.02 * index, backlog=index))
+    session.send(0, heartbeat(9))
     handshakes, beats = sent(session)
     assert [frame.node for frame in handshakes.requests.requests] == [0, 1]
     batch = beats.heartbeats
@@ -81,7 +81,7 @@ def test_heartbeats_are_gathered_in_columns_after_the_handshakes_of_their_nodes(
 
 def test_columns_that_say_nothing_are_left_out() -> None:
     session = new_session()
-    session.say(session.open(Told(), hello()), heartbeat(1))
+    session.send(session.open(Told(), hello()), heartbeat(1))
     batch = sent(session)[1].heartbeats
     assert (len(batch.rtts_us), len(batch.backlogs)) == (0, 0)
 
@@ -90,7 +90,7 @@ def test_each_node_is_answered_with_its_own_ping() -> None:
     session = new_session()
     passages = [Told(), Told()]
     for ping_ms, passage in enumerate(passages, 70):
-        session.say(session.open(passage, hello()), heartbeat(ping_ms))
+        session.send(session.open(passage, hello()), heartbeat(ping_ms))
     sent(session)
     ack = Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=1))
     session.receive(ack, 1.0)
@@ -118,7 +118,7 @@ def test_an_index_is_used_again_when_both_sides_have_closed_it() -> None:
     first = session.open(Told(), hello("a"))
     session.close(first)
     session.close(first)
-    session.say(first, hello("late"))
+    session.send(first, hello("late"))
     assert [f.WhichOneof("kind") for f in sent(session)[0].requests.requests] == [
         "request",
         "closed",
@@ -133,7 +133,7 @@ def test_a_node_that_the_controller_closes_is_told_and_confirmed() -> None:
     session = new_session()
     passage = Told()
     index = session.open(passage, hello())
-    session.say(index, heartbeat(1))
+    session.send(index, heartbeat(1))
     session.receive(closed(index), 0.0)
     assert passage.heard == ["ended"]
     (message,) = sent(session)
@@ -145,7 +145,7 @@ def test_frames_are_cut_into_batches() -> None:
     session = new_session()
     index = session.open(Told(), hello())
     for _ in range(MAX_SESSION_FRAMES):
-        session.say(index, nodelink_pb2.ConnectRequest(report=nodelink_pb2.Report()))
+        session.send(index, nodelink_pb2.ConnectRequest(report=nodelink_pb2.Report()))
     assert not session.has_room
     sizes = [len(message.requests.requests) for message in sent(session)]
     assert max(sizes) == MAX_BATCH_FRAMES
@@ -165,7 +165,7 @@ def test_batches_that_nobody_answers_are_forgotten() -> None:
     passage = Told()
     index = session.open(passage, hello())
     for ping_ms in range(MAX_UNANSWERED_BATCHES + 1):
-        session.say(index, heartbeat(ping_ms))
+        session.send(index, heartbeat(ping_ms))
         sent(session)
     for number in (1, 2):
         session.receive(Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=number)), 0.0)
@@ -194,22 +194,22 @@ def test_the_end_of_a_session_ends_its_passages() -> None:
 
 def test_a_heartbeat_with_a_nonce_is_passed_on_for_the_controller_to_answer() -> None:
     session = new_session()
-    index = session.open(AgentPassage(), hello("n1"))
+    index = session.open(AgentStream(), hello("n1"))
     asking = nodelink_pb2.ConnectRequest(heartbeat={"ping_ms": 7, "nonce": b"n"})
-    session.say(index, asking)
+    session.send(index, asking)
     [message] = session.messages(0.0)
     assert message.requests.requests[-1].request == asking
 
 
-async def frames_of(passage: AgentPassage) -> list[nodelink_pb2.ConnectResponse]:
+async def frames_of(passage: AgentStream) -> list[nodelink_pb2.ConnectResponse]:
     return [frame async for frame in passage.frames()]
 
 
 async def test_a_ping_is_answered_without_a_fence() -> None:
-    passage = AgentPassage()
+    passage = AgentStream()
     fence = nodelink_pb2.Fence(placement_epoch=3, controller="c", fencing_token=9)
-    passage.hear(nodelink_pb2.ConnectResponse(fence=fence, welcome=nodelink_pb2.Welcome()))
-    passage.hear_ping(77)
+    passage.deliver(nodelink_pb2.ConnectResponse(fence=fence, welcome=nodelink_pb2.Welcome()))
+    passage.deliver_heartbeat_ack(77)
     passage.ended()
     welcome, answer, goodbye = await frames_of(passage)
     assert welcome.fence == fence
@@ -218,15 +218,15 @@ async def test_a_ping_is_answered_without_a_fence() -> None:
 
 
 async def test_an_agent_that_was_sent_away_is_told_nothing_more() -> None:
-    passage = AgentPassage()
-    passage.hear(nodelink_pb2.ConnectResponse(goodbye=nodelink_pb2.LinkGoodbye(message="why")))
+    passage = AgentStream()
+    passage.deliver(nodelink_pb2.ConnectResponse(goodbye=nodelink_pb2.LinkGoodbye(message="why")))
     passage.ended()
     assert [frame.goodbye.message for frame in await frames_of(passage)] == ["why"]
 
 
 async def test_an_agent_that_reads_too_slowly_is_left() -> None:
-    passage = AgentPassage()
+    passage = AgentStream()
     for ping_ms in range(MAX_WAITING_FRAMES + 1):
-        passage.hear_ping(ping_ms)
+        passage.deliver_heartbeat_ack(ping_ms)
     assert passage.is_over
     assert await frames_of(passage) == []

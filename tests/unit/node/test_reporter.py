@@ -155,7 +155,7 @@ async def test_everything_is_reported_again_when_the_controller_has_lost_reports
     await node.reporter.report_inventory()
     assert node.reports()
     assert not node.reports()
-    node.backlog.begin_anew()
+    node.backlog.reset_sequence()
     node.restart()
     before = node.backlog.waiting
     await node.reporter.report_inventory()
@@ -167,9 +167,9 @@ async def test_a_long_absence_is_followed_by_a_report(node: Reporting) -> None:
     stop = asyncio.Event()
     running = asyncio.create_task(node.reporter.run(stop, 3600.0))
     await until(lambda: node.states_waiting() == 1)
-    node.reporter.events.absence_began("silence")
+    node.reporter.events.outage_began("silence")
     node.passes(3600)
-    node.reporter.controller_is_back()
+    node.reporter.on_reconnected()
     await until(lambda: node.states_waiting() == 2)
     stop.set()
     await running

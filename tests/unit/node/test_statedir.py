@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.errors import DiskRefuses, StateDirUnusable, StateUnavailable
+from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.storage import statedir
 from souverix.node.storage.identity import Identity
-from souverix.node.storage.statedir import StateDir, open_to_read, when_possible
+from souverix.node.storage.statedir import StateDir, open_to_read, open_when_writable
 from tests.unit.node.made_up import NODE
 
 
@@ -48,7 +48,7 @@ def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Pat
     state.database.write("PRAGMA user_version = 99")
     state.close()
     state = StateDir.open(tmp_path)
-    Identity(state.database, NODE).keep_domain("a1")
+    Identity(state.database, NODE).store_domain("a1")
     state.close()
     with closing(open_to_read(tmp_path)) as database:
         assert database.node(NODE)["domain"] == "a1"
@@ -62,7 +62,7 @@ def test_a_directory_of_an_earlier_version_goes_on(tmp_path: Path, version: int)
     )
     added = columns[{1: 0, 2: 1, 3: 3, 4: 4, 5: 5}[version] :]
     state = StateDir.open(tmp_path)
-    Identity(state.database, NODE).keep_domain("a1")
+    Identity(state.database, NODE).store_domain("a1")
     for column in added:
         state.database.write(f"ALTER TABLE node DROP COLUMN {column}")
     state.database.write(f"PRAGMA user_version = {version}")
@@ -77,7 +77,7 @@ def test_a_directory_of_an_earlier_version_goes_on(tmp_path: Path, version: int)
 
 def test_a_file_that_is_no_database_is_told_with_the_next_step(tmp_path: Path) -> None:
     (tmp_path / "agent.db").write_text("something else, and long enough to be looked at" * 100)
-    with pytest.raises(StateDirUnusable, match="move it away to begin anew"):
+    with pytest.raises(StateDirUnusable, match="move it away to start over"):
         StateDir.open(tmp_path)
 
 
@@ -87,9 +87,9 @@ def test_little_is_written_although_the_disk_has_no_room(tmp_path: Path) -> None
     state.database.rows(f"PRAGMA max_page_count = {pages}")
     identity = Identity(state.database, NODE)
     state.database.write("INSERT INTO chunk VALUES ('little', ?)", bytes(200_000))
-    with pytest.raises(DiskRefuses, match="full"):
+    with pytest.raises(DiskUnwritable, match="full"):
         state.database.write("INSERT INTO chunk VALUES ('much', ?)", bytes(1_000_000))
-    identity.keep_domain("zone")
+    identity.store_domain("zone")
     state.close()
 
 
@@ -97,7 +97,7 @@ async def test_a_directory_is_opened_once_its_disk_takes_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(statedir, "OPEN_RETRY_S", 0.01)
-    tries = iter([DiskRefuses("full"), DiskRefuses("full"), None])
+    tries = iter([DiskUnwritable("full"), DiskUnwritable("full"), None])
 
     def opens() -> str:
         refusal = next(tries)
@@ -106,9 +106,9 @@ async def test_a_directory_is_opened_once_its_disk_takes_writes(
         return "opened"
 
     stop = asyncio.Event()
-    assert await when_possible(opens, stop) == "opened"
+    assert await open_when_writable(opens, stop) == "opened"
     stop.set()
-    assert await when_possible(opens, stop) is None
+    assert await open_when_writable(opens, stop) is None
 
 
 def test_a_transaction_that_fails_leaves_nothing(tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_a_transaction_that_fails_leaves_nothing(tmp_path: Path) -> None:
 
     def interrupted() -> None:
         with state.database.transaction():
-            identity.keep_domain("gone")
+            identity.store_domain("gone")
             state.database.write("INSERT INTO no_such_table VALUES (1)")
 
     with pytest.raises(StateUnavailable):

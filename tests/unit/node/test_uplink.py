@@ -27,7 +27,7 @@ def test_the_loss_is_that_of_the_last_hundred_segments_or_more() -> None:
         ({"b": Segments(201, 0)}, 0.0),
         ({}, 0.0),
     ]:
-        loss.take(connections)
+        loss.update(connections)
         assert loss.percent == percent
 
 

@@ -14,11 +14,11 @@ from souverix.trust.agent_proofs import (
     custody_message,
     end_message,
     extended,
+    key_binding_message,
     proof_attachments,
     proof_message,
-    said_message,
+    signed_frame_message,
     statement_message,
-    voucher_message,
 )
 
 SPEAKER = Speaker("edge-zone-a1-control", "n1", "s1", "r1")
@@ -44,14 +44,17 @@ def test_the_messages_are_as_documented() -> None:
         encryption_key={"public_key": KEY, "signature": b"s", "certificates": [b"1", b"2"]},
     )
     assert proof_attachments(proof) == parts(b"c", b"v", KEY, b"s", b"1", b"2")
-    assert voucher_message(*SPEAKER, KEY, NONCE) == (
+    assert key_binding_message(*SPEAKER, KEY, NONCE) == (
         b"souverix.voucher.v1\0" + speaker + parts(KEY) + NONCE
     )
     assert end_message(b"t", 7, 2, HEAD) == (
         b"souverix.replay-end.v1\0" + parts(b"t", b"7", b"2") + HEAD
     )
     assert custody_message(7, HEAD) == b"souverix.custody.v1\0" + parts(b"7") + HEAD
-    assert said_message(b"t", 3, b"frame") == b"souverix.said.v2\0" + parts(b"t", b"3") + b"frame"
+    assert (
+        signed_frame_message(b"t", 3, b"frame")
+        == b"souverix.said.v2\0" + parts(b"t", b"3") + b"frame"
+    )
     assert statement_message(statement(), SPEAKER) == (
         b"souverix.attestation.v1\0"
         + speaker

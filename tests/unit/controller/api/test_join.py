@@ -17,8 +17,15 @@ from controller.features.enrollment.attempts import Attempts
 from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
-from souverix.node.errors import JoiningRefused
-from souverix.node.link.joining import Issued, Pinned, Waiting, enroll, recover, verify_controller
+from souverix.node.errors import JoinRefused
+from souverix.node.link.joining import (
+    Issued,
+    PendingApproval,
+    Pinned,
+    enroll,
+    recover,
+    verify_controller,
+)
 from souverix.trust.authority import new_request
 from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der, to_pem
 from souverix.trust.channels import ClientTls, open_channel
@@ -168,8 +175,12 @@ async def test_a_token_for_any_node_lets_nobody_be_one_that_is_there(zone: Enrol
 
 async def test_who_needs_approval_waits_and_is_let_in_by_a_person(zone: Enrolling) -> None:
     token, key = await zone.token(kind=RELAY, needs_approval=True), new_tls_key()
-    assert isinstance(await enroll(zone.address, zone.pinned, token, "relay-7", key), Waiting)
-    assert isinstance(await enroll(zone.address, zone.pinned, token, "relay-7", key), Waiting)
+    assert isinstance(
+        await enroll(zone.address, zone.pinned, token, "relay-7", key), PendingApproval
+    )
+    assert isinstance(
+        await enroll(zone.address, zone.pinned, token, "relay-7", key), PendingApproval
+    )
     (record,) = zone.audited("enrollment.requested")
     assert record.principal == f"token:{token.split('.')[1]}"
     assert record.resource == f"domains/{DOMAIN}/enrollments/relay-7"
@@ -210,12 +221,12 @@ async def test_who_fails_too_often_has_to_wait(zone: Enrolling) -> None:
 
 
 async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrolling) -> None:
-    with pytest.raises(JoiningRefused, match="no root there has the fingerprint"):
+    with pytest.raises(JoinRefused, match="no root there has the fingerprint"):
         await verify_controller(zone.address, DOMAIN, Pinned(fingerprint="0" * 64))
-    with pytest.raises(JoiningRefused, match="not the controller of elsewhere"):
+    with pytest.raises(JoinRefused, match="not the controller of elsewhere"):
         await verify_controller(zone.address, "elsewhere", zone.pinned)
     later = datetime.now(UTC) + timedelta(days=30)
-    with pytest.raises(JoiningRefused, match="was valid until"):
+    with pytest.raises(JoinRefused, match="was valid until"):
         await verify_controller(zone.address, DOMAIN, zone.pinned, lambda: later)
     files = zone.federation.certificates.leaf(DOMAIN, Kind.NODE, "n1")
     roots = Pinned(roots=TrustFiles.in_directory(files).read().roots)
@@ -298,7 +309,7 @@ async def test_a_machine_that_was_replaced_gets_nothing_for_its_old_key(zone: En
     old = expired(zone, "edge-7", days=1)
     key = new_tls_key()
     assert (await zone.enroll(await zone.token(node="edge-7"), "edge-7", key)).HasField("issued")
-    with pytest.raises(JoiningRefused, match="RENEWAL_SUPERSEDED"):
+    with pytest.raises(JoinRefused, match="RENEWAL_SUPERSEDED"):
         await recover(zone.address, old, new_tls_key())
 
 
@@ -311,7 +322,7 @@ async def test_what_was_revoked_is_not_recovered_and_a_token_brings_its_node_bac
             identity=revocation_pb2.RevokedIdentity(principal="node:edge-7"), reason="stolen"
         )
     )
-    with pytest.raises(JoiningRefused, match="CERTIFICATE_REVOKED"):
+    with pytest.raises(JoinRefused, match="CERTIFICATE_REVOKED"):
         await recover(zone.address, old, new_tls_key())
     # What was issued in the very second of the revocation is revoked, too.
     await asyncio.sleep(1.1)
@@ -325,7 +336,7 @@ async def test_a_certificate_stays_revoked_when_it_has_ended(zone: Enrolling) ->
     await zone.stub.RevokeCertificate(
         revocation_pb2.RevokeCertificateRequest(certificate=to_der(old.leaf), reason="stolen")
     )
-    with pytest.raises(JoiningRefused, match="CERTIFICATE_REVOKED"):
+    with pytest.raises(JoinRefused, match="CERTIFICATE_REVOKED"):
         await recover(zone.address, old, new_tls_key())
     other = expired(zone, "edge-8", days=1)
     assert (await recover(zone.address, other, new_tls_key())).certificates

@@ -90,13 +90,13 @@ async def asked(
 def renewer(zone: Enrolling, directory: Path, name: str, *enrollment: str) -> Renewer:
     certificate = certificate_of(TrustFiles.in_directory(directory), name, [Kind.NODE])
     address = zone.federation.address(DOMAIN)
-    return Renewer(certificate, certificate.to_nodes_service, [address], enrollment, lambda: 0.0)
+    return Renewer(certificate, certificate.agent_tls, [address], enrollment, lambda: 0.0)
 
 
 async def test_a_machine_renews_after_two_thirds_of_the_life_and_not_before(
     zone: Enrolling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(renewing, "LOOK_S", 0.05)
+    monkeypatch.setattr(renewing, "POLL_S", 0.05)
     young, due = leaf(zone, "young", DAY / 2), leaf(zone, "due", DAY * 0.7)
     before = {name: fingerprint(read(at).leaf) for name, at in (("young", young), ("due", due))}
     stop = asyncio.Event()
@@ -158,7 +158,7 @@ async def test_a_certificate_that_begins_later_is_recovered_by_the_machine_itsel
     zone: Enrolling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after clocks of a whole site ran ahead for a while."""
-    monkeypatch.setattr(renewing, "LOOK_S", 0.05)
+    monkeypatch.setattr(renewing, "POLL_S", 0.05)
     directory, stop = leaf(zone, "edge-7", -6 * DAY), asyncio.Event()
     made_ahead = read(directory).leaf
     async with asyncio.TaskGroup() as tasks:

@@ -15,8 +15,8 @@ from souverix.trust.agent_proofs import (
     chain_start,
     custody_message,
     end_message,
+    key_binding_message,
     proof_message,
-    voucher_message,
 )
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
@@ -131,7 +131,7 @@ def proof_of(
     proof = nodelink_pb2.AgentProof(signature=key.sign(proof_message(*words, nonce)))
     if vouching is not None:
         proof.voucher.certificate = to_der(vouching.leaf)
-        message = voucher_message(*words, key.public_key, nonce)
+        message = key_binding_message(*words, key.public_key, nonce)
         proof.voucher.signature = sign_as_bearer(vouching.key, message)
     return proof
 

@@ -114,7 +114,7 @@ def test_a_fleet_that_changes_at_once_costs_each_node_a_few_looks(
             looks += 1
             return super().is_full(now_s)
 
-    monkeypatch.setattr(connectivity_history, "REMEMBERED", 10)
+    monkeypatch.setattr(connectivity_history, "MAX_TRACKED_NODES", 10)
     monkeypatch.setattr(connectivity_history, "TokenBucket", CountedBucket)
     queue = TransitionQueue()
     for number in range(1000):

@@ -164,12 +164,12 @@ async def test_sightings_count_when_they_lie_apart_and_the_link_stood_all_the_ti
 ) -> None:
     monkeypatch.setattr(duplicate_agents, "APART_S", 60.0)
     seen, facts = DuplicateAgents(), zone.replica.state
-    assert not seen.is_at_two_places(facts, ZONE, "n1", "copy", 0.0)
-    assert not seen.is_at_two_places(facts, ZONE, "n1", "copy", 59.0)
-    assert seen.is_at_two_places(facts, ZONE, "n1", "copy", 60.0)
+    assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 0.0)
+    assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 59.0)
+    assert seen.is_duplicate(facts, ZONE, "n1", "copy", 60.0)
     # Its agent was linked anew meanwhile: it may have been here in between.
     await live_in_the_zone(zone, "again")
-    assert not seen.is_at_two_places(facts, ZONE, "n1", "copy", 61.0)
-    assert not seen.is_at_two_places(facts, ZONE, "n1", "other", 130.0)
-    assert not seen.is_at_two_places(facts, ZONE, "n1", "other", 140.0)
-    assert seen.is_at_two_places(facts, ZONE, "n1", "other", 190.0)
+    assert not seen.is_duplicate(facts, ZONE, "n1", "copy", 61.0)
+    assert not seen.is_duplicate(facts, ZONE, "n1", "other", 130.0)
+    assert not seen.is_duplicate(facts, ZONE, "n1", "other", 140.0)
+    assert seen.is_duplicate(facts, ZONE, "n1", "other", 190.0)

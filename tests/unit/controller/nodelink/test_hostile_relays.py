@@ -181,7 +181,7 @@ async def test_a_relay_cannot_hold_a_node_by_answering_its_heartbeats(
     """As a relay would that is revoked while it carries the node."""
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
     monkeypatch.setattr(link, "CONFIRMATION_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(link, "LONGEST_LEASE_TTL_S", 2.0)
+    monkeypatch.setattr(link, "MAX_LEASE_TTL_S", 2.0)
     channel = served.channel_as(served.leaf(Kind.RELAY, "relay-1"))
 
     async def hold(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
@@ -336,7 +336,7 @@ async def test_a_fence_that_an_earlier_agent_took_from_a_relay_keeps_no_controll
     served: Served, tmp_path: Path
 ) -> None:
     directory = StateDir.open(tmp_path / "agent")
-    Identity(directory.database, NODE).keep_fence(FORGED)
+    Identity(directory.database, NODE).store_fence(FORGED)
     directory.database.write("PRAGMA user_version = 6")
     directory.close()
     async with node(served, tmp_path):

@@ -9,7 +9,7 @@ import pytest
 from controller.nodelink.relay.stream import (
     MAX_ANSWERS,
     MAX_BATCH_FRAMES,
-    MAX_NODES_A_RELAY,
+    MAX_NODES_PER_RELAY,
     RelayStream,
 )
 from federation.events.aspects import NODE_SPEC
@@ -27,7 +27,7 @@ LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 async def test_a_relay_is_welcome_under_the_masters_fence(served: Served) -> None:
     welcome = (await ScriptedRelay(served).greet()).welcome
     assert welcome.fence.fencing_token == served.replica.journal().fencing_token
-    assert welcome.max_nodes == MAX_NODES_A_RELAY
+    assert welcome.max_nodes == MAX_NODES_PER_RELAY
     assert welcome.lease_ttl.ToMilliseconds() == 5000
 
 
@@ -252,7 +252,7 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
         (
             {
                 "requests": relay_pb2.RequestBatch(
-                    requests=[request(MAX_NODES_A_RELAY, hello=HELLO)]
+                    requests=[request(MAX_NODES_PER_RELAY, hello=HELLO)]
                 )
             },
             "is too high",
@@ -278,7 +278,7 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
             "index 1 was closed",
         ),
         ({"hello": relay_pb2.RelayHello(relay="relay-1", source="x")}, "second handshake"),
-        ({}, "says nothing this version knows"),
+        ({}, "has no content that this version knows"),
         (
             {"deposit": relay_pb2.Deposit(node="n1", source="s")},
             f"1 to {MAX_CUSTODY_REPORTS} are allowed",

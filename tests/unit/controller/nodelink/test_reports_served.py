@@ -186,7 +186,7 @@ async def test_bad_reports_end_the_link_and_change_nothing(served: Served) -> No
         size_bytes=1, chunks=[observation_pb2.BlobChunk(digest="sha256:../x")]
     )
     for cause, body in (
-        ("says nothing", {}),
+        ("has no content", {}),
         ("at most", {"actual_state": huge}),
         ("names", {"inventory": observation_pb2.Inventory(blobs=[many])}),
         ("as a digest", {"inventory": observation_pb2.Inventory(blobs=[no_digest])}),

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controller.nodelink.session_states import (
-    IN_PLACE,
-    OVER,
+    ALLOWED_FRAMES,
+    FINAL_STATES,
     TRANSITIONS,
     UNLOCKED,
     Session,
@@ -21,26 +21,26 @@ S, T = SessionState, Step
 #: Where steps lead; what is not here changes nothing.
 EXPECTED: dict[SessionState, dict[Step, SessionState]] = {
     S.GREETED: {
-        T.PLACE_FREE: S.CHALLENGED,
-        T.NO_PLACE: S.DEFERRED,
-        T.NOT_WELCOME: S.REFUSED,
+        T.CAPACITY_FREE: S.CHALLENGED,
+        T.RATE_LIMITED: S.DEFERRED,
+        T.REJECTED: S.REFUSED,
         T.LOST: S.ENDED,
     },
     S.CHALLENGED: {
         T.PROVED_IN_SYNC: S.LIVE,
         T.PROVED_BEHIND: S.ADMITTED,
         T.PROVED_ISOLATED: S.QUARANTINED,
-        T.NOT_WELCOME: S.REFUSED,
+        T.REJECTED: S.REFUSED,
         T.LOST: S.ENDED,
     },
-    S.ADMITTED: {T.TURN_CAME: S.REPLAYING, T.LOST: S.ENDED},
+    S.ADMITTED: {T.SLOT_GRANTED: S.REPLAYING, T.LOST: S.ENDED},
     S.REPLAYING: {
         T.CHUNK_STAGED: S.REPLAYING,
         T.END_VERIFIED: S.RECONCILING,
         T.VIOLATION: S.QUARANTINED,
         T.LOST: S.ENDED,
     },
-    S.RECONCILING: {T.MORE_WAITS: S.ADMITTED, T.IN_EFFECT: S.LIVE, T.LOST: S.ENDED},
+    S.RECONCILING: {T.MORE_BACKLOG: S.ADMITTED, T.IN_EFFECT: S.LIVE, T.LOST: S.ENDED},
     S.LIVE: {T.LOST: S.ENDED},
     S.QUARANTINED: {T.RELEASED: S.ENDED, T.LOST: S.ENDED},
     S.DEFERRED: {},
@@ -61,7 +61,7 @@ def test_every_state_by_every_step(state: SessionState) -> None:
 
 def test_every_edge_says_why_and_nothing_leads_out_of_an_end() -> None:
     assert all(edge.because for edge in TRANSITIONS.values())
-    assert {before for before, _ in TRANSITIONS} == set(SessionState) - OVER
+    assert {before for before, _ in TRANSITIONS} == set(SessionState) - FINAL_STATES
 
 
 def test_a_locked_session_is_unlocked_by_nothing_but_the_effect_of_its_backlog() -> None:
@@ -85,7 +85,7 @@ def test_reports_and_results_are_out_of_place_behind_the_lock(state: SessionStat
 
 def test_the_frames_in_place_and_the_states_are_the_contracts() -> None:
     kinds = {f.name for f in nodelink_pb2.ConnectRequest.DESCRIPTOR.oneofs[0].fields}
-    assert set().union(*IN_PLACE.values()) == kinds - {"hello", "proof", "signed"}
+    assert set().union(*ALLOWED_FRAMES.values()) == kinds - {"hello", "proof", "signed"}
     names = {f"SESSION_STATE_{state.name}": int(state) for state in SessionState}
     wire = dict(reconnect_pb2.SessionState.items())
     assert wire == {"SESSION_STATE_UNSPECIFIED": 0, **names}

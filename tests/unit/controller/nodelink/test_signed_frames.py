@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import said_message
+from souverix.trust.agent_proofs import signed_frame_message
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
@@ -48,7 +48,7 @@ def signed(
     frame: nodelink_pb2.ConnectRequest, token: bytes, node: str = "n1", number: int = 1
 ) -> nodelink_pb2.SignedFrame:
     raw = frame.SerializeToString()
-    signature = key_of(node).sign(said_message(token, number, raw))
+    signature = key_of(node).sign(signed_frame_message(token, number, raw))
     return nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
 
 
@@ -141,7 +141,7 @@ def unsigned_statement(token: bytes) -> nodelink_pb2.ConnectRequest:
 
 def no_frame(token: bytes) -> nodelink_pb2.ConnectRequest:
     raw = b"\xff\xff"
-    signature = key_of("n1").sign(said_message(token, 1, raw))
+    signature = key_of("n1").sign(signed_frame_message(token, 1, raw))
     return nodelink_pb2.ConnectRequest(
         signed=nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=1)
     )

@@ -8,9 +8,9 @@ import pytest
 
 from controller.nodelink.staging import (
     MAX_CHUNK_BYTES,
-    MAX_PARKED_BYTES,
     MAX_REPORTS,
-    PARKED_FOR_S,
+    MAX_SUSPENDED_BYTES,
+    SUSPENDED_FOR_S,
     Staging,
     SuspendedReplays,
     Violation,
@@ -216,19 +216,19 @@ def test_a_cut_replay_is_resumed_by_its_own_node_source_and_beginning_only() -> 
     sender = Sender()
     parked = SuspendedReplays()
     for source, first, expected in (("s1", 1, 4), ("s2", 1, 0), ("s1", 5, 4)):
-        parked.park(staged(*sender.chunks[:2]), 0.0)
+        parked.suspend(staged(*sender.chunks[:2]), 0.0)
         assert parked.resume("n1", source, first, 1.0).last == expected
     assert parked.resume("n1", "s1", 1, 1.0).last == 0
 
 
 def test_what_was_cut_long_ago_or_is_too_much_is_forgotten() -> None:
     parked = SuspendedReplays()
-    parked.park(staged(*Sender().chunks[:2]), 0.0)
-    assert parked.resume("n1", "s1", 1, PARKED_FOR_S + 1).last == 0
+    parked.suspend(staged(*Sender().chunks[:2]), 0.0)
+    assert parked.resume("n1", "s1", 1, SUSPENDED_FOR_S + 1).last == 0
     for number in range(3):
         held = Staging(f"n{number}", "s1", 1)
         held.reports.append(b"x")
-        held.size = MAX_PARKED_BYTES // 2
-        parked.park(held, 0.0)
+        held.size = MAX_SUSPENDED_BYTES // 2
+        parked.suspend(held, 0.0)
     kept = [len(parked.resume(f"n{number}", "s1", 1, 1.0).reports) for number in range(3)]
     assert kept == [0, 1, 1]

@@ -53,7 +53,7 @@ class Gateway:
         self.directory.joinpath(PAYLOADS_DIRECTORY, digest).write_bytes(content)
         return f"sha256:{digest}"
 
-    def want(self, version: str, payload: str, config: str) -> tuple[State, str]:
+    def set_target(self, version: str, payload: str, config: str) -> tuple[State, str]:
         """Sets a target. Returns how the update ended, and why."""
         return self.bring_to(Target(version=version, payload=payload, config=config))
 
@@ -79,18 +79,21 @@ class Gateway:
 
 def test_updates_end_as_they_should(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
-    assert gateway.want("1.0", gateway.store("program"), '{"port":1}')[0] == State.SUCCEEDED
+    assert gateway.set_target("1.0", gateway.store("program"), '{"port":1}')[0] == State.SUCCEEDED
     assert gateway.state == ("releases/1.0", '{"port":1}')
 
-    assert gateway.want("2.0", gateway.store("program", "new"), '{"port":2}')[0] == State.SUCCEEDED
+    assert (
+        gateway.set_target("2.0", gateway.store("program", "new"), '{"port":2}')[0]
+        == State.SUCCEEDED
+    )
     assert gateway.state == ("releases/2.0", '{"port":2}')
 
-    state, reason = gateway.want("3.0", gateway.store("program", "broken"), '{"port":3}')
+    state, reason = gateway.set_target("3.0", gateway.store("program", "broken"), '{"port":3}')
     assert state == State.ROLLED_BACK
     assert "it is broken" in reason
     assert gateway.state == ("releases/2.0", '{"port":2}')
 
-    state, reason = gateway.want("4.0", gateway.store_bytes(b"no archive"), '{"port":4}')
+    state, reason = gateway.set_target("4.0", gateway.store_bytes(b"no archive"), '{"port":4}')
     assert state == State.FAILED
     assert "this is not a tar archive" in reason
     assert gateway.state == ("releases/2.0", '{"port":2}')
@@ -98,7 +101,7 @@ def test_updates_end_as_they_should(tmp_path: Path) -> None:
 
 def test_a_component_restarts_once_for_each_command(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
-    gateway.want("1.0", gateway.store("program"), '{"port":1}')
+    gateway.set_target("1.0", gateway.store("program"), '{"port":1}')
     running = gateway.place / "running"
     for command in ("1", "2"):
         running.unlink()
@@ -112,7 +115,7 @@ def test_a_component_restarts_once_for_each_command(tmp_path: Path) -> None:
 
 def test_a_restart_that_fails_is_no_success(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
-    gateway.want("1.0", gateway.store("program"), '{"port":1}')
+    gateway.set_target("1.0", gateway.store("program"), '{"port":1}')
     gateway.place.joinpath("running").unlink()
     gateway.place.joinpath("running").mkdir()
     state, reason = gateway.bring_to(Target(command=f"{RESTART}1"))

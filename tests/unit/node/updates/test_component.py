@@ -10,10 +10,10 @@ import pytest
 
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.updates.component import (
-    LATER_PAUSE_S,
     MAX_INTERRUPTIONS,
     MAX_REPEATS,
-    SHORT_LATER_S,
+    SHORT_TEMPFAIL_S,
+    TEMPFAIL_PAUSE_S,
     Component,
 )
 from souverix.node.updates.declaration import ComponentSettings
@@ -96,7 +96,7 @@ class Program:
     def read(self, name: str) -> str:
         return (self.home / name).read_text().strip()
 
-    def want(self, target: Target) -> list[State]:
+    def set_target(self, target: Target) -> list[State]:
         """Writes a target, and returns how the updates since then ended, the newest first."""
         before = self.record.history
         write_record(self.directory, target)
@@ -121,7 +121,7 @@ def program(tmp_path: Path) -> Program:
 
 
 def test_a_version_and_its_configuration_are_put_in_force_and_measured(program: Program) -> None:
-    assert program.want(Target(version="1", config='{"port":1}')) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1", config='{"port":1}')) == [State.SUCCEEDED]
     assert (program.read("version"), program.read("config.json")) == ("1", '{"port":1}')
     measured = program.record.measured
     assert measured is not None
@@ -134,63 +134,63 @@ def test_a_version_and_its_configuration_are_put_in_force_and_measured(program: 
 def test_a_version_that_does_not_come_up_is_taken_back_and_not_tried_again(
     program: Program,
 ) -> None:
-    program.want(Target(version="1"))
+    program.set_target(Target(version="1"))
     program.write("broken", "2")
-    assert program.want(Target(version="2")) == [State.ROLLED_BACK]
+    assert program.set_target(Target(version="2")) == [State.ROLLED_BACK]
     assert program.read("version") == "1"
     assert program.record.history[0].reason == "it is failed: broken"
     program.start()
-    assert program.want(Target(version="2")) == []
-    assert program.want(Target(version="3")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="2")) == []
+    assert program.set_target(Target(version="3")) == [State.SUCCEEDED]
 
 
 def test_a_degraded_version_is_not_accepted_as_new_but_is_put_back(program: Program) -> None:
-    program.want(Target(version="1"))
+    program.set_target(Target(version="1"))
     program.write("worn", "1")
     program.write("broken", "2")
-    assert program.want(Target(version="2")) == [State.ROLLED_BACK]
+    assert program.set_target(Target(version="2")) == [State.ROLLED_BACK]
     program.write("worn", "3")
-    assert program.want(Target(version="3")) == [State.ROLLED_BACK]
+    assert program.set_target(Target(version="3")) == [State.ROLLED_BACK]
 
 
 def test_a_failed_verb_counts_only_if_the_version_is_not_there(program: Program) -> None:
     program.write("faults", "apply fails")
-    assert program.want(Target(version="1")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1")) == [State.SUCCEEDED]
 
 
 def test_an_updater_that_ends_its_own_process_is_not_called_for_ever(program: Program) -> None:
-    program.want(Target(version="1"))
+    program.set_target(Target(version="1"))
     target, previous = Target(version="2"), Target(version="1")
     update = Update(target=target, previous=previous, state=State.APPLYING)
     write_record(program.directory, Record(update=update))
     for _ in range(MAX_INTERRUPTIONS + 1):
         (program.directory / "running").write_text("the name of a call")
         program.start()
-    assert program.want(target) == [State.ROLLED_BACK]
+    assert program.set_target(target) == [State.ROLLED_BACK]
     assert "apply was interrupted 6 times" in program.record.history[0].reason
 
 
 def test_a_component_that_cannot_be_put_back_is_stuck(program: Program) -> None:
-    program.want(Target(version="1"))
+    program.set_target(Target(version="1"))
     program.write("broken", "2")
     program.write("faults", "rollback fails")
-    assert program.want(Target(version="2")) == [State.ROLLED_BACK], "version 1 was measured"
+    assert program.set_target(Target(version="2")) == [State.ROLLED_BACK], "version 1 was measured"
     program.write("broken", "3")
     program.write("faults", "rollback does nothing")
-    assert program.want(Target(version="3")) == [State.STUCK]
+    assert program.set_target(Target(version="3")) == [State.STUCK]
     assert program.record.history[0].reason == "it is failed: broken; version 3 is there, not 1"
 
 
 def test_a_first_version_that_does_not_come_up_has_no_way_back(program: Program) -> None:
     program.write("broken", "1")
-    assert program.want(Target(version="1")) == [State.STUCK]
+    assert program.set_target(Target(version="1")) == [State.STUCK]
     assert program.record.history[0].reason == "it is failed: broken; there was nothing before it"
 
 
 def test_a_component_is_inspected_while_its_update_waits(program: Program) -> None:
-    program.want(Target(version="1"))
+    program.set_target(Target(version="1"))
     program.write("wait", "")
-    assert program.want(Target(version="2")) == []
+    assert program.set_target(Target(version="2")) == []
     program.write("broken", "1")
     program.now_s += 30
     program.component.step()
@@ -199,36 +199,36 @@ def test_a_component_is_inspected_while_its_update_waits(program: Program) -> No
     assert (record.measured.health, record.update is not None) == ("failed", True)
     (program.home / "wait").unlink()
     program.now_s += 30
-    assert program.want(Target(version="2")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
 
 
 def test_a_refusal_before_anything_changed_is_final(program: Program) -> None:
     program.write("refuse", "")
-    assert program.want(Target(version="1")) == [State.FAILED]
+    assert program.set_target(Target(version="1")) == [State.FAILED]
     assert program.record.history[0].reason == "stage: no room"
 
 
 def test_drift_is_put_right_until_others_undo_it_too_often(program: Program) -> None:
     target = Target(version="1", config="{}")
-    program.want(target)
+    program.set_target(target)
     for _ in range(MAX_REPEATS - 1):
         program.write("config.json", '{"by": "hand"}')
-        assert program.want(target) == [State.SUCCEEDED]
+        assert program.set_target(target) == [State.SUCCEEDED]
         assert program.read("config.json") == "{}"
     program.write("config.json", '{"by": "hand"}')
-    assert program.want(target) == [State.UNDONE]
+    assert program.set_target(target) == [State.UNDONE]
     assert "others have undone it" in program.record.history[0].reason
-    assert program.want(target) == []
+    assert program.set_target(target) == []
     program.now_s += 3600
-    assert program.want(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [State.SUCCEEDED]
 
 
 def test_what_a_command_asked_for_is_done_once(program: Program) -> None:
     target = Target(version="1", command="c1")
-    assert program.want(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [State.SUCCEEDED]
     program.write("version", "0")
-    assert program.want(target) == []
-    assert program.want(Target(version="1", command="c2")) == [State.SUCCEEDED]
+    assert program.set_target(target) == []
+    assert program.set_target(Target(version="1", command="c2")) == [State.SUCCEEDED]
 
 
 def test_an_update_waits_for_its_content(program: Program) -> None:
@@ -238,24 +238,24 @@ def test_an_update_waits_for_its_content(program: Program) -> None:
     file.parent.mkdir()
     file.write_text("half")
     target = Target(version="1", payload=f"sha256:{digest}")
-    assert program.want(target) == []
+    assert program.set_target(target) == []
     assert program.record.update is not None
     assert program.record.update.reason == "the content is damaged"
     assert not file.exists(), "the agent fetches what is not there"
     file.write_bytes(content)
-    program.now_s += LATER_PAUSE_S
-    assert program.want(target) == [State.SUCCEEDED]
+    program.now_s += TEMPFAIL_PAUSE_S
+    assert program.set_target(target) == [State.SUCCEEDED]
 
 
 def test_another_configuration_needs_no_content(program: Program) -> None:
     program.write("version", "1")
     target = Target(version="1", payload="sha256:" + "a" * 64, config="{}")
-    assert program.want(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [State.SUCCEEDED]
 
 
 def test_a_command_does_not_wait_for_content(program: Program) -> None:
     target = Target(version="1", payload="sha256:" + "a" * 64, command="c1")
-    assert program.want(target) == [State.FAILED]
+    assert program.set_target(target) == [State.FAILED]
     reason = program.record.history[0].reason
     assert reason == "stage: the content of the version is not here: No such file or directory"
 
@@ -263,27 +263,27 @@ def test_a_command_does_not_wait_for_content(program: Program) -> None:
 def test_a_command_does_not_wait_for_long(program: Program) -> None:
     program.write("wait", "")
     target = Target(version="1", command="c1")
-    assert program.want(target) == []
-    program.now_s += SHORT_LATER_S + 1
-    assert program.want(target) == [State.FAILED]
+    assert program.set_target(target) == []
+    program.now_s += SHORT_TEMPFAIL_S + 1
+    assert program.set_target(target) == [State.FAILED]
 
 
 def test_a_verb_whose_updater_was_killed_is_repeated(program: Program) -> None:
     program.write("faults", "apply is killed")
-    assert program.want(Target(version="1")) == []
-    program.now_s += LATER_PAUSE_S
-    assert program.want(Target(version="1")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1")) == []
+    program.now_s += TEMPFAIL_PAUSE_S
+    assert program.set_target(Target(version="1")) == [State.SUCCEEDED]
 
 
 def test_what_was_replaced_before_it_was_tried_can_be_wanted_again(program: Program) -> None:
-    program.want(Target(version="1"))
+    program.set_target(Target(version="1"))
     program.write("wait", "")
-    assert program.want(Target(version="2")) == []
-    program.now_s += LATER_PAUSE_S
-    assert program.want(Target(version="1")) == []
+    assert program.set_target(Target(version="2")) == []
+    program.now_s += TEMPFAIL_PAUSE_S
+    assert program.set_target(Target(version="1")) == []
     assert program.record.update is None
     (program.home / "wait").unlink()
-    assert program.want(Target(version="2")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
 
 
 @pytest.mark.parametrize(
@@ -292,14 +292,14 @@ def test_what_was_replaced_before_it_was_tried_can_be_wanted_again(program: Prog
 )
 def test_a_damaged_configuration_is_put_right(program: Program, damage: str) -> None:
     target = Target(version="1", config='{"port":1}')
-    program.want(target)
+    program.set_target(target)
     program.write("config.json", damage)
-    assert program.want(Target(version="1")) == []
+    assert program.set_target(Target(version="1")) == []
     measured = program.record.measured
     assert measured is not None
     assert (measured.health, measured.config) == ("failed", "")
     assert "config.json is damaged: " in measured.reason
-    assert program.want(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [State.SUCCEEDED]
     assert program.read("config.json") == '{"port":1}'
 
 
@@ -307,44 +307,44 @@ def test_updates_by_a_clock_that_was_ahead_do_not_count(program: Program) -> Non
     target = Target(version="1", config="{}")
     ahead_us = 10**15
     program.ahead_us = ahead_us
-    program.want(target)
+    program.set_target(target)
     for _ in range(MAX_REPEATS):
         program.write("config.json", '{"by": "hand"}')
-        program.want(target)
-    assert program.want(target) == []
+        program.set_target(target)
+    assert program.set_target(target) == []
     program.ahead_us = 0
-    assert program.want(target) == [State.SUCCEEDED]
+    assert program.set_target(target) == [State.SUCCEEDED]
 
 
 def test_finished_updates_need_little_room(program: Program) -> None:
     for number in range(3):
         config = json.dumps({"a": str(number) * 100_000}, separators=(",", ":"))
-        assert program.want(Target(version="1", config=config)) == [State.SUCCEEDED]
+        assert program.set_target(Target(version="1", config=config)) == [State.SUCCEEDED]
     assert (program.directory / "record.json").stat().st_size < 110_000
 
 
 def test_an_updater_that_cannot_run_says_why(program: Program) -> None:
-    program.want(Target(version="1"))
+    program.set_target(Target(version="1"))
     updater = program.home.parent / "updater"
     updater.chmod(0o644)
-    assert program.want(Target(version="2")) == []
+    assert program.set_target(Target(version="2")) == []
     assert program.record.problem == f"{updater} cannot be run: Permission denied"
     updater.write_text("#!/bin/sh\necho no such tool\nexit 3\n")
     updater.chmod(0o755)
-    assert program.want(Target(version="3")) == []
+    assert program.set_target(Target(version="3")) == []
     assert program.record.problem == "no such tool"
 
 
 def test_a_damaged_record_is_moved_away(program: Program) -> None:
-    program.want(Target(version="1"))
+    program.set_target(Target(version="1"))
     (program.directory / "record.json").write_text("{")
     program.start()
-    assert program.want(Target(version="2")) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="2")) == [State.SUCCEEDED]
     assert (program.directory / "record.damaged").exists()
 
 
 def test_a_record_that_is_damaged_meanwhile_is_written_again(program: Program) -> None:
-    program.want(Target(version="1"))
+    program.set_target(Target(version="1"))
     before = program.record
     (program.directory / "record.json").write_text("{")
     program.now_s += 30
@@ -361,7 +361,7 @@ def test_each_state_ends_in_a_final_one() -> None:
 
 def test_only_the_updater_gets_a_secret_in_clear(program: Program) -> None:
     config = program.secret(password="correct horse")
-    assert program.want(Target(version="1", config=config)) == [State.SUCCEEDED]
+    assert program.set_target(Target(version="1", config=config)) == [State.SUCCEEDED]
     assert program.read("config.json") == '{"password":"correct horse"}'
     assert program.record.measured is not None
     assert program.record.measured.config == config
@@ -369,13 +369,13 @@ def test_only_the_updater_gets_a_secret_in_clear(program: Program) -> None:
 
 
 def test_another_secret_is_an_update_and_a_changed_one_is_put_right(program: Program) -> None:
-    program.want(Target(version="1", config=program.secret(password="correct horse")))
-    assert program.want(Target(version="1", config=program.secret(password="hunter2"))) == [
+    program.set_target(Target(version="1", config=program.secret(password="correct horse")))
+    assert program.set_target(Target(version="1", config=program.secret(password="hunter2"))) == [
         State.SUCCEEDED
     ]
     program.write("config.json", '{"password": "changed by hand"}')
     program.now_s += 3600
-    assert program.want(Target(version="1", config=program.secret(password="hunter3"))) == [
+    assert program.set_target(Target(version="1", config=program.secret(password="hunter3"))) == [
         State.SUCCEEDED
     ]
     assert program.read("config.json") == '{"password":"hunter3"}'
@@ -387,7 +387,7 @@ def test_the_way_back_has_the_previous_secrets(program: Program) -> None:
     program.write("version", "1")
     program.write("broken", "2")
     wanted = Target(version="2", config=program.secret(password="correct horse", token="t"))
-    assert program.want(wanted) == [State.ROLLED_BACK]
+    assert program.set_target(wanted) == [State.ROLLED_BACK]
     assert program.read("config.json") == '{"password":"of the installer","token":"t"}'
     assert "of the installer" not in (program.directory / "record.json").read_text()
 
@@ -396,7 +396,7 @@ def test_a_secret_for_another_key_changes_nothing(program: Program, tmp_path: Pa
     config = program.secret(password="correct horse")
     (tmp_path / "secrets.key").unlink()
     program.secrets.read_or_make_key()
-    assert program.want(Target(version="1", config=config)) == [State.FAILED]
+    assert program.set_target(Target(version="1", config=config)) == [State.FAILED]
     reason = program.record.history[0].reason
     assert reason.startswith("stage: the secret password was encrypted for key ")
     assert reason.endswith("set it again")
@@ -405,10 +405,10 @@ def test_a_secret_for_another_key_changes_nothing(program: Program, tmp_path: Pa
 def test_a_secret_stays_secret_if_the_component_is_renamed_or_its_record_is_lost(
     program: Program,
 ) -> None:
-    program.want(Target(version="1", config=program.secret(password="correct horse")))
+    program.set_target(Target(version="1", config=program.secret(password="correct horse")))
     (program.directory / "record.json").write_text("{")
     for name in ("program", "renamed"):
         program.start(name)
-        program.want(Target())
+        program.set_target(Target())
         assert program.record.measured is not None
         assert program.record.measured.config.startswith('{"password":"souverix-secret:')

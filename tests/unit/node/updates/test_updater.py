@@ -35,7 +35,7 @@ wait
 def test_an_updater_that_prints_without_end_does_not_fill_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(updater, "OUTPUT_LOOK_S", 0.05)
+    monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)
     monkeypatch.setattr(updater, "MAX_OUTPUT_ON_DISK_BYTES", 100_000)
     program = tmp_path / "updater"
     program.write_text("""\

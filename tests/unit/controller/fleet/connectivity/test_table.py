@@ -138,11 +138,11 @@ def test_a_return_with_a_backlog_is_replayed_with_its_progress_rate_and_end() ->
     back = table.linked("n1", "zone", 100, 50.0)
     assert back is not None
     assert (back.mode, back.reason, back.backlog) == (Mode.RETURNING, "connection_detected", 100)
-    table.replay_begins("n1", 51.0)
+    table.replay_started("n1", 51.0)
     first = table.arrived("n1", 10, 52.0)
     assert first is not None
     assert (first.mode, first.reason) == (Mode.REPLAYING, "replay_started")
-    table.replay_begins("n1", 53.0)
+    table.replay_started("n1", 53.0)
     assert table.arrived("n1", 40, 55.0) is None
     table.durable("n1", 40, 55.0)
     measured = table.measured("n1", 55.0)

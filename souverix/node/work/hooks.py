@@ -7,20 +7,20 @@ import secrets
 from pathlib import Path
 
 from souverix.node.errors import StateUnavailable
-from souverix.node.updates.updater import RUN_VARIABLE, Called, call, end_leftovers
+from souverix.node.updates.updater import RUN_VARIABLE, CallResult, call, kill_orphans
 from souverix.trust.durable_files import write_durably
 
 
-class ProgramCaller:
+class HookRunner:
     """Calls programs in `directory`, each like an updater: with a verb. What a killed agent left is ended."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         for running in directory.glob("*.running"):
-            end_leftovers(running.read_text())
+            kill_orphans(running.read_text())
             running.unlink()
 
-    async def call(self, program: Path, verb: str, timeout_s: float) -> Called:
+    async def call(self, program: Path, verb: str, timeout_s: float) -> CallResult:
         """Waits for the end of a program. Two calls at a time need different verbs. Raises StateUnavailable."""
         running, run = self.directory / f"{verb}.running", secrets.token_hex(8)
         try:
@@ -34,7 +34,7 @@ class ProgramCaller:
                 call, program, verb, environment, self.directory, timeout_s
             )
         except asyncio.CancelledError:
-            end_leftovers(run)
+            kill_orphans(run)
             raise
         finally:
             running.unlink()
