@@ -36,7 +36,7 @@ from controller.rpc.health import LIVENESS, is_serving
 from controller.telemetry import gc_tuning, logs
 from souverix.settings.commands import DeferredCommand, DeferringGroup
 from souverix.trust.channels import ClientTls
-from souverix.trust.passing_conditions import may_pass
+from souverix.trust.transient_errors import is_transient
 
 #: Longest time in seconds that another thread holds the interpreter lock while the event loop waits for it. With
 #: Python's default (5 ms), a request that arrives while the store writes would wait that long several times.
@@ -111,7 +111,7 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
         uvloop.run(app.serve(dataclasses.replace(config, log=log), path))
     except ConfigError as error:
         click.echo(f"souverix-controller: {error}", err=True)
-        sys.exit(EXIT_NOT_NOW if may_pass(error) else EXIT_CONFIG)
+        sys.exit(EXIT_NOT_NOW if is_transient(error) else EXIT_CONFIG)
     except LogError as error:
         click.echo(f"souverix-controller: the event log: {error}", err=True)
         sys.exit(EXIT_NOT_NOW if isinstance(error, LogUnavailable) else 1)
@@ -120,7 +120,7 @@ def run(path: Path, etcd_binary: str | None, abandon_log: str | None, log_level:
         sys.exit(EXIT_NOT_NOW if isinstance(error, StoreInUse) else 1)
     except OSError as error:
         click.echo(f"souverix-controller: {error}", err=True)
-        sys.exit(EXIT_NOT_NOW if may_pass(error) else 1)
+        sys.exit(EXIT_NOT_NOW if is_transient(error) else 1)
 
 
 @main.command()

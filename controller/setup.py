@@ -27,7 +27,7 @@ from souverix.trust.files import (
     write_identity,
     write_roots,
 )
-from souverix.trust.identity import Kind, check_bearer_name
+from souverix.trust.identity import Kind, check_identity_name
 from souverix.trust.keys import MIN_PASSPHRASE, EncryptionKey, SigningKey, new_tls_key, to_pem
 
 #: Directory for the keys that no controller has.
@@ -155,7 +155,7 @@ def setup_command(
             raise click.ClickException(f"{directory}/ exists already, and is not overwritten")
     try:
         for name in admins:
-            check_bearer_name(name)
+            check_identity_name(name)
         if parent is not None:
             _add_child(parent, domain, host, admins, level)
         elif trust_domain is not None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, TypeVar
 
-from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import (
     DOMAIN_SPEC,
     GENESIS,
@@ -14,6 +13,8 @@ from federation.events.aspects import (
     ROOT_SUCCESSION,
     STREAM_SEALED,
 )
+
+from controller.pki.signing import Ed25519Signer
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId
@@ -43,7 +44,7 @@ START_MS = 1_700_000_000_000
 
 #: Maximum number of rebuilds until a state no longer changes. Each resolves what controllers one level further down
 #: wrote.
-MAX_FOLDS = 8
+MAX_REPLAYS = 8
 
 
 def read_on(
@@ -172,7 +173,7 @@ class MemoryController:
     def replayed(self) -> State:
         """Returns a new state, rebuilt from the bytes of the log, as after a restart."""
         known_invalidations = KnownInvalidations()
-        for _ in range(MAX_FOLDS):
+        for _ in range(MAX_REPLAYS):
             root_key = self.root_signer.public_key
             state = State(
                 self.name, Ed25519Verifier(), root_key, known_invalidations, self.root_chain
@@ -183,7 +184,7 @@ class MemoryController:
             if state.validity.is_final:
                 return state
             known_invalidations = state.validity.to_preload()
-        raise AssertionError(f"the state does not stand after {MAX_FOLDS} folds")
+        raise AssertionError(f"the state does not stand after {MAX_REPLAYS} folds")
 
     def rotate_root(self, new: Ed25519Signer, old: Ed25519Signer | None = None) -> None:
         """Replaces the root key. `old` is the present one, by default the first."""

@@ -142,7 +142,7 @@ class CertificateAuthentication:
         """Returns the client of a PEM certificate; it may not have the private key. Raises `ClientRefused`."""
         try:
             # Normalised, so that extra text in the PEM does not create further cache entries.
-            leaf = to_pem(parse_pem(leaf, most=1))
+            leaf = to_pem(parse_pem(leaf, limit=1))
         except CertificateRefused as error:
             raise _refused(error) from error
         return self._admit(leaf)

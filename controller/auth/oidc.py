@@ -111,7 +111,7 @@ class OidcAuthentication:
             ) from error
 
     def _log_skipped_keys(self) -> None:
-        for reason in self._keys.current.passed_over:
+        for reason in self._keys.current.skipped:
             _log.warning("a key of tokens is passed over", extra={"reason": reason})
 
 

@@ -26,7 +26,7 @@ from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, LoopbackAddress
 from souverix.settings.declaration import Rule, above_zero, at_least, one_of
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.trust.authority import MAX_LEAF_LIFE
+from souverix.trust.authority import MAX_LEAF_LIFETIME
 from souverix.trust.files import TrustFiles
 from souverix.trust.principals import is_member
 from souverix.trust.renewal import MAX_RECOVERY
@@ -41,7 +41,7 @@ Filled = Annotated[str, Rule("text that is not empty", bool)]
 class ConfigError(Exception):
     """A setting, or a file that it names, cannot be used. The message names the setting.
 
-    Raise it `from` its cause: that decides whether a supervisor tries again (`souverix.trust.passing_conditions`).
+    Raise it `from` its cause: that decides whether a supervisor tries again (`souverix.trust.transient_errors`).
     """
 
 
@@ -169,7 +169,7 @@ class AuthoritySection:
     #: File whose first line is the passphrase of the key. Empty: the key is not encrypted.
     passphrase_file: str = ""
     #: Lifetime of the certificates of nodes and relays, in hours. They are renewed after two thirds of it.
-    machine_life_h: Annotated[float, above_zero(MAX_LEAF_LIFE / timedelta(hours=1))] = 24.0
+    machine_life_h: Annotated[float, above_zero(MAX_LEAF_LIFETIME / timedelta(hours=1))] = 24.0
     #: How many days after its expiry a certificate can still be renewed at the enrollment listener. Someone who finds
     #: an old disk can do this, too, so it should not be longer than machines are offline.
     recovery_days: Annotated[float, above_zero(MAX_RECOVERY.days)] = 90.0

@@ -30,7 +30,7 @@ from controller.eventlog.etcd.access import Access, TlsFiles
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import Pauses
 from controller.eventlog.etcd.errors import EtcdError
-from souverix.trust.authority import MAX_LEAF_LIFE, ServerNames, new_root
+from souverix.trust.authority import MAX_LEAF_LIFETIME, ServerNames, new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import write_file
@@ -294,7 +294,7 @@ def make_certificates(directory: Path) -> TlsFiles:
         Kind.CONTROLLER,
         "etcd",
         now,
-        life=MAX_LEAF_LIFE,
+        life=MAX_LEAF_LIFETIME,
         servers=ServerNames(ip=["127.0.0.1"]),
     )
     files = TlsFiles(directory / "ca.pem", directory / "cert.pem", directory / "key.pem")

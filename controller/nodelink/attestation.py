@@ -14,6 +14,7 @@ from collections import deque
 from typing import NamedTuple
 
 import numpy as np
+from federation.events.aspects import ATTESTATION_DEMAND, ATTESTATION_POLICY
 
 from controller.fleet.attestation.challenges import Challenge, Challenges
 from controller.fleet.attestation.policy import expected_in
@@ -35,12 +36,11 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.deadline_queue import DeadlineQueue
-from federation.events.aspects import ATTESTATION_DEMAND, ATTESTATION_POLICY
 from federation.events.chain import Verifier
 from federation.state.applied import Applied
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import DIGEST_BYTES, Speaker
+from souverix.trust.agent_proofs import DIGEST_BYTES, Attester
 
 _log = logging.getLogger(__name__)
 
@@ -180,9 +180,9 @@ class AttestationScheduler:
             return
         nonce = secrets.token_bytes(DIGEST_BYTES)
         controller = self._replica.config.controller.id
-        speaker = Speaker(controller, link.node, link.source, link.run)
+        attester = Attester(controller, link.node, link.source, link.run)
         token = link.session.token
-        self._challenges.make(Challenge(nonce, speaker, token, now_s, demand_ms))
+        self._challenges.make(Challenge(nonce, attester, token, now_s, demand_ms))
         frame = nodelink_pb2.AttestationChallenge(nonce=nonce)
         link.send(nodelink_pb2.ConnectResponse(attestation_challenge=frame))
 
@@ -214,10 +214,10 @@ class AttestationScheduler:
         inputs = []
         for _ in range(min(BATCH_SIZE, len(self._answers))):
             challenge, domain, statement, source = self._answers.popleft()
-            node = challenge.speaker.node
+            node = challenge.attester.node
             self._challenge_again(node, domain)
             try:
-                measurements = read_statement(statement, challenge.speaker, self._verifier)
+                measurements = read_statement(statement, challenge.attester, self._verifier)
             except StatementRefused as refused:
                 self._refuse(node, domain, refused, source)
                 continue

@@ -95,7 +95,7 @@ def check_encryption_key(key: reconnect_pb2.EncryptionKey) -> None:
 def check_names(node: str, source: str, version: str = "") -> None:
     """Checks a node's name, its agent's source id and its version. Raises `ConnectionRejected`."""
     if not is_valid_id(node):
-        _refuse(f"{node[:80]!r} is no node id (lower-case letters, digits and '-', at most 63)")
+        _refuse(f"{node[:80]!r} is not a node id (lower-case letters, digits and '-', at most 63)")
     if not source or len(source.encode()) > MAX_ID_BYTES:
         _refuse(f"source must have 1 to {MAX_ID_BYTES} bytes")
     if len(version.encode()) > MAX_ID_BYTES:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any
 
+from federation.events.aspects import LIFECYCLE, RETURN_INCIDENT
+
 from controller.fleet.facts import Facts, exists, timestamp
 from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Transition, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
@@ -15,7 +17,6 @@ from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
-from federation.events.aspects import LIFECYCLE, RETURN_INCIDENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.formatting import enum_name

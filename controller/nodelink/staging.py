@@ -163,7 +163,7 @@ class Staging:
                 report = nodelink_pb2.Report.FromString(raw)
             except DecodeError as error:
                 raise Violation(
-                    "UNDECODABLE", f"report {expected} in chunk {chunk.number} is no report"
+                    "UNDECODABLE", f"report {expected} in chunk {chunk.number} is not a report"
                 ) from error
             if report.sequence != expected:
                 raise Violation(

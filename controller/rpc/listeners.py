@@ -87,7 +87,7 @@ class Listeners:
         tls = ListenerTls(credentials).credentials() if credentials else None
         self.port = await listen(self._main, "listen.address", at.address, tls)
         if self._people is not None and credentials is not None:
-            tls = ListenerTls(credentials, demand_certificates=False).credentials()
+            tls = ListenerTls(credentials, require_certificates=False).credentials()
             await listen(self._people, "listen.people_address", at.people_address, tls)
         await self._health.begin()
         if at.admin_address:

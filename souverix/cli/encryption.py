@@ -17,7 +17,7 @@ from souverix.trust.certificates import parse_der, verify_chain
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.files import read_roots
 from souverix.trust.identity import Identity, Kind
-from souverix.trust.keys import is_signed_by_bearer
+from souverix.trust.keys import is_signed_by_tls_key
 from souverix.trust.secret_values import encrypted, key_id_of
 from souverix.v1 import domain_pb2, node_pb2, reconnect_pb2
 
@@ -77,7 +77,7 @@ def _owner(node: str, key: reconnect_pb2.EncryptionKey, roots: Path) -> Identity
     if owner.name != node or owner.kind not in (Kind.NODE, Kind.RELAY):
         raise CertificateRefused(Reason.OUT_OF_REACH, f"the certificate is of {owner}")
     message = encryption_key_message(node, key.public_key)
-    if not is_signed_by_bearer(chain.leaf.public_key(), message, key.signature):
+    if not is_signed_by_tls_key(chain.leaf.public_key(), message, key.signature):
         raise CertificateRefused(Reason.MALFORMED, f"{owner} did not sign it")
     return owner
 

@@ -14,7 +14,7 @@ from souverix.client import BadInput
 from souverix.console.settings import load_settings
 from souverix.settings.options import option
 from souverix.trust.errors import TrustError
-from souverix.trust.passing_conditions import may_pass
+from souverix.trust.transient_errors import is_transient
 
 #: Exit code for wrong settings, as in `sysexits.h`.
 EXIT_CONFIG = 78
@@ -71,7 +71,7 @@ def _with_console(
         shared = SharedConsole(load_settings(path))
     except (ValueError, OSError, BadInput, TrustError) as error:
         click.echo(f"souverix-console: {error}", err=True)
-        sys.exit(transient_code if may_pass(error) else EXIT_CONFIG)
+        sys.exit(transient_code if is_transient(error) else EXIT_CONFIG)
     use(shared)
 
 

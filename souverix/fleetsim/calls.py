@@ -22,7 +22,7 @@ from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionF
 from souverix.node.relay.upstream import Upstream
 from souverix.trust.channels import open_channel
 
-STREAMS_A_CONNECTION = 500
+STREAMS_PER_CONNECTION = 500
 """Streams on one connection: far below a controller's limit, and still few connections."""
 
 
@@ -49,21 +49,23 @@ class SharedConnections:
 
     def __init__(self, nodes: int, certificate: AgentCertificate | None = None) -> None:
         self._certificate = certificate
-        self._wanted = -(-nodes // STREAMS_A_CONNECTION)
+        self._connections = -(-nodes // STREAMS_PER_CONNECTION)
         self._channels: dict[tuple[str, bytes | None], list[grpc.aio.Channel]] = {}
-        self._turn = itertools.count()
+        self._counter = itertools.count()
 
     @asynccontextmanager
     async def dial(self, address: str) -> AsyncIterator[Call]:
         """Opens a stream to an address."""
         tls = self._certificate.agent_tls() if self._certificate else None
         # A renewed certificate gets its own connections; existing streams continue on the old ones.
-        way = (address, tls.chain_pem if tls else None)
-        channels = self._channels.get(way)
+        channel_key = (address, tls.chain_pem if tls else None)
+        channels = self._channels.get(channel_key)
         if channels is None:
-            channels = [open_channel(address, CHANNEL_OPTIONS, tls) for _ in range(self._wanted)]
-            self._channels[way] = channels
-        channel = channels[next(self._turn) % len(channels)]
+            channels = [
+                open_channel(address, CHANNEL_OPTIONS, tls) for _ in range(self._connections)
+            ]
+            self._channels[channel_key] = channels
+        channel = channels[next(self._counter) % len(channels)]
         call: Call = nodelink_pb2_grpc.NodeLinkServiceStub(channel).Connect()
         try:
             yield call
@@ -76,7 +78,7 @@ class SharedConnections:
             await channel.close()
 
 
-class PassageCall:
+class RelayedCall:
     """One node's stream through a relay in this process."""
 
     def __init__(self, upstream: Upstream, session: RelaySession) -> None:
@@ -148,7 +150,7 @@ class SimulatedRelay:
     async def dial(self, address: str) -> AsyncIterator[Call]:
         """Opens a stream through the relay; `address` is ignored."""
         session = self._upstream.session
-        call: Call = ClosedCall() if session is None else PassageCall(self._upstream, session)
+        call: Call = ClosedCall() if session is None else RelayedCall(self._upstream, session)
         try:
             yield call
         finally:

@@ -29,11 +29,11 @@ class SimulatedCertificates:
     def of(self, node: str) -> Credentials:
         """The certificate of a node, which is renewed after half of its lifetime."""
         now = datetime.now(UTC)
-        held = self._issued.get(node)
-        if held is not None:
-            begun, ends = held.leaf.not_valid_before_utc, held.leaf.not_valid_after_utc
+        current = self._issued.get(node)
+        if current is not None:
+            begun, ends = current.leaf.not_valid_before_utc, current.leaf.not_valid_after_utc
             if now < begun + (ends - begun) / 2:
-                return held
+                return current
         key = new_tls_key()
         leaf = self._authority.issue(key.public_key(), Kind.NODE, node, now)
         chain = (leaf, *self._authority.intermediates)

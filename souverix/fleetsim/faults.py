@@ -45,7 +45,7 @@ class Scenario:
 
 
 SCENARIOS: Mapping[str, Scenario] = {
-    "calm": Scenario("every node does its duty"),
+    "calm": Scenario("every node works normally"),
     "outages": Scenario("half of the nodes are cut off now and then", cut_share=0.5),
     "slow": Scenario("a third of the nodes are a long way off", slow_share=0.33),
     "upgrades": Scenario("versions that are declared come into force", upgrades=True),

@@ -22,7 +22,7 @@ from souverix.node.relay.session import unsealed
 LATE_S = 4.0
 """How long a node with Misbehaviour.LATE delays a frame: nearly a heartbeat interval."""
 
-MISDEED_EVERY = 5
+VIOLATION_EVERY = 5
 """A node breaks the protocol once in this many frames. The frames in between let it work as a node."""
 
 
@@ -37,7 +37,7 @@ class Tally:
     acknowledged: int = 0
     commands: int = 0
     upgrades: int = 0
-    misdeeds: int = 0
+    violations: int = 0
     sent_away: int = 0
 
 
@@ -53,7 +53,7 @@ class FaultyCall:
         self._age_s = age_s
         self._linked = False
         self._sent = 0
-        self._held: nodelink_pb2.ConnectRequest | None = None
+        self._delayed: nodelink_pb2.ConnectRequest | None = None
 
     async def read(self) -> Any:
         """The next frame, delayed; the end of the stream once an outage begins."""
@@ -67,10 +67,10 @@ class FaultyCall:
         if frame is not grpc.aio.EOF:
             if self._faults.late_s:
                 await asyncio.sleep(self._faults.late_s)
-            self._note(frame)
+            self._count(frame)
         return frame
 
-    def _note(self, frame: nodelink_pb2.ConnectResponse) -> None:
+    def _count(self, frame: nodelink_pb2.ConnectResponse) -> None:
         match unsealed(frame).WhichOneof("kind"):
             case "welcome":
                 self._linked = True
@@ -84,45 +84,45 @@ class FaultyCall:
 
     async def write(self, request: nodelink_pb2.ConnectRequest) -> None:
         """Sends a frame, with the node's misbehaviour."""
-        said = _unsigned(request)
-        kind = said.WhichOneof("kind")
+        content = _unsigned(request)
+        kind = content.WhichOneof("kind")
         self._tally.heartbeats += kind == "heartbeat"
         self._tally.reports += kind == "report"
-        self._tally.reports += len(said.replay_chunk.reports)
+        self._tally.reports += len(content.replay_chunk.reports)
         self._sent += 1
-        is_turn = self._linked and self._sent % MISDEED_EVERY == 0
+        is_turn = self._linked and self._sent % VIOLATION_EVERY == 0
         misbehaviour = self._faults.misbehaviour
         if misbehaviour is Misbehaviour.NONE:
             await self._inner.write(request)
         elif misbehaviour is Misbehaviour.LATE:
-            self._tally.misdeeds += is_turn
+            self._tally.violations += is_turn
             await asyncio.sleep(LATE_S if is_turn else 0)
             await self._inner.write(request)
         elif misbehaviour is Misbehaviour.DUPLICATE:
             await self._inner.write(request)
             if kind == "report" and self._linked:
-                self._tally.misdeeds += 1
+                self._tally.violations += 1
                 await self._inner.write(request)
         elif misbehaviour is Misbehaviour.OUT_OF_ORDER:
             await self._write_out_of_order(request, kind)
         else:
             await self._inner.write(request)
             if is_turn:
-                self._tally.misdeeds += 1
+                self._tally.violations += 1
                 await self._inner.write(_garbage(self._sent))
 
     async def _write_out_of_order(
         self, request: nodelink_pb2.ConnectRequest, kind: str | None
     ) -> None:
-        held, self._held = self._held, None
-        if kind == "report" and held is None:
-            self._held = nodelink_pb2.ConnectRequest()
-            self._held.CopyFrom(request)
+        delayed, self._delayed = self._delayed, None
+        if kind == "report" and delayed is None:
+            self._delayed = nodelink_pb2.ConnectRequest()
+            self._delayed.CopyFrom(request)
             return
         await self._inner.write(request)
-        if held is not None:
-            self._tally.misdeeds += kind == "report"
-            await self._inner.write(held)
+        if delayed is not None:
+            self._tally.violations += kind == "report"
+            await self._inner.write(delayed)
 
     async def done_writing(self) -> None:
         """The node sends nothing more."""
@@ -165,7 +165,7 @@ def _unsigned(request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectReque
 
 def _garbage(number: int) -> nodelink_pb2.ConnectRequest:
     """An invalid frame: an empty one, a report without number or content, or a second hello."""
-    match number // MISDEED_EVERY % 3:
+    match number // VIOLATION_EVERY % 3:
         case 0:
             return nodelink_pb2.ConnectRequest()
         case 1:

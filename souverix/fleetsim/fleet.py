@@ -144,7 +144,7 @@ class Fleet:
         self._log = EventLog()
         self._tally = Tally()
         self._now_s = Clock().monotonic_s
-        self._began_s = self._now_s()
+        self._start_s = self._now_s()
         self._nodes: dict[str, SimulatedNode] = {}
         names = relay_names(settings.nodes, settings.relays)
         self._certificate = self._certificate_of(names[0] if names else "")
@@ -171,7 +171,7 @@ class Fleet:
             if self._settings.registers:
                 specs = {node: simulated.spec for node, simulated in self._nodes.items()}
                 await register(self._settings.shared.controllers, specs, self._log, self._tls())
-            self._began_s = self._now_s()
+            self._start_s = self._now_s()
             await self._live(stop)
 
     async def _live(self, stop: asyncio.Event) -> None:
@@ -189,7 +189,7 @@ class Fleet:
             await asyncio.gather(printer, following, return_exceptions=True)
 
     def _age_s(self) -> float:
-        return self._now_s() - self._began_s
+        return self._now_s() - self._start_s
 
     # Connections to the controller.
 
@@ -274,7 +274,7 @@ class Fleet:
         more = {
             "cut off": cut_off,
             "upgraded": tally.upgrades,
-            "misdeeds": tally.misdeeds,
+            "violations": tally.violations,
             "sent away": tally.sent_away,
         }
         parts += [f"{label} {count}" for label, count in more.items() if count]

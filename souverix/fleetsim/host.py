@@ -14,7 +14,7 @@ from souverix.v1 import observation_pb2, supply_chain_pb2
 GIB = 1024**3
 
 DAY_S = 86_400
-LONGEST_UPTIME_S = 90 * DAY_S
+MAX_UPTIME_S = 90 * DAY_S
 
 SOFTWARE_VERSIONS = ("souverix-rempart-1.4.6", "souverix-rempart-1.4.7")
 PACKAGE_SETS = 4
@@ -41,7 +41,7 @@ class SyntheticHost:
         self._serial = f"SX{chance.randrange(10**8):08d}"
         self._package_set = chance.randrange(PACKAGE_SETS)
         self._free_part = chance.uniform(0.3, 0.9)
-        self._boot_s = time.time() - chance.uniform(0, LONGEST_UPTIME_S)
+        self._boot_s = time.time() - chance.uniform(0, MAX_UPTIME_S)
         self._accelerated = chance.random() < 0.2
         self.software_version = chance.choice(SOFTWARE_VERSIONS)
 

@@ -89,7 +89,7 @@ def main(
     are simulated. Ids are PREFIX and a number, as in edge-a1-01. A line of progress is printed every two seconds. Up to
     a hundred nodes each log for themselves; larger fleets log errors only.
 
-    Without --state-dir nothing is kept: a fleet that is started again begins anew. With it, each node has its own
+    Without --state-dir nothing is kept: a fleet that is started again starts empty. With it, each node has its own
     durable state, as a real one has.
 
     \b

@@ -22,10 +22,10 @@ BATCH_ITEMS = 500
 
 CALL_TIMEOUT_S = 30.0
 
-LOOK_INTERVAL_S = 2.0
+POLL_INTERVAL_S = 2.0
 """Seconds between two checks for declared versions."""
 
-LOOKED_AT = 200
+MAX_CHECKED_NODES = 200
 """Most drifting nodes checked each time; the others follow later."""
 
 _PRINCIPAL = (("souverix-principal", "user:fleet-generator"),)
@@ -89,20 +89,22 @@ async def follow_versions(
             async with open_channel(address, (), tls_now()) as channel:
                 stub = node_pb2_grpc.NodeServiceStub(channel)
                 while True:
-                    await _look(stub, upgrade, nodes)
-                    await asyncio.sleep(LOOK_INTERVAL_S)
+                    await _check_versions(stub, upgrade, nodes)
+                    await asyncio.sleep(POLL_INTERVAL_S)
         except grpc.aio.AioRpcError as error:
-            log.warning("no_versions_now", controller=address, cause=error.code().name)
+            log.warning("version_check_failed", controller=address, cause=error.code().name)
             turn += 1
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _look(
+async def _check_versions(
     stub: node_pb2_grpc.NodeServiceStub,
     upgrade: Callable[[str, str], Awaitable[None]],
     nodes: frozenset[str],
 ) -> None:
-    request = node_pb2.ListNodesRequest(filter="drift.state = DRIFTING", page_size=LOOKED_AT)
+    request = node_pb2.ListNodesRequest(
+        filter="drift.state = DRIFTING", page_size=MAX_CHECKED_NODES
+    )
     request.read_mask.paths.append("name")
     page = await stub.ListNodes(request, timeout=CALL_TIMEOUT_S, metadata=_PRINCIPAL)
     for listed in page.nodes:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import click
 
 from souverix.trust.errors import TrustError
-from souverix.trust.passing_conditions import may_pass
+from souverix.trust.transient_errors import is_transient
 
 
 class AgentError(Exception):
@@ -101,5 +101,7 @@ def with_exit_code(action: Callable[[], None], program: str = "souverix-node") -
             cause = cause.exceptions[0]
     if cause is not None:
         click.echo(f"{program}: {cause}", err=True)
-        is_final = isinstance(cause, (OperatorActionRequired, TrustError)) and not may_pass(cause)
+        is_final = isinstance(cause, (OperatorActionRequired, TrustError)) and not is_transient(
+            cause
+        )
         sys.exit(2 if is_final else 1)

@@ -63,7 +63,7 @@ def name_of(digest: str) -> str:
     return digest.removeprefix("sha256:")
 
 
-class Draft:
+class PartialFile:
     """A payload that is arriving, with the bytes of earlier attempts."""
 
     def __init__(self, path: Path, digest: str) -> None:
@@ -80,9 +80,9 @@ class Draft:
 
     def append(self, data: bytes, size_bytes: int) -> None:
         """Adds the next bytes of a payload of this size. Raises `NoRoom` if the rest does not fit on the disk."""
-        lacking_bytes, free_bytes = size_bytes - self.held_bytes, _free_bytes(self._path.parent)
-        if lacking_bytes + RESERVED_BYTES > free_bytes:
-            raise NoRoom(_too_large(lacking_bytes, free_bytes, self._path.parent))
+        remaining_bytes, free_bytes = size_bytes - self.held_bytes, _free_bytes(self._path.parent)
+        if remaining_bytes + RESERVED_BYTES > free_bytes:
+            raise NoRoom(_too_large(remaining_bytes, free_bytes, self._path.parent))
         left = memoryview(data)
         try:
             while left:
@@ -139,7 +139,7 @@ def _too_large(size_bytes: int, free_bytes: int, directory: Path) -> str:
     )
 
 
-class Held(NamedTuple):
+class StoredPayload(NamedTuple):
     """What a store has of a payload."""
 
     place: str
@@ -153,11 +153,11 @@ class PayloadStore:
         self.directory = directory
         self._max_bytes = max_bytes
 
-    def draft(self, digest: str) -> Draft:
+    def draft(self, digest: str) -> PartialFile:
         """Begins or continues a draft."""
-        return Draft(self._path(ARRIVING, digest), digest)
+        return PartialFile(self._path(ARRIVING, digest), digest)
 
-    def finish(self, draft: Draft, place: str) -> None:
+    def finish(self, draft: PartialFile, place: str) -> None:
         """Stores a complete draft. Raises `PayloadDamaged`."""
         draft.finish(self._path(place, draft.digest))
 
@@ -178,11 +178,11 @@ class PayloadStore:
                 return file
         raise FileNotFoundError(digest)
 
-    def look(self, digest: str) -> Held | None:
+    def look(self, digest: str) -> StoredPayload | None:
         """Returns what is here of a payload."""
         for place in PLACES:
             with suppress(FileNotFoundError):
-                return Held(place, self._path(place, digest).stat().st_size)
+                return StoredPayload(place, self._path(place, digest).stat().st_size)
         return None
 
     def complete(self) -> list[str]:

@@ -23,7 +23,7 @@ from souverix.trust.durable_files import write_durably
 FILE_NAME = "uplink.json"
 
 #: Bytes after which the volume of the day is written down during a transfer. A crash forgets at most these.
-NOTED_BYTES = MIB
+SAVE_EVERY_BYTES = MIB
 
 _log = logging.getLogger(__name__)
 
@@ -42,8 +42,8 @@ class LimitedLink:
     def __init__(self, source: Source, limits: LinkLimits, directory: Path) -> None:
         self._source = source
         self._file = directory / FILE_NAME
-        self._noted = read_usage(directory)
-        self._budget = LinkBudget(limits, self._noted.day, self._noted.carried_bytes)
+        self._saved = read_usage(directory)
+        self._budget = LinkBudget(limits, self._saved.day, self._saved.carried_bytes)
 
     async def fetch(self, digest: str, offset: int) -> Pieces:
         """Yields a payload from an offset on (`souverix.payloads.download.Source`).
@@ -54,25 +54,25 @@ class LimitedLink:
         try:
             async with aclosing(self._source(digest, offset)) as pieces:
                 async for piece in pieces:
-                    rest_s = self._budget.carried(len(piece.data), time.monotonic())
+                    pause_s = self._budget.carried(len(piece.data), time.monotonic())
                     yield piece
                     if piece.offset + len(piece.data) < piece.size_bytes:
                         await self._check(digest)
-                        await asyncio.sleep(rest_s)
+                        await asyncio.sleep(pause_s)
         finally:
-            await self._note(self._noted.waits, 1)
+            await self._save(self._saved.waits, 1)
 
     async def _check(self, digest: str) -> None:
         obstacle = self._budget.obstacle(datetime.now(UTC))
-        await self._note(f"{digest}: {obstacle}" if obstacle else "", NOTED_BYTES)
+        await self._save(f"{digest}: {obstacle}" if obstacle else "", SAVE_EVERY_BYTES)
         if obstacle:
             raise PayloadUnavailable(obstacle)
 
-    async def _note(self, waits: str, least_bytes: int) -> None:
+    async def _save(self, waits: str, min_bytes: int) -> None:
         """Writes the usage down if it is another day, something else waits, or so many bytes more were carried."""
-        noted, usage = self._noted, Usage(self._budget.day, self._budget.used_bytes, waits)
-        if usage[::2] != noted[::2] or usage.carried_bytes >= noted.carried_bytes + least_bytes:
-            self._noted = usage
+        saved, usage = self._saved, Usage(self._budget.day, self._budget.used_bytes, waits)
+        if usage[::2] != saved[::2] or usage.carried_bytes >= saved.carried_bytes + min_bytes:
+            self._saved = usage
             await on_disk(write_durably, self._file, json.dumps(usage._asdict()).encode())
 
 
@@ -95,5 +95,5 @@ def read_usage(directory: Path) -> Usage:
     except FileNotFoundError:
         return Usage()
     except (OSError, ValueError, AttributeError, TypeError) as error:
-        _log.warning("a link's usage is unknown", extra={"path": str(file), "error": str(error)})
+        _log.warning("uplink usage file unreadable", extra={"path": str(file), "error": str(error)})
         return Usage()

@@ -55,11 +55,11 @@ class LinkBudget:
     def obstacle(self, now: datetime) -> str:
         """Returns why no payload may be fetched now, and until when, for people; empty if it may."""
         self._begin_day(now)
-        most_mib = self._limits.max_mib_per_day
-        if most_mib and self.used_bytes >= most_mib * MIB:
+        max_mib = self._limits.max_mib_per_day
+        if max_mib and self.used_bytes >= max_mib * MIB:
             midnight = datetime.combine(now.astimezone(self._zone), time(), self._zone)
             opening = midnight + timedelta(days=1)
-            reason = f"the {most_mib:g} MiB of this day are used up"
+            reason = f"the {max_mib:g} MiB of this day are used up"
         else:
             opening, reason = now, f"payloads are fetched at {self._limits.window} only"
         if self._windows:

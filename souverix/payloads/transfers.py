@@ -20,17 +20,17 @@ from souverix.payloads.files import (
     CACHED,
     KEPT,
     PIECE_BYTES,
-    Draft,
+    PartialFile,
     PayloadStore,
     on_disk,
 )
 from souverix.v1 import payload_pb2
 
 #: Smallest piece that is sent alone. Each message costs CPU time.
-LEAST_PIECE_BYTES = 4096
+MIN_PIECE_BYTES = 4096
 
 #: Payloads that may arrive at once. More would only share the same link.
-MAX_ARRIVALS = 16
+MAX_TRANSFERS = 16
 
 #: Payloads that may be sent at once. Each costs a few pieces of memory, and CPU time that other calls need, too.
 MAX_READERS = 64
@@ -45,12 +45,12 @@ MAX_FAILURES = 256
 MAX_MISSING = 16
 
 #: Time in seconds for which a payload counts as missing after somebody has asked for it. Agents ask again in 30 s.
-ASKED_S = 120.0
+MISSING_FOR_S = 120.0
 
 _log = logging.getLogger(__name__)
 
 
-async def fill(draft: Draft, source: Source) -> AsyncGenerator[int]:
+async def fill(draft: PartialFile, source: Source) -> AsyncGenerator[int]:
     """Adds to a draft what it lacks. Yields the size of the payload after each piece.
 
     Raises `PayloadError`, `OSError`. A damaged draft is deleted.
@@ -72,7 +72,7 @@ async def fill(draft: Draft, source: Source) -> AsyncGenerator[int]:
         raise PayloadUnavailable(f"{draft.digest} ended at byte {draft.held_bytes}")
 
 
-class _Arrival:
+class _Transfer:
     """How much of a payload has arrived, and how the arrival ended."""
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class _Arrival:
         self._ended = False
         self._changed = asyncio.Event()
 
-    def grew(self, size_bytes: int, held_bytes: int) -> None:
+    def advance(self, size_bytes: int, held_bytes: int) -> None:
         """Notes that more has arrived."""
         self.size_bytes, self.held_bytes = size_bytes, held_bytes
         self._changed.set()
@@ -94,7 +94,7 @@ class _Arrival:
         self._error, self._ended = error, True
         self._changed.set()
 
-    async def beyond(self, position: int) -> None:
+    async def wait_beyond(self, position: int) -> None:
         """Waits until more than `position` bytes have arrived, or all. Raises the `PayloadError` that ended it."""
         while not self._ended and self.held_bytes <= position:
             await self._changed.wait()
@@ -116,17 +116,17 @@ class Payloads:
         self.store = store
         self._source = source
         #: The payloads that are arriving or being looked up.
-        self._arrivals: dict[str, _Arrival] = {}
+        self._transfers: dict[str, _Transfer] = {}
         self._readers: Counter[str] = Counter()
         #: Pieces are read one by one. Otherwise other calls would wait at each step until all readers were served.
-        self._turn = asyncio.Lock()
+        self._read_lock = asyncio.Lock()
         #: The pieces that were read last, by payload, file and position. So readers who are equally far share them.
         self._recent: OrderedDict[tuple[str, int, int], _Read] = OrderedDict()
         #: Why payloads did not arrive, and when that was.
         self._failures: OrderedDict[str, tuple[str, float]] = OrderedDict()
         self._fetches: dict[str, asyncio.Task[None]] = {}
         #: How many bytes are still to arrive, by payload.
-        self._lacking: dict[str, int] = {}
+        self._remaining_bytes: dict[str, int] = {}
 
     async def stop(self) -> None:
         """Ends all fetches. They continue when somebody asks again."""
@@ -137,28 +137,28 @@ class Payloads:
     @property
     def missing(self) -> list[payload_pb2.Payload]:
         """The payloads that somebody has asked for lately and that did not arrive, with the reason, the last first."""
-        since_s = time.monotonic() - ASKED_S
+        since_s = time.monotonic() - MISSING_FOR_S
         failed = reversed(self._failures.items())
-        lately = ((digest, reason) for digest, (reason, at_s) in failed if at_s > since_s)
+        recent = ((digest, reason) for digest, (reason, at_s) in failed if at_s > since_s)
         return [
             payload_pb2.Payload(
                 digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT, reason=reason
             )
-            for digest, reason in islice(lately, MAX_MISSING)
+            for digest, reason in islice(recent, MAX_MISSING)
         ]
 
     async def look(self, digest: str) -> payload_pb2.Payload:
         """Returns how much of a payload is here. Raises `OSError`."""
-        held = await on_disk(self.store.look, digest)
-        arrival = self._arrivals.get(digest)
-        payload = payload_pb2.Payload(digest=digest, held_bytes=held.size_bytes if held else 0)
-        if held is not None and held.place != ARRIVING:
+        stored = await on_disk(self.store.look, digest)
+        transfer = self._transfers.get(digest)
+        payload = payload_pb2.Payload(digest=digest, held_bytes=stored.size_bytes if stored else 0)
+        if stored is not None and stored.place != ARRIVING:
             payload.state = payload_pb2.PAYLOAD_STATE_PRESENT
-            payload.size_bytes = held.size_bytes
-            payload.uploaded = held.place == KEPT
-        elif arrival is not None:
+            payload.size_bytes = stored.size_bytes
+            payload.uploaded = stored.place == KEPT
+        elif transfer is not None:
             payload.state = payload_pb2.PAYLOAD_STATE_ARRIVING
-            payload.size_bytes = arrival.size_bytes
+            payload.size_bytes = transfer.size_bytes
         else:
             payload.state = payload_pb2.PAYLOAD_STATE_ABSENT
             payload.reason, _ = self._failures.get(digest, ("", 0.0))
@@ -180,20 +180,20 @@ class Payloads:
             fetch.cancel()
             await asyncio.wait({fetch})
         self._check_idle(digest)
-        arrival = self._arrivals[digest] = _Arrival()
-        await self._arrive(digest, arrival, source, KEPT)
-        await arrival.beyond(0)
+        transfer = self._transfers[digest] = _Transfer()
+        await self._run_transfer(digest, transfer, source, KEPT)
+        await transfer.wait_beyond(0)
 
     async def make_room(self, coming: Collection[payload_pb2.Payload] = ()) -> None:
         """Removes copies until the rest of some payloads fits, and of those that are arriving.
 
         Raises `NoRoom`, `OSError`.
         """
-        in_use = {*self._arrivals, *self._readers, *(payload.digest for payload in coming)}
-        lacking_bytes = sum(payload.size_bytes - payload.held_bytes for payload in coming)
-        lacking_bytes += sum(self._lacking.values())
-        if lacking_bytes:
-            await on_disk(self.store.make_room, lacking_bytes, in_use)
+        in_use = {*self._transfers, *self._readers, *(payload.digest for payload in coming)}
+        remaining_bytes = sum(payload.size_bytes - payload.held_bytes for payload in coming)
+        remaining_bytes += sum(self._remaining_bytes.values())
+        if remaining_bytes:
+            await on_disk(self.store.make_room, remaining_bytes, in_use)
 
     async def read(self, digest: str, offset: int, piece_bytes: int = 0) -> Pieces:
         """Yields a payload from an offset on; the first piece has no data. Raises `PayloadError`, `OSError`.
@@ -205,36 +205,36 @@ class Payloads:
             raise PayloadUnavailable(f"{MAX_READERS} payloads are being sent, as many as possible")
         self._readers[digest] += 1
         try:
-            arrival = self._arrivals.get(digest) or self._fetch(digest)
-            await arrival.beyond(0)
-            with await self._open(digest, arrival) as file:
-                piece_bytes = max(piece_bytes or PIECE_BYTES, LEAST_PIECE_BYTES)
-                async for piece in self._pieces(digest, arrival, file, offset, piece_bytes):
+            transfer = self._transfers.get(digest) or self._fetch(digest)
+            await transfer.wait_beyond(0)
+            with await self._open(digest, transfer) as file:
+                piece_bytes = max(piece_bytes or PIECE_BYTES, MIN_PIECE_BYTES)
+                async for piece in self._pieces(digest, transfer, file, offset, piece_bytes):
                     yield piece
         finally:
             self._readers -= Counter([digest])
             if digest not in self._readers:
                 self._forget(digest)
 
-    async def _open(self, digest: str, arrival: _Arrival) -> BinaryIO:
+    async def _open(self, digest: str, transfer: _Transfer) -> BinaryIO:
         try:
             return await on_disk(self.store.open, digest)
         except FileNotFoundError as error:
             # What has arrived was given up just now, or somebody has deleted it.
-            await arrival.beyond(arrival.size_bytes)
+            await transfer.wait_beyond(transfer.size_bytes)
             raise PayloadUnavailable(f"{digest} was deleted") from error
 
     async def _pieces(
-        self, digest: str, arrival: _Arrival, file: BinaryIO, offset: int, piece_bytes: int
+        self, digest: str, transfer: _Transfer, file: BinaryIO, offset: int, piece_bytes: int
     ) -> Pieces:
-        size_bytes, position, hasher = arrival.size_bytes, 0, hashlib.sha256()
+        size_bytes, position, hasher = transfer.size_bytes, 0, hashlib.sha256()
         if offset > size_bytes:
             raise PayloadDamaged(
                 f"{digest} has {size_bytes} bytes, and byte {offset} was asked for"
             )
         last = Piece(offset, b"", size_bytes)
         while position < size_bytes:
-            await arrival.beyond(position)
+            await transfer.wait_beyond(position)
             data, hasher = await self._read(digest, file, position, hasher)
             if not data:
                 break
@@ -244,7 +244,7 @@ class Payloads:
                 yield last
                 last = Piece(position - len(fresh) + at, fresh[at : at + piece_bytes], size_bytes)
         if f"sha256:{hasher.hexdigest()}" != digest:
-            _log.error("a payload is damaged, and is given up", extra={"digest": digest})
+            _log.error("payload is corrupt; deleting it", extra={"digest": digest})
             await on_disk(self.store.delete, digest, file)
             raise PayloadDamaged(f"{digest} was damaged on its way or on the disk")
         yield last
@@ -253,7 +253,7 @@ class Payloads:
         """Returns the piece at a position. `hasher` has the hash of all before it."""
         # While a reader has a file open, no other file gets its number.
         key = (digest, os.fstat(file.fileno()).st_ino, position)
-        async with self._turn:
+        async with self._read_lock:
             piece = self._recent.get(key)
             if piece is not None:
                 await asyncio.sleep(0)
@@ -268,27 +268,27 @@ class Payloads:
             del self._recent[key]
 
     def _check_idle(self, digest: str) -> None:
-        if digest in self._arrivals:
+        if digest in self._transfers:
             raise PayloadUnavailable(f"{digest} is arriving now")
 
-    def _fetch(self, digest: str) -> _Arrival:
-        arrival = self._arrivals[digest] = _Arrival()
-        fetch = asyncio.create_task(self._arrive(digest, arrival, self._source, CACHED))
+    def _fetch(self, digest: str) -> _Transfer:
+        transfer = self._transfers[digest] = _Transfer()
+        fetch = asyncio.create_task(self._run_transfer(digest, transfer, self._source, CACHED))
         self._fetches[digest] = fetch
-        return arrival
+        return transfer
 
-    async def _arrive(
-        self, digest: str, arrival: _Arrival, source: Source | None, place: str
+    async def _run_transfer(
+        self, digest: str, transfer: _Transfer, source: Source | None, place: str
     ) -> None:
-        """Brings a payload here, unless it is here already. `arrival` gets the error, if there is one."""
+        """Brings a payload here, unless it is here already. `transfer` gets the error, if there is one."""
         error: PayloadError | None = PayloadUnavailable(f"{digest}: the transfer was interrupted")
         try:
-            held = await on_disk(self.store.look, digest)
-            if held is None or held.place == ARRIVING:
-                await self._receive(digest, arrival, source, place)
+            stored = await on_disk(self.store.look, digest)
+            if stored is None or stored.place == ARRIVING:
+                await self._receive(digest, transfer, source, place)
             else:
-                arrival.grew(held.size_bytes, held.size_bytes)
-                if place == KEPT and held.place == CACHED:
+                transfer.advance(stored.size_bytes, stored.size_bytes)
+                if place == KEPT and stored.place == CACHED:
                     await on_disk(self.store.keep, digest)
             error = None
         except PayloadError as failed:
@@ -296,30 +296,30 @@ class Payloads:
         except OSError as failed:
             error = PayloadUnavailable(f"the disk does not work: {failed}")
         finally:
-            del self._arrivals[digest]
+            del self._transfers[digest]
             self._fetches.pop(digest, None)
-            arrival.end(error)
+            transfer.end(error)
             self.remember(digest, error)
 
     async def _receive(
-        self, digest: str, arrival: _Arrival, source: Source | None, place: str
+        self, digest: str, transfer: _Transfer, source: Source | None, place: str
     ) -> None:
         if source is None:
             raise PayloadAbsent(f"{digest} was not uploaded here, and there is no controller above")
-        if len(self._lacking) >= MAX_ARRIVALS:
-            raise PayloadUnavailable(f"{MAX_ARRIVALS} payloads are arriving, as many as possible")
-        self._lacking[digest] = 0
+        if len(self._remaining_bytes) >= MAX_TRANSFERS:
+            raise PayloadUnavailable(f"{MAX_TRANSFERS} payloads are arriving, as many as possible")
+        self._remaining_bytes[digest] = 0
         try:
             with closing(await on_disk(self.store.draft, digest)) as draft:
                 async with aclosing(fill(draft, source)) as steps:
                     async for size_bytes in steps:
-                        self._lacking[digest] = size_bytes - draft.held_bytes
-                        if not arrival.size_bytes:
+                        self._remaining_bytes[digest] = size_bytes - draft.held_bytes
+                        if not transfer.size_bytes:
                             await self.make_room()
-                        arrival.grew(size_bytes, draft.held_bytes)
+                        transfer.advance(size_bytes, draft.held_bytes)
                 await on_disk(self.store.finish, draft, place)
         finally:
-            del self._lacking[digest]
+            del self._remaining_bytes[digest]
 
     def remember(self, digest: str, error: PayloadError | None) -> None:
         """Notes why somebody did not get a payload, for `missing` and `look`. None: it has arrived."""

@@ -14,19 +14,19 @@ class DeferredCommand(click.Command):
     """Stands for a command in the list of a group. The command itself is loaded when it is used."""
 
     def __init__(
-        self, name: str, place: str, help: str | None = None, *, short_help: str | None = None
+        self, name: str, import_path: str, help: str | None = None, *, short_help: str | None = None
     ) -> None:
-        """`place` is where the command is defined, as MODULE:NAME.
+        """`import_path` is where the command is defined, as MODULE:NAME.
 
         `short_help` is that of the command. If it has none, `help` is the first sentence of its help, which click
         shortens in lists.
         """
         super().__init__(name, help=help, short_help=short_help)
-        self._place = place
+        self._import_path = import_path
 
     def load(self) -> click.Command:
         """Returns the command."""
-        module, _, name = self._place.partition(":")
+        module, _, name = self._import_path.partition(":")
         command: click.Command = getattr(import_module(module), name)
         return command
 

@@ -22,20 +22,20 @@ class Rule(NamedTuple):
     """A condition for the value of a setting, for use in `Annotated`."""
 
     #: What the value must be: the end of a sentence.
-    wanted: str
+    expected: str
     #: Returns something true for a valid value. It is called with values of the setting's type only.
     accepts: Callable[[Any], object]
 
 
-def at_least(least: float, most: float = math.inf) -> Rule:
+def at_least(minimum: float, maximum: float = math.inf) -> Rule:
     """Returns the rule for a finite number between two bounds."""
-    wanted = f"at least {least:g}" + (f" and at most {most:g}" if most < math.inf else "")
-    return Rule(wanted, lambda number: least <= number <= most and number < math.inf)
+    expected = f"at least {minimum:g}" + (f" and at most {maximum:g}" if maximum < math.inf else "")
+    return Rule(expected, lambda number: minimum <= number <= maximum and number < math.inf)
 
 
-def above_zero(most: float) -> Rule:
-    """Returns the rule for a number that is not 0 and at most `most`."""
-    return Rule(f"above 0 and at most {most:g}", lambda number: 0 < number <= most)
+def above_zero(maximum: float) -> Rule:
+    """Returns the rule for a number that is not 0 and at most `maximum`."""
+    return Rule(f"above 0 and at most {maximum:g}", lambda number: 0 < number <= maximum)
 
 
 def one_of(*choices: str) -> Rule:
@@ -43,9 +43,9 @@ def one_of(*choices: str) -> Rule:
     return Rule(f"one of {', '.join(choices)}", choices.__contains__)
 
 
-def max_entries(most: int) -> Rule:
+def max_entries(maximum: int) -> Rule:
     """Returns the rule for a list or a table."""
-    return Rule(f"at most {most} entries", lambda entries: len(entries) <= most)
+    return Rule(f"at most {maximum} entries", lambda entries: len(entries) <= maximum)
 
 
 #: For text that can also be written as a whole number, true or false.
@@ -72,40 +72,40 @@ def split_annotation(hint: Any) -> tuple[Any, tuple[Any, ...], tuple[Rule, ...]]
     return get_origin(hint) or hint, get_args(hint), tuple(rules)
 
 
-def from_table(kind: type[T], table: Mapping[str, object], place: str = "") -> T:
+def from_table(kind: type[T], table: Mapping[str, object], prefix: str = "") -> T:
     """Returns the settings of a table as an instance of the dataclass `kind`.
 
-    `place` comes before the names of settings in errors. Raises `ValueError`, which names the setting.
+    `prefix` comes before the names of settings in errors. Raises `ValueError`, which names the setting.
     """
     hints = get_type_hints(kind, include_extras=True)
     declared = {field.name: field for field in fields(kind)}  # type: ignore[arg-type]
     for name in table:
         if name not in declared:
-            raise ValueError(f"{place}{name} is no setting; known are {', '.join(declared)}")
+            raise ValueError(f"{prefix}{name} is not a setting; known are {', '.join(declared)}")
     for name, field in declared.items():
         if name not in table and field.default is MISSING and field.default_factory is MISSING:
-            raise ValueError(f"{place}{name} is required")
+            raise ValueError(f"{prefix}{name} is required")
     return kind(
         **{
-            name: _checked(hints[name], value, place + name, declared[name].default)
+            name: _checked(hints[name], value, prefix + name, declared[name].default)
             for name, value in table.items()
         }
     )
 
 
-def _checked(hint: Any, value: Any, place: str, default: object = MISSING) -> Any:
+def _checked(hint: Any, value: Any, prefix: str, default: object = MISSING) -> Any:
     """Returns the value in the declared type. The default is always accepted: "" can mean that there is none."""
     if value == default and type(value) is type(default):
         return value
     kind, items, rules = split_annotation(hint)
     if is_dataclass(kind) and isinstance(value, dict):
-        value = from_table(kind, value, f"{place}.")  # type: ignore[arg-type]
+        value = from_table(kind, value, f"{prefix}.")  # type: ignore[arg-type]
     elif kind is tuple and isinstance(value, list | tuple):
-        value = tuple(_checked(items[0], item, f"{place}[{i}]") for i, item in enumerate(value))
+        value = tuple(_checked(items[0], item, f"{prefix}[{i}]") for i, item in enumerate(value))
     elif kind is dict and isinstance(value, dict):
         value = {
-            _checked(items[0], name, f"a name in {place}"): _checked(
-                items[1], item, f"{place}.{name}"
+            _checked(items[0], name, f"a name in {prefix}"): _checked(
+                items[1], item, f"{prefix}.{name}"
             )
             for name, item in value.items()
         }
@@ -116,10 +116,10 @@ def _checked(hint: Any, value: Any, place: str, default: object = MISSING) -> An
     elif AS_WRITTEN in rules and isinstance(value, int):
         value = json.dumps(value)
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-        expected = one_of(*kind).wanted if issubclass(kind, StrEnum) else "a table"
+        expected = one_of(*kind).expected if issubclass(kind, StrEnum) else "a table"
         broken = [TYPE_NAMES.get(kind, expected)]
     else:
-        broken = [rule.wanted for rule in rules if not rule.accepts(value)]
+        broken = [rule.expected for rule in rules if not rule.accepts(value)]
     if broken:
-        raise ValueError(f"{place} is {value!r:.80}, but must be {broken[0]}")
+        raise ValueError(f"{prefix} is {value!r:.80}, but must be {broken[0]}")
     return value

@@ -60,20 +60,20 @@ def start(settings: TelemetrySettings, service_name: str, resource: Mapping[str,
     )
     readers: list[MetricReader] = []
     tracer: trace.Tracer | None = None
-    with ExitStack() as ends:
+    with ExitStack() as cleanup:
         if settings.prometheus_address:
-            readers.append(_serve_prometheus(settings.prometheus_address, ends))
+            readers.append(_serve_prometheus(settings.prometheus_address, cleanup))
         if settings.endpoint:
             spans, values = _otlp_exporters(settings)
             readers.append(PeriodicExportingMetricReader(values, settings.interval_s * 1000))
             sampler = ParentBased(TraceIdRatioBased(settings.sampling_ratio))
             traces = TracerProvider(sampler, process, shutdown_on_exit=False)
             traces.add_span_processor(BatchSpanProcessor(spans, MAX_WAITING_SPANS, SPAN_DELAY_MS))
-            ends.callback(traces.shutdown)
+            cleanup.callback(traces.shutdown)
             tracer = traces.get_tracer(SCOPE)
         meters = MeterProvider(readers, process, shutdown_on_exit=False)
-        ends.callback(meters.shutdown, EXPORT_TIMEOUT_S * 1000)
-        return _Exported(meters.get_meter(SCOPE), tracer, ends.pop_all().close)
+        cleanup.callback(meters.shutdown, EXPORT_TIMEOUT_S * 1000)
+        return _Exported(meters.get_meter(SCOPE), tracer, cleanup.pop_all().close)
 
 
 def _otlp_exporters(settings: TelemetrySettings) -> tuple[SpanExporter, MetricExporter]:
@@ -91,7 +91,7 @@ def _otlp_exporters(settings: TelemetrySettings) -> tuple[SpanExporter, MetricEx
     )
 
 
-def _serve_prometheus(address: str, ends: ExitStack) -> MetricReader:
+def _serve_prometheus(address: str, cleanup: ExitStack) -> MetricReader:
     """Serves metrics for Prometheus in a separate thread. Raises `TelemetryUnavailable`."""
     import prometheus_client
     from opentelemetry.exporter.prometheus import PrometheusMetricReader
@@ -104,9 +104,9 @@ def _serve_prometheus(address: str, ends: ExitStack) -> MetricReader:
         raise TelemetryUnavailable(
             f"prometheus_address {address} cannot be bound ({error.strerror}); is it in use?"
         ) from error
-    ends.callback(thread.join, EXPORT_TIMEOUT_S)
-    ends.callback(server.server_close)
-    ends.callback(server.shutdown)
+    cleanup.callback(thread.join, EXPORT_TIMEOUT_S)
+    cleanup.callback(server.server_close)
+    cleanup.callback(server.shutdown)
     return PrometheusMetricReader(registry=registry)
 
 
@@ -157,9 +157,11 @@ class _Exported(Telemetry):
     ) -> Span:
         if self._tracer is None:
             return super().span(name, parent=parent)
-        above, context = parent or CURRENT.get(), Context()
-        if above:
-            context = trace.set_span_in_context(trace.NonRecordingSpan(_remote(above)), context)
+        parent_context, context = parent or CURRENT.get(), Context()
+        if parent_context:
+            context = trace.set_span_in_context(
+                trace.NonRecordingSpan(_remote(parent_context)), context
+            )
         others = [trace.Link(_remote(each)) for each in links]
         return _RecordedSpan(
             self._tracer.start_span(name, context, trace.SpanKind[kind], attributes, others)
@@ -173,11 +175,14 @@ class _Exported(Telemetry):
             record = self._meter.create_histogram(
                 *described, explicit_bucket_boundaries_advisory=metric.buckets
             ).record
-        return lambda value, *attributes: record(value, _named(metric, attributes))
+        return lambda value, *attributes: record(value, _attributes_of(metric, attributes))
 
     def gauge(self, metric: Metric, read: Callable[[], Iterable[Reading]]) -> None:
         def observe(_: CallbackOptions) -> Iterable[Observation]:
-            return [Observation(value, _named(metric, attributes)) for value, *attributes in read()]
+            return [
+                Observation(value, _attributes_of(metric, attributes))
+                for value, *attributes in read()
+            ]
 
         self._meter.create_observable_gauge(metric.name, [observe], metric.unit, metric.description)
 
@@ -185,7 +190,7 @@ class _Exported(Telemetry):
         self._stop()
 
 
-def _named(metric: Metric, attributes: Sequence[str]) -> dict[str, str]:
+def _attributes_of(metric: Metric, attributes: Sequence[str]) -> dict[str, str]:
     return dict(zip(metric.attributes, attributes, strict=True))
 
 

@@ -17,8 +17,8 @@ def start(settings: TelemetrySettings, service_name: str, resource: Mapping[str,
 
         return exporting.start(settings, service_name, resource)
     except ImportError as error:
-        wanted = {"otlp": settings.endpoint, "prometheus": settings.prometheus_address}
-        extras = ",".join(extra for extra, address in wanted.items() if address)
+        exporters = {"otlp": settings.endpoint, "prometheus": settings.prometheus_address}
+        extras = ",".join(extra for extra, address in exporters.items() if address)
         raise TelemetryUnavailable(
             f"telemetry is on, and {error.name or error} is not installed: run pip install '.[{extras}]', or leave "
             "telemetry.endpoint and telemetry.prometheus_address empty"

@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from souverix.agent.v1 import nodelink_pb2
 
 PROOF_TAG = b"souverix.proof.v1\0"
-VOUCHER_TAG = b"souverix.voucher.v1\0"
+KEY_BINDING_TAG = b"souverix.voucher.v1\0"
 CHAIN_TAG = b"souverix.replay.v1\0"
 END_TAG = b"souverix.replay-end.v1\0"
 CUSTODY_TAG = b"souverix.custody.v1\0"
-SAID_TAG = b"souverix.said.v2\0"
+SIGNED_FRAME_TAG = b"souverix.said.v2\0"
 WIPED_TAG = b"souverix.wiped.v1\0"
 STATEMENT_TAG = b"souverix.attestation.v1\0"
 ENCRYPTION_KEY_TAG = b"souverix.encryption-key.v1\0"
@@ -40,7 +40,7 @@ DIGEST_BYTES = 32
 SOFTWARE_SCHEME = "ed25519"
 
 
-class Speaker(NamedTuple):
+class Attester(NamedTuple):
     """The author of an attestation statement: the agent of a node, in one run, connected to one controller."""
 
     controller: str
@@ -59,9 +59,9 @@ def proof_message(controller: str, node: str, source: str, run: str, nonce: byte
 
 def proof_attachments(proof: nodelink_pb2.AgentProof) -> bytes:
     """Returns what an agent that asks for seals appends to the proof message, so that no relay can change it."""
-    voucher, key = proof.voucher, proof.encryption_key
+    binding, key = proof.voucher, proof.encryption_key
     return _parts(
-        voucher.certificate, voucher.signature, key.public_key, key.signature, *key.certificates
+        binding.certificate, binding.signature, key.public_key, key.signature, *key.certificates
     )
 
 
@@ -72,7 +72,7 @@ def key_binding_message(
 
     The signature is valid only for this controller and this handshake.
     """
-    return VOUCHER_TAG + _parts(controller, node, source, run, public_key) + nonce
+    return KEY_BINDING_TAG + _parts(controller, node, source, run, public_key) + nonce
 
 
 def encryption_key_message(node: str, public_key: bytes) -> bytes:
@@ -106,7 +106,7 @@ def signed_frame_message(token: bytes, number: int, frame: bytes) -> bytes:
     """Returns the message that an agent signs for a frame sent through a relay: session token, number of the signed
     frame in this session, and the serialised frame.
     """
-    return SAID_TAG + _parts(token, str(number)) + frame
+    return SIGNED_FRAME_TAG + _parts(token, str(number)) + frame
 
 
 def wiped_message(order: str, *, data_wiped: bool) -> bytes:
@@ -114,10 +114,10 @@ def wiped_message(order: str, *, data_wiped: bool) -> bytes:
     return WIPED_TAG + _parts(order, str(int(data_wiped)))
 
 
-def statement_message(statement: nodelink_pb2.AttestationStatement, speaker: Speaker) -> bytes:
+def statement_message(statement: nodelink_pb2.AttestationStatement, attester: Attester) -> bytes:
     """Returns the message that is signed for an attestation statement, whose signature is not part of it."""
     time = f"{statement.time.seconds}.{statement.time.nanos}"
-    parts: list[str | bytes] = [*speaker, statement.scheme]
+    parts: list[str | bytes] = [*attester, statement.scheme]
     parts += [statement.public_key, statement.nonce, time]
     for register in statement.registers:
         parts += [register.name, register.value, str(len(register.events))]

@@ -41,15 +41,15 @@ from souverix.trust.identity import (
     nodes_name_of,
 )
 from souverix.trust.keys import TlsKey, is_tls_key
-from souverix.trust.lineage import begin_of_renewed, extension_of_renewed, lineage_of
+from souverix.trust.lineage import lineage_extension, lineage_of, renewed_not_before
 
 #: Certificates are valid from a little before they were made, because the clocks of those who check them differ.
 BACKDATED = timedelta(minutes=5)
 
 #: Default lifetimes of certificates.
-ROOT_LIFE = timedelta(days=20 * 365)
-AUTHORITY_LIFE = timedelta(days=3 * 365)
-LEAF_LIVES = {
+ROOT_LIFETIME = timedelta(days=20 * 365)
+AUTHORITY_LIFETIME = timedelta(days=3 * 365)
+LEAF_LIFETIMES = {
     Kind.CONTROLLER: timedelta(days=7),
     Kind.NODE: timedelta(hours=24),
     Kind.RELAY: timedelta(hours=24),
@@ -57,7 +57,7 @@ LEAF_LIVES = {
 }
 
 #: Longest lifetime of a leaf. Revocation depends on short lifetimes.
-MAX_LEAF_LIFE = timedelta(days=400)
+MAX_LEAF_LIFETIME = timedelta(days=400)
 
 #: Fraction of its lifetime after which a leaf is renewed. The remaining third leaves time for retries.
 RENEWED_AT = 2 / 3
@@ -146,13 +146,14 @@ class Authority:
         certificate's own lifetime (see `souverix.trust.lineage`).
         """
         if kind is Kind.AUTHORITY:
-            raise NameInvalid("an authority is no leaf: use issue_authority")
+            raise NameInvalid("an authority is not a leaf: use issue_authority")
         own = self.identity
         identity = Identity(own.trust_domain, own.domain, kind, name)
-        life = life or LEAF_LIVES[kind]
-        if not timedelta(0) < life <= MAX_LEAF_LIFE:
+        life = life or LEAF_LIFETIMES[kind]
+        if not timedelta(0) < life <= MAX_LEAF_LIFETIME:
             raise CertificateRefused(
-                Reason.OUT_OF_REACH, f"a leaf lives at most {MAX_LEAF_LIFE.days} days, not {life}"
+                Reason.OUT_OF_REACH,
+                f"a leaf lives at most {MAX_LEAF_LIFETIME.days} days, not {life}",
             )
         serving = kind in (Kind.CONTROLLER, Kind.RELAY)
         if servers is not None and not serving:
@@ -163,8 +164,8 @@ class Authority:
         extensions = [x509.BasicConstraints(False, None), x509.ExtendedKeyUsage(usages)]
         life_begins = begins = at - BACKDATED
         if renewed_from is not None:
-            begins = begin_of_renewed(renewed_from, life_begins)
-            extensions.append(extension_of_renewed(renewed_from, life_begins))
+            begins = renewed_not_before(renewed_from, life_begins)
+            extensions.append(lineage_extension(renewed_from, life_begins))
         valid = (begins, self._end(at, life))
         return _signed(
             self.key, self.certificate.subject, identity, public_key, valid, extensions, names
@@ -176,7 +177,7 @@ class Authority:
         domain: str,
         at: datetime,
         *,
-        life: timedelta = AUTHORITY_LIFE,
+        life: timedelta = AUTHORITY_LIFETIME,
         also_names: Sequence[str] = (),
         may_delegate: bool = True,
     ) -> x509.Certificate:
@@ -238,7 +239,7 @@ def new_root(key: TlsKey, trust_domain: str, domain: str, at: datetime) -> Autho
     """Makes the root, a self-signed certificate in the root domain. Raises `NameInvalid`."""
     check_trust_domain(trust_domain)
     identity = Identity(trust_domain, domain, Kind.AUTHORITY, ROOT_NAME)
-    valid = (at - BACKDATED, at + ROOT_LIFE)
+    valid = (at - BACKDATED, at + ROOT_LIFETIME)
     extensions = [x509.BasicConstraints(True, None)]
     return Authority(key, (_signed(key, None, identity, key.public_key(), valid, extensions),))
 

@@ -33,18 +33,18 @@ _ALGORITHM: Final = "ES256"
 _OWNER: Final = "certificate"
 
 
-def sign_token(held: Credentials, domain: str, now: datetime) -> str:
+def sign_token(credentials: Credentials, domain: str, now: datetime) -> str:
     """Returns a token that the controllers of a domain accept. Raises `CertificateRefused`."""
     claims = {
         "iss": _OWNER,
-        "sub": held.identity.name,
+        "sub": credentials.identity.name,
         "aud": domain,
         "iat": int(now.timestamp()),
         "exp": int((now + MAX_LIFE).timestamp()),
     }
-    certificate = base64.b64encode(to_der(held.leaf)).decode()
+    certificate = base64.b64encode(to_der(credentials.leaf)).decode()
     headers = {"typ": _TYPE, "kid": _OWNER, "x5c": [certificate]}
-    return jwt.encode(claims, held.key, _ALGORITHM, headers=headers)
+    return jwt.encode(claims, credentials.key, _ALGORITHM, headers=headers)
 
 
 def certificate_in(token: str) -> bytes | None:

@@ -55,7 +55,7 @@ class Chain:
         return path_of(self.certificates[1:])
 
 
-def parse_pem(data: bytes, most: int = MAX_CHAIN) -> tuple[x509.Certificate, ...]:
+def parse_pem(data: bytes, limit: int = MAX_CHAIN) -> tuple[x509.Certificate, ...]:
     """The certificates of a PEM file, in its order, without other blocks. Raises `CertificateRefused`."""
     if len(data) > MAX_PEM_BYTES:
         raise CertificateRefused(
@@ -66,9 +66,9 @@ def parse_pem(data: bytes, most: int = MAX_CHAIN) -> tuple[x509.Certificate, ...
         found = tuple(x509.load_pem_x509_certificates(data))
     except (ValueError, x509.InvalidVersion) as error:
         raise CertificateRefused(Reason.MALFORMED, f"no certificate in PEM: {error}") from error
-    if len(found) > most:
+    if len(found) > limit:
         raise CertificateRefused(
-            Reason.TOO_LARGE, f"{len(found)} certificates; at most {most} are expected"
+            Reason.TOO_LARGE, f"{len(found)} certificates; at most {limit} are expected"
         )
     for certificate in found:
         _check_sound(certificate)
@@ -107,7 +107,7 @@ def identity_of(certificate: x509.Certificate) -> Identity:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
         if len(uris) != 1:
-            raise NameInvalid(f"{len(uris)} URIs where exactly one names the bearer")
+            raise NameInvalid(f"{len(uris)} URIs where exactly one is required")
         return Identity.parse(uris[0])
     except x509.ExtensionNotFound as error:
         raise CertificateRefused(
@@ -156,18 +156,18 @@ def check_issued(
 
     Both must be valid at `at`, and belong to the same domain.
     """
-    named = identity_of(leaf)
-    _check_leaf(leaf, named)
+    identity = identity_of(leaf)
+    _check_leaf(leaf, identity)
     check_time(leaf, at)
     for authority in authorities:
         if _signed(leaf, authority):
             owner = _check_authority(authority)
             check_time(authority, at)
-            _check_names(leaf, named, owner)
+            _check_names(leaf, identity, owner)
             return authority
     raise CertificateRefused(
         Reason.UNKNOWN_ISSUER,
-        f"{named} was not issued by a known authority of domain {named.domain}",
+        f"{identity} was not issued by a known authority of domain {identity.domain}",
     )
 
 
@@ -262,11 +262,11 @@ def _check_authorities(chain: Sequence[x509.Certificate], at: datetime) -> None:
                 Reason.OUT_OF_REACH, f"{owner} issued for trust domain {trust_domain}"
             )
         constraints = extension_of(authority, x509.BasicConstraints)
-        most = constraints.path_length if constraints is not None else None
-        if most is not None and depth > most:
+        limit = constraints.path_length if constraints is not None else None
+        if limit is not None and depth > limit:
             raise CertificateRefused(
                 Reason.OUT_OF_REACH,
-                f"{owner} may have {most} authorities below it, and {depth} are in the chain",
+                f"{owner} may have {limit} authorities below it, and {depth} are in the chain",
             )
         for below in chain[:depth]:
             _check_permitted(permitted_dns_names(below), below, authority)
@@ -333,11 +333,11 @@ def _check_authority(certificate: x509.Certificate) -> Identity:
         or not usage.key_cert_sign
     ):
         raise CertificateRefused(
-            Reason.NOT_AN_AUTHORITY, f"{owner} is no authority, and issued a certificate"
+            Reason.NOT_AN_AUTHORITY, f"{owner} is not an authority, and issued a certificate"
         )
     if owner.name not in (owner.domain, ROOT_NAME):
         raise CertificateRefused(
-            Reason.NO_IDENTITY, f"{owner} is an authority that bears another domain's name"
+            Reason.NO_IDENTITY, f"{owner} is an authority with another domain's name"
         )
     return owner
 
@@ -347,7 +347,7 @@ def _check_leaf(certificate: x509.Certificate, identity: Identity) -> None:
     usages = extension_of(certificate, x509.ExtendedKeyUsage)
     if identity.kind is Kind.AUTHORITY or (constraints is not None and constraints.ca):
         raise CertificateRefused(
-            Reason.NOT_A_LEAF, f"{identity} is an authority's certificate and admits nobody"
+            Reason.NOT_A_LEAF, f"{identity} is an authority's certificate, not a leaf"
         )
     if usages is None or ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
         raise CertificateRefused(Reason.NOT_A_LEAF, f"{identity} is not meant for clients of TLS")
@@ -355,11 +355,11 @@ def _check_leaf(certificate: x509.Certificate, identity: Identity) -> None:
         raise CertificateRefused(Reason.KEY_UNFIT, f"{identity} has no ECDSA P-256 key")
 
 
-def _check_names(leaf: x509.Certificate, named: Identity, owner: Identity) -> None:
-    if (named.trust_domain, named.domain) != (owner.trust_domain, owner.domain):
+def _check_names(leaf: x509.Certificate, identity: Identity, owner: Identity) -> None:
+    if (identity.trust_domain, identity.domain) != (owner.trust_domain, owner.domain):
         raise CertificateRefused(
             Reason.OUT_OF_REACH,
-            f"{named} was issued by {owner}, which names members of {owner.domain} only",
+            f"{identity} was issued by {owner}, which names members of {owner.domain} only",
         )
 
 

@@ -71,13 +71,15 @@ def open_channel(address: str, options: Options, tls: ClientTls | None) -> grpc.
 class ListenerTls:
     """The TLS side of a listener. It presents the newest certificate that was read from the files."""
 
-    def __init__(self, held: ReloadedCredentials, *, demand_certificates: bool = True) -> None:
-        self._held = held
-        self._demand = demand_certificates
+    def __init__(
+        self, credentials: ReloadedCredentials, *, require_certificates: bool = True
+    ) -> None:
+        self._credentials = credentials
+        self._require_certificates = require_certificates
 
     def credentials(self) -> grpc.ServerCredentials:
         """Credentials for `add_secure_port`. New handshakes use the newest certificate; existing connections stay."""
-        shown = self._held.current
+        served = self._credentials.current
 
         def renewed() -> grpc.ServerCertificateConfiguration | None:
             """The new configuration, or None if nothing has changed.
@@ -86,18 +88,18 @@ class ListenerTls:
             would then keep the old certificate without an error. A returned configuration replaces the one that other
             handshakes are using. gRPC's core was seen to abort when this happened at every handshake, hence None.
             """
-            nonlocal shown
-            current = self._held.current
-            if current is shown:
+            nonlocal served
+            current = self._credentials.current
+            if current is served:
                 return None
             configuration = _configuration(current)
-            shown = current
+            served = current
             return configuration
 
         return grpc.dynamic_ssl_server_credentials(
-            _configuration(shown),
+            _configuration(served),
             renewed,  # type: ignore[arg-type]  # the stubs do not allow None, which gRPC accepts
-            require_client_authentication=self._demand,
+            require_client_authentication=self._require_certificates,
         )
 
 

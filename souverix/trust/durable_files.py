@@ -8,7 +8,7 @@ import secrets
 import stat
 from pathlib import Path
 
-#: Random bytes at the end of a draft's name.
+#: Random bytes at the end of a temporary file's name.
 _TOKEN_BYTES = 8
 
 
@@ -16,19 +16,21 @@ def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bo
     """Writes a file, durable on return; `private` means that only its owner can access it. Raises `OSError`, and
     without `replace` `FileExistsError` if there is one already.
     """
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(_TOKEN_BYTES)}")
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o644)
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(_TOKEN_BYTES)}")
+    descriptor = os.open(
+        temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if private else 0o644
+    )
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
         if replace:
-            draft.replace(path)
+            temporary.replace(path)
         else:
-            path.hardlink_to(draft)  # fails if the file exists; a rename would not
+            path.hardlink_to(temporary)  # fails if the file exists; a rename would not
     finally:
-        draft.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
     sync_directory(path.parent)
 
 
@@ -46,7 +48,7 @@ def make_private_directory(path: Path) -> None:
         path.chmod(mode & ~0o077)
 
 
-def drafts_in(directory: Path) -> list[Path]:
+def temporary_files_in(directory: Path) -> list[Path]:
     """Returns the files that are being written, or whose writers were killed. Raises `OSError`."""
     return list(directory.glob(".*." + "[0-9a-f]" * 2 * _TOKEN_BYTES))
 

@@ -133,11 +133,11 @@ class TrustFiles:
 
     def read(self) -> Credentials:
         """Reads the files. Raises `FilesUnusable`, which names the file and the next step."""
-        shown = read_bounded(self.certificate, MAX_PEM_BYTES + MAX_KEY_BYTES)
-        certificates = _parsed(self.certificate, shown)
+        pem = read_bounded(self.certificate, MAX_PEM_BYTES + MAX_KEY_BYTES)
+        certificates = _parsed(self.certificate, pem)
         # Read a shared file only once: it may be replaced between two reads.
         one = self.key == self.certificate
-        key_pem = shown if one else read_bounded(self.key, MAX_PEM_BYTES + MAX_KEY_BYTES)
+        key_pem = pem if one else read_bounded(self.key, MAX_PEM_BYTES + MAX_KEY_BYTES)
         _check_private(self.key)
         block = _KEY_BLOCK.search(key_pem)
         try:
@@ -245,8 +245,8 @@ def write_authority(
     """
     if key_pem is not None:
         write_file(directory / AUTHORITY_KEY_FILE, key_pem, private=True, replace=False)
-    shown = certificates[:-1] or certificates
-    write_file(directory / AUTHORITY_FILE, to_pem(shown), private=False, replace=False)
+    chain = certificates[:-1] or certificates
+    write_file(directory / AUTHORITY_FILE, to_pem(chain), private=False, replace=False)
     write_file(directory / ROOTS_FILE, to_pem(certificates[-1:]), private=False, replace=False)
 
 
@@ -274,9 +274,9 @@ def add_roots(directory: Path, roots: Iterable[x509.Certificate]) -> None:
     """
     path = directory / ROOTS_FILE
     trusted = read_roots(path) if path.exists() else ()
-    all_of_them = tuple(dict.fromkeys((*trusted, *roots)))
-    if all_of_them != trusted:
-        write_roots(directory, all_of_them)
+    merged = tuple(dict.fromkeys((*trusted, *roots)))
+    if merged != trusted:
+        write_roots(directory, merged)
 
 
 def write_file(path: Path, data: bytes, *, private: bool, replace: bool = True) -> None:
@@ -289,9 +289,9 @@ def write_file(path: Path, data: bytes, *, private: bool, replace: bool = True) 
         raise FilesUnusable(f"{path} cannot be written: {error.strerror}") from error
 
 
-def _parsed(path: Path, data: bytes, most: int = MAX_CHAIN) -> tuple[x509.Certificate, ...]:
+def _parsed(path: Path, data: bytes, limit: int = MAX_CHAIN) -> tuple[x509.Certificate, ...]:
     try:
-        return parse_pem(data, most)
+        return parse_pem(data, limit)
     except CertificateRefused as error:
         raise FilesUnusable(f"{path}: {error}") from error
 

@@ -60,9 +60,9 @@ class Identity:
         check_trust_domain(self.trust_domain)
         if not _DOMAIN.fullmatch(self.domain):
             raise NameInvalid(
-                f"{self.domain!r} is no domain: lower-case letters, digits and '-', at most 63"
+                f"{self.domain!r} is not a domain: lower-case letters, digits and '-', at most 63"
             )
-        check_bearer_name(self.name)
+        check_identity_name(self.name)
 
     def __str__(self) -> str:
         return f"{SCHEME}{self.trust_domain}/{self.domain}/{self.kind}/{self.name}"
@@ -81,7 +81,9 @@ class Identity:
     def parse(cls, text: str) -> Identity:
         """Parses an identity. Raises `NameInvalid`."""
         if len(text) > MAX_IDENTITY or not text.startswith(SCHEME):
-            raise NameInvalid(f"{text[:MAX_IDENTITY]!r} is no SPIFFE id of at most {MAX_IDENTITY}")
+            raise NameInvalid(
+                f"{text[:MAX_IDENTITY]!r} is not a SPIFFE id of at most {MAX_IDENTITY}"
+            )
         parts = text.removeprefix(SCHEME).split("/")
         if len(parts) != 4:
             raise NameInvalid(f"{text!r} is not spiffe://TRUST-DOMAIN/DOMAIN/KIND/NAME")
@@ -96,11 +98,11 @@ def authority_of(trust_domain: str, domain: str) -> Identity:
     return Identity(trust_domain, domain, Kind.AUTHORITY, domain)
 
 
-def check_bearer_name(text: str) -> None:
+def check_identity_name(text: str) -> None:
     """Raises `NameInvalid` unless the text is a valid name for the owner of an identity."""
     if not _NAME.fullmatch(text):
         raise NameInvalid(
-            f"{text[:MAX_IDENTITY]!r} is no name: letters, digits, '.', '_' and '-', at most 128, beginning with a "
+            f"{text[:MAX_IDENTITY]!r} is not a name: letters, digits, '.', '_' and '-', at most 128, beginning with a "
             "letter or a digit"
         )
 
@@ -109,7 +111,7 @@ def check_trust_domain(text: str) -> None:
     """Raises `NameInvalid` unless the text is a valid trust domain."""
     if len(text) > MAX_TRUST_DOMAIN or not _DNS_NAME.fullmatch(text):
         raise NameInvalid(
-            f"{text[:MAX_IDENTITY]!r} is no trust domain: a DNS name in lower case, at most {MAX_TRUST_DOMAIN}"
+            f"{text[:MAX_IDENTITY]!r} is not a trust domain: a DNS name in lower case, at most {MAX_TRUST_DOMAIN}"
         )
 
 
@@ -127,7 +129,7 @@ def nodes_name_of(controller_name: str) -> str:
 def checked_dns_name(text: str) -> str:
     """Returns the text if it is a server's DNS name, in lower case and without wildcard. Raises `NameInvalid`."""
     if len(text) > MAX_DNS_NAME or not _DNS_NAME.fullmatch(text):
-        raise NameInvalid(f"{text[:MAX_DNS_NAME]!r} is no DNS name of one server, in lower case")
+        raise NameInvalid(f"{text[:MAX_DNS_NAME]!r} is not a DNS name of one server, in lower case")
     return text
 
 

@@ -44,7 +44,7 @@ def is_tls_key(key: object) -> bool:
     return isinstance(key, EllipticCurvePublicKey) and isinstance(key.curve, SECP256R1)
 
 
-def sign_as_bearer(key: TlsKey, message: bytes) -> bytes:
+def sign_with_tls_key(key: TlsKey, message: bytes) -> bytes:
     """Signs with the key of a certificate: ECDSA P-256 with SHA-256, DER.
 
     Every message must begin with its own tag, so that it cannot be mistaken for data that TLS signs with the same key.
@@ -52,7 +52,7 @@ def sign_as_bearer(key: TlsKey, message: bytes) -> bytes:
     return key.sign(message, ECDSA(hashes.SHA256()))
 
 
-def is_signed_by_bearer(key: object, message: bytes, signature: bytes) -> bool:
+def is_signed_by_tls_key(key: object, message: bytes, signature: bytes) -> bool:
     """Whether the private key of a certificate's public key made a signature."""
     if not isinstance(key, EllipticCurvePublicKey):
         return False
@@ -103,7 +103,7 @@ def read_tls_key(pem: bytes, passphrase: bytes | None = None) -> TlsKey:
     """Reads a P-256 key. Raises `KeyUnreadable`."""
     key = _read(pem, passphrase)
     if not isinstance(key, TlsKey) or not isinstance(key.curve, SECP256R1):
-        raise KeyUnreadable("the key is no ECDSA P-256 key, as TLS here needs")
+        raise KeyUnreadable("the key is not an ECDSA P-256 key, as TLS here needs")
     return key
 
 
@@ -111,7 +111,7 @@ def read_signing_key(pem: bytes, passphrase: bytes | None = None) -> SigningKey:
     """Reads an Ed25519 key. Raises `KeyUnreadable`."""
     key = _read(pem, passphrase)
     if not isinstance(key, SigningKey):
-        raise KeyUnreadable("the key is no Ed25519 key, as signatures here need")
+        raise KeyUnreadable("the key is not an Ed25519 key, as signatures here need")
     return key
 
 
@@ -119,7 +119,7 @@ def read_encryption_key(pem: bytes) -> EncryptionKey:
     """Reads an X25519 key. It is not encrypted, because a controller reads it at its start. Raises `KeyUnreadable`."""
     key = _read(pem, None)
     if not isinstance(key, EncryptionKey):
-        raise KeyUnreadable("the key is no X25519 key, as bundles need")
+        raise KeyUnreadable("the key is not an X25519 key, as bundles need")
     return key
 
 
@@ -130,14 +130,16 @@ def is_encrypted(pem: bytes) -> bool:
 
 def _read(pem: bytes, passphrase: bytes | None) -> object:
     if len(pem) > MAX_KEY_BYTES:
-        raise KeyUnreadable(f"a key of {len(pem)} bytes is none; at most {MAX_KEY_BYTES} are read")
+        raise KeyUnreadable(
+            f"a key of {len(pem)} bytes is too large; at most {MAX_KEY_BYTES} are read"
+        )
     try:
         return serialization.load_pem_private_key(pem, password=passphrase)
     except TypeError as error:
-        wanted = (
+        problem = (
             "a passphrase, and none was" if passphrase is None else "no passphrase, and one was"
         )
-        raise KeyUnreadable(f"the key needs {wanted} given") from error
+        raise KeyUnreadable(f"the key needs {problem} given") from error
     except (ValueError, UnsupportedAlgorithm) as error:
         raise KeyUnreadable(
             "the key cannot be read: no PKCS #8 PEM, or another passphrase"

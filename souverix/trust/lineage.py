@@ -73,23 +73,25 @@ def lineage_of(certificate: x509.Certificate) -> Lineage:
     )
 
 
-def begin_of_renewed(certificate: x509.Certificate, life_begins: datetime) -> datetime:
+def renewed_not_before(certificate: x509.Certificate, life_begins: datetime) -> datetime:
     """When a certificate becomes valid that is renewed from `certificate`. Raises `CertificateRefused`."""
     return min(life_begins, lineage_of(certificate).life_began)
 
 
-def extension_of_renewed(
+def lineage_extension(
     certificate: x509.Certificate, life_begins: datetime
 ) -> x509.UnrecognizedExtension:
     """The extension for a certificate renewed from `certificate`. Raises `CertificateRefused`."""
     line = lineage_of(certificate)
-    named = (certificate.fingerprint(hashes.SHA256()), *line.renewed_from)
-    if len(named) > MAX_RENEWED_FROM:
-        named = (*named[: MAX_RENEWED_FROM - 1], named[-1])
+    predecessors = (certificate.fingerprint(hashes.SHA256()), *line.renewed_from)
+    if len(predecessors) > MAX_RENEWED_FROM:
+        predecessors = (*predecessors[: MAX_RENEWED_FROM - 1], predecessors[-1])
     times = (min(line.began, life_begins), life_begins)
     return x509.UnrecognizedExtension(
         OID,
-        _wrapped(b"".join((*(_seconds(time).to_bytes(_TIME_BYTES) for time in times), *named))),
+        _wrapped(
+            b"".join((*(_seconds(time).to_bytes(_TIME_BYTES) for time in times), *predecessors))
+        ),
     )
 
 
@@ -118,5 +120,5 @@ def _unwrapped(data: bytes) -> bytes | None:
 def _malformed() -> CertificateRefused:
     return CertificateRefused(
         Reason.MALFORMED,
-        "the certificate says something else of those it was renewed from than its issuer would",
+        "the certificate's list of its predecessors is malformed",
     )

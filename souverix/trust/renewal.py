@@ -13,7 +13,7 @@ from typing import Final
 
 from cryptography import x509
 
-from souverix.trust.keys import TlsKey, is_signed_by_bearer, sign_as_bearer
+from souverix.trust.keys import TlsKey, is_signed_by_tls_key, sign_with_tls_key
 
 #: Bytes of a random nonce; enough that it never repeats.
 NONCE_BYTES = 32
@@ -27,14 +27,14 @@ _LABEL = b"souverix certificate renewal 1\0"
 
 def sign(key: TlsKey, nonce: bytes, request: bytes) -> bytes:
     """Makes the proof with the key of the old certificate."""
-    return sign_as_bearer(key, _signed(nonce, request))
+    return sign_with_tls_key(key, _signed(nonce, request))
 
 
 def is_proven(
     certificate: x509.Certificate, nonce: bytes, request: bytes, signature: bytes
 ) -> bool:
     """Whether a proof was made with the key of a certificate."""
-    return is_signed_by_bearer(certificate.public_key(), _signed(nonce, request), signature)
+    return is_signed_by_tls_key(certificate.public_key(), _signed(nonce, request), signature)
 
 
 def _signed(nonce: bytes, request: bytes) -> bytes:

@@ -97,10 +97,10 @@ def hidden(
             for name, below in secret.items()
             if name in document
         }
-    spelled = rfc8785.dumps(document)
+    canonical = rfc8785.dumps(document)
     for each in declared:
         try:
-            if rfc8785.dumps(decrypted(each, key, names)) == spelled:
+            if rfc8785.dumps(decrypted(each, key, names)) == canonical:
                 return each
         except SecretUnreadable:
             continue

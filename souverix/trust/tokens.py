@@ -98,11 +98,11 @@ class TokenKeys:
     """A provider's public keys, by id and algorithm."""
 
     def __init__(
-        self, keys: Mapping[tuple[str, str], jwt.PyJWK], passed_over: tuple[str, ...] = ()
+        self, keys: Mapping[tuple[str, str], jwt.PyJWK], skipped: tuple[str, ...] = ()
     ) -> None:
         self._keys = dict(keys)
         #: Keys of the file that are not used, with the reasons.
-        self.passed_over = passed_over
+        self.skipped = skipped
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, TokenKeys) and self._numbers() == other._numbers()
@@ -153,7 +153,7 @@ def read_keys(path: Path) -> TokenKeys:
         raise FilesUnusable(f"{path} cannot be read: {error.strerror}") from error
     if mode & stat.S_IWOTH:
         raise FilesUnusable(
-            f"{path} may be written by everybody, who could name anybody: chmod 644 it"
+            f"{path} is writable by everybody, so anybody could add a key: chmod 644 it"
         )
     try:
         return parse_keys(data)
@@ -173,32 +173,32 @@ def parse_keys(data: bytes) -> TokenKeys:
     if len(listed) > MAX_KEYS:
         raise FilesUnusable(f"{len(listed)} keys; at most {MAX_KEYS} are taken")
     keys: dict[tuple[str, str], jwt.PyJWK] = {}
-    twice, passed_over = set(), []
+    duplicates, skipped = set(), []
     for number, each in enumerate(listed):
         where = f"keys[{number}]"
         if not isinstance(each, dict):
-            passed_over.append(f"{where} is no JSON object")
+            skipped.append(f"{where} is not a JSON object")
             continue
         _check_public(each, where)
         key_id = each.get("kid")
         if not isinstance(key_id, str) or not 0 < len(key_id) <= MAX_KEY_ID:
-            passed_over.append(f"{where} has no kid of at most {MAX_KEY_ID} characters")
+            skipped.append(f"{where} has no kid of at most {MAX_KEY_ID} characters")
             continue
         found = _usable(each)
         if isinstance(found, str):
-            passed_over.append(f"{where}, kid {key_id!r}, {found}")
+            skipped.append(f"{where}, kid {key_id!r}, {found}")
             continue
         # Providers may use one id for keys with different uses or of different types (RFC 7517 §4.5).
         name = (key_id, found.algorithm_name)
         if name in keys:
-            twice.add(name)
+            duplicates.add(name)
         keys[name] = found
-    for name in sorted(twice):
+    for name in sorted(duplicates):
         del keys[name]
-        passed_over.append(f"two keys for {name[1]} have the kid {name[0]!r}: neither is taken")
+        skipped.append(f"two keys for {name[1]} have the kid {name[0]!r}: neither is taken")
     if not keys:
-        raise FilesUnusable("; ".join(["no key can be used", *passed_over]))
-    return TokenKeys(keys, tuple(passed_over))
+        raise FilesUnusable("; ".join(["no key can be used", *skipped]))
+    return TokenKeys(keys, tuple(skipped))
 
 
 def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) -> Person:
@@ -228,8 +228,8 @@ def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) 
         raise _refused(error, rules) from error
     except (ValueError, RecursionError) as error:
         # The JSON is nested too deeply, or has numbers that are too long.
-        raise TokenRefused(TokenReason.MALFORMED, "the token is no JSON Web Token") from error
-    principal = _named(claims, rules)
+        raise TokenRefused(TokenReason.MALFORMED, "the token is not a JSON Web Token") from error
+    principal = _principal_of(claims, rules)
     return Person(
         principal, _groups(claims, rules), rules.issuer, _end(claims, rules, principal, now)
     )
@@ -275,7 +275,7 @@ def _refused(error: jwt.PyJWTError, rules: TokenRules) -> TokenRefused:
         case jwt.InvalidAudienceError():
             return TokenRefused(
                 TokenReason.AUDIENCE,
-                f"the token is for others than {rules.audience!r}; ask the provider for one with that audience",
+                f"the token's audience is not {rules.audience!r}; ask the provider for one with that audience",
             )
         case jwt.MissingRequiredClaimError():
             return TokenRefused(
@@ -283,17 +283,15 @@ def _refused(error: jwt.PyJWTError, rules: TokenRules) -> TokenRefused:
             )
         case jwt.InvalidAlgorithmError():
             return TokenRefused(TokenReason.ALGORITHM, "the token's algorithm is not its key's")
-    return TokenRefused(
-        TokenReason.MALFORMED, f"no token that can be judged: {error}"[:MAX_ERROR_CHARS]
-    )
+    return TokenRefused(TokenReason.MALFORMED, f"the token is malformed: {error}"[:MAX_ERROR_CHARS])
 
 
-def _named(claims: Mapping[str, Any], rules: TokenRules) -> str:
+def _principal_of(claims: Mapping[str, Any], rules: TokenRules) -> str:
     principal = _principal(KIND, claims[rules.name_claim], rules)
     if principal is None:
         raise TokenRefused(
             TokenReason.NAMES_NOBODY,
-            f"claim {rules.name_claim!r} is no name of letters, digits and {SIGNS}, at most {MAX_NAME} with the "
+            f"claim {rules.name_claim!r} is not a name of letters, digits and {SIGNS}, at most {MAX_NAME} with the "
             "provider's; configure another name_claim",
         )
     if rules.name_claim == _EMAIL and claims.get(_EMAIL_VERIFIED) is not True:
@@ -314,8 +312,8 @@ def _groups(claims: Mapping[str, Any], rules: TokenRules) -> tuple[str, ...]:
             TokenReason.TOO_MANY_GROUPS,
             f"the token names {len(listed)} groups; at most {MAX_GROUPS} are taken",
         )
-    named = {name for each in listed if (name := _principal("group", each, rules)) is not None}
-    return tuple(sorted(named))
+    groups = {name for each in listed if (name := _principal("group", each, rules)) is not None}
+    return tuple(sorted(groups))
 
 
 def _principal(kind: str, value: object, rules: TokenRules) -> str | None:
@@ -354,7 +352,7 @@ def _time(claims: Mapping[str, Any], name: str) -> datetime:
         or not math.isfinite(value)
         or not 0 <= value < _LAST_S
     ):
-        raise TokenRefused(TokenReason.MALFORMED, f"claim {name!r} is no time")
+        raise TokenRefused(TokenReason.MALFORMED, f"claim {name!r} is not a time")
     return datetime.fromtimestamp(value, UTC)
 
 

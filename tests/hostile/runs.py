@@ -182,7 +182,7 @@ class Runs:
 class _Believed:
     """Accepts every file, because this process made it."""
 
-    def signature_is_good(self, *_: Any) -> bool:
+    def verify_signature(self, *_: Any) -> bool:
         return True
 
 

@@ -17,7 +17,7 @@ from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.history import SHARED_IDS, Mastership
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.observed_state import ObservedState
-from tests.simulation.replica import MAX_FOLDS
+from tests.simulation.replica import MAX_REPLAYS
 from tests.simulation.world import InvariantViolated
 
 #: Maximum difference of correct clocks.
@@ -457,7 +457,7 @@ def _check_replay(fleet: Fleet, states: dict[str, State]) -> None:
     """A replay of a random controller's log must give the same state as its master has."""
     controller = fleet.world.chance.choice(fleet.controllers)
     fresh = ObservedState(controller.name, VERIFIER, ROOT.public_key, fleet.history)
-    for _ in range(MAX_FOLDS):
+    for _ in range(MAX_REPLAYS):
         for data in controller.log.data:
             commit = controller.parse(data)
             fresh.apply(commit.offset, commit)

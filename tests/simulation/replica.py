@@ -35,7 +35,7 @@ Answer = Callable[[Any, Exception | None], None]
 
 
 #: Maximum number of rebuilds until a state no longer changes. The tree is four levels deep.
-MAX_FOLDS = 8
+MAX_REPLAYS = 8
 
 #: Reasons for unapplied runs that forgeries and revocations cause.
 EXPECTED = frozenset(
@@ -192,7 +192,7 @@ class Replica:
 
     def _settle(self) -> None:
         """Rebuilds the state from the log until it no longer changes."""
-        for _ in range(MAX_FOLDS):
+        for _ in range(MAX_REPLAYS):
             if self.state.validity.is_final:
                 return
             self.state = self._fresh_state(self.state.validity.to_preload())

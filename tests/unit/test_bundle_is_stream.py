@@ -59,7 +59,7 @@ class Observer:
 
 
 class AnyKey:
-    def signature_is_good(self, *_: Any) -> bool:
+    def verify_signature(self, *_: Any) -> bool:
         return True
 
 

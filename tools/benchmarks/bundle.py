@@ -162,7 +162,7 @@ def _import(federation: LocalFederation, file: Path) -> _Timed:
 class _Trusting:
     """Accepts every file, because the file was just verified."""
 
-    def signature_is_good(self, *_: Any) -> bool:
+    def verify_signature(self, *_: Any) -> bool:
         return True
 
 

@@ -31,7 +31,7 @@ HEARTBEATS = 2 * NODES
 HANDSHAKES_AT_ONCE = 100
 
 #: Streams on one connection.
-STREAMS_A_CONNECTION = 500
+STREAMS_PER_CONNECTION = 500
 
 CONNECT = "/souverix.agent.v1.NodeLinkService/Connect"
 
@@ -90,7 +90,7 @@ async def _open(address: str, method: str, ids: Sequence[str]) -> list[Stream]:
     """Opens a stream for each node, and waits until all are accepted or answered."""
     channels = [
         grpc.aio.insecure_channel(address, options=[("grpc.use_local_subchannel_pool", 1)])
-        for _ in range(-(-len(ids) // STREAMS_A_CONNECTION))
+        for _ in range(-(-len(ids) // STREAMS_PER_CONNECTION))
     ]
     turns = asyncio.Semaphore(HANDSHAKES_AT_ONCE)
 

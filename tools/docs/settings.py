@@ -82,7 +82,7 @@ def _section(
 
 def _accepted(hint: object) -> str:
     kind, items, rules = split_annotation(hint)
-    words, wanted = TYPE_NAMES.get(kind, "a table"), [rule.wanted for rule in rules]
+    words, wanted = TYPE_NAMES.get(kind, "a table"), [rule.expected for rule in rules]
     if items:
         each = _accepted(items[-1 if kind is dict else 0])
         return f"{', '.join([words, *wanted])}; each: {each}"

@@ -26,7 +26,7 @@ from controller.eventlog.archive.segment import (
 )
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import CommitAt
-from souverix.trust.durable_files import drafts_in, sync_directory, write_durably
+from souverix.trust.durable_files import sync_directory, temporary_files_in, write_durably
 
 SUFFIX = ".segment"
 LOCK_FILE = ".shortening.lock"
@@ -138,7 +138,7 @@ class ArchiveDirectory:
     def delete_drafts(self) -> int:
         """Delete the drafts that killed processes have left. Return the bytes of the younger ones. Raises OSError."""
         left_bytes = 0
-        for draft in drafts_in(self.path):
+        for draft in temporary_files_in(self.path):
             with suppress(FileNotFoundError):  # Its writer has finished.
                 status = draft.stat()
                 if time.time() - status.st_mtime > ABANDONED_AFTER_S:

@@ -56,7 +56,7 @@ class EnrollmentListener:
 
     async def open(self) -> None:
         """Opens the port. Raises `OSError` if it cannot be bound."""
-        tls = ListenerTls(self._credentials, demand_certificates=False).credentials()
+        tls = ListenerTls(self._credentials, require_certificates=False).credentials()
         await listen(self._server, "listen.enrollment_address", self._address, tls)
         await self._health.begin()
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from federation.events.aspects import LIFECYCLE
+
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import CertificateAuthentication
 from controller.fleet.enrollment.errors import EnrollmentRefused
@@ -20,14 +22,13 @@ from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from controller.rpc.services import Part
-from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.trust.agent_proofs import wiped_message
 from souverix.trust.certificates import parse_der
 from souverix.trust.errors import Reason
-from souverix.trust.keys import is_signed_by_bearer
+from souverix.trust.keys import is_signed_by_tls_key
 from souverix.trust.renewal import MAX_RECOVERY
 from souverix.v1 import audit_pb2, lifecycle_pb2
 
@@ -64,7 +65,7 @@ class Wipes(Part):
         def decide(proposal: Proposal) -> None:
             leaver = self._leaver(proposal, request.certificate)
             public_key = parse_der(request.certificate).public_key()
-            if leaver.order != request.order or not is_signed_by_bearer(
+            if leaver.order != request.order or not is_signed_by_tls_key(
                 public_key, message, request.signature
             ):
                 raise EnrollmentRefused(

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from controller.fleet.attestation.statement import StatementRefused
-from souverix.trust.agent_proofs import Speaker
+from souverix.trust.agent_proofs import Attester
 
 #: How long a challenge is valid, in seconds: enough for a satellite link and a slow host that measures itself.
 CHALLENGE_TTL_S: Final = 30.0
@@ -28,7 +28,7 @@ class Challenge:
     """One challenge. `link` identifies one connection of the node."""
 
     nonce: bytes
-    speaker: Speaker
+    attester: Attester
     link: bytes
     made_s: float
     #: Time of the operator's request that was open when the challenge was made. None: there was none.
@@ -54,8 +54,8 @@ class Challenges:
 
     def make(self, challenge: Challenge) -> None:
         """Adds a challenge. It replaces an earlier one of the same node. The caller must check `is_full` first."""
-        self.drop(challenge.speaker.node)
-        self._waiting[challenge.speaker.node] = challenge
+        self.drop(challenge.attester.node)
+        self._waiting[challenge.attester.node] = challenge
 
     def take(self, node: str, link: bytes, nonce: bytes, now_s: float) -> Challenge:
         """Returns the challenge that a statement answers, and removes it. Raises `StatementRefused`. A statement for

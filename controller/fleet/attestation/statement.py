@@ -17,7 +17,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import (
     DIGEST_BYTES,
     SOFTWARE_SCHEME,
-    Speaker,
+    Attester,
     extended,
     statement_message,
 )
@@ -70,14 +70,14 @@ class Measurements:
 
 
 def read_statement(
-    statement: nodelink_pb2.AttestationStatement, speaker: Speaker, verifier: Verifier
+    statement: nodelink_pb2.AttestationStatement, attester: Attester, verifier: Verifier
 ) -> Measurements:
     """Checks a statement and returns its content. Raises `StatementRefused`.
 
     The caller must check that the nonce belongs to this speaker.
     """
     _check_form(statement)
-    message = statement_message(statement, speaker)
+    message = statement_message(statement, attester)
     if not verifier.verify(statement.public_key, message, statement.signature):
         raise StatementRefused(
             "BAD_SIGNATURE", "the statement is not signed with the key it names over this challenge"
@@ -86,7 +86,7 @@ def read_statement(
         {each.name: digest_text(each.value) for each in statement.registers},
         statement.scheme,
         statement.public_key,
-        speaker.run,
+        attester.run,
         _node_ms(statement),
         lambda name: _parts_of(statement, name),
     )

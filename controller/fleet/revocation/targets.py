@@ -4,7 +4,7 @@ The subject follows from what is revoked. So all revocations of the same thing a
 revocation can change them.
 
 A revocation ends when the revoked certificates have expired by themselves. For a presented certificate, that time is
-known. The certificates of an identity live at most `MAX_LEAF_LIFE`. So do the renewals of a single certificate.
+known. The certificates of an identity live at most `MAX_LEAF_LIFETIME`. So do the renewals of a single certificate.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.errors import InvalidWrite, WrongState
 from federation.state.state import State
-from souverix.trust.authority import BACKDATED, MAX_LEAF_LIFE
+from souverix.trust.authority import BACKDATED, MAX_LEAF_LIFETIME
 from souverix.trust.certificates import fingerprint, identity_of, parse_der, parse_pem
 from souverix.trust.errors import CertificateRefused, NameInvalid
-from souverix.trust.identity import Kind, check_bearer_name
+from souverix.trust.identity import Kind, check_identity_name
 from souverix.trust.renewal import MAX_RECOVERY
 from souverix.v1 import revocation_pb2
 
@@ -98,7 +98,7 @@ def subject_of_identity(principal: str) -> str:
     """Returns the subject that revokes all certificates of an identity. Raises `InvalidWrite`."""
     kind, _, name = principal.partition(":")
     try:
-        check_bearer_name(name)
+        check_identity_name(name)
     except NameInvalid as error:
         raise InvalidWrite(f"identity.principal: {error}", field="identity.principal") from error
     if kind not in KINDS:
@@ -133,7 +133,7 @@ MAX_AHEAD_MS: Final = int(BACKDATED.total_seconds() * 1000)
 #: An expired certificate can still be recovered for this time, so revoking it has an effect until then.
 _RECOVERY_MS: Final = int(MAX_RECOVERY.total_seconds() * 1000)
 
-_LEAF_LIFE_MS: Final = int(MAX_LEAF_LIFE.total_seconds() * 1000)
+_LEAF_LIFE_MS: Final = int(MAX_LEAF_LIFETIME.total_seconds() * 1000)
 
 #: Kinds that renew their certificates automatically, with the previous key. Certificates of users are issued by hand.
 RENEWING: Final = frozenset({Kind.CONTROLLER, Kind.NODE, Kind.RELAY})

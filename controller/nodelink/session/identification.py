@@ -35,7 +35,7 @@ from souverix.trust.agent_proofs import key_binding_message, proof_attachments, 
 from souverix.trust.certificates import parse_der, to_pem
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Identity, Kind
-from souverix.trust.keys import is_signed_by_bearer
+from souverix.trust.keys import is_signed_by_tls_key
 from souverix.v1 import reconnect_pb2
 
 #: Longest accepted signature: ECDSA P-256 in DER has at most 72 bytes.
@@ -332,7 +332,7 @@ def check_key_binding(
         raise KeyBindingRefused(error.reason, str(error)) from error
     key = certificate.public_key()
     signature = binding.signature
-    if len(signature) > MAX_SIGNATURE_BYTES or not is_signed_by_bearer(key, message, signature):
+    if len(signature) > MAX_SIGNATURE_BYTES or not is_signed_by_tls_key(key, message, signature):
         raise KeyBindingRefused(
             "VOUCHER_FORGED",
             f"the certificate of {bearer.identity.principal} did not vouch for this key in this handshake",

@@ -9,7 +9,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.controller_proofs import FrameTags, challenge_message
 from souverix.trust.files import Credentials
-from souverix.trust.keys import sign_as_bearer
+from souverix.trust.keys import sign_with_tls_key
 
 Response = nodelink_pb2.ConnectResponse
 
@@ -33,12 +33,12 @@ class Sealer:
         except ValueError as error:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_PROTOCOL_ERROR,
-                "exchange_key is no X25519 key",
+                "exchange_key is not an X25519 key",
                 REJECTED_RETRY_S,
             ) from error
         sealed = nodelink_pb2.SealedFrame(
             frame=raw,
-            seal=sign_as_bearer(credentials.key, challenge_message(raw)),
+            seal=sign_with_tls_key(credentials.key, challenge_message(raw)),
             certificates=[
                 to_der(c) for c in credentials.certificates if c not in credentials.roots
             ],

@@ -99,7 +99,7 @@ class RingKeys:
             key = bytes.fromhex(parent.public_key)
             self._pinned[parent.controller, key_id_of(key)] = key
 
-    def signature_is_good(
+    def verify_signature(
         self, controller: str, key_id: str, message: bytes, signature: bytes
     ) -> bool | None:
         """Returns whether that key of the controller made the signature; None if no such key is known."""

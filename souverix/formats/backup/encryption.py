@@ -52,11 +52,11 @@ def key_for(recipient: X25519PublicKey) -> tuple[EncryptionKey, BackupEncryption
     )
 
 
-def opened(encryption: BackupEncryption, key: EncryptionKey | None) -> EncryptionKey:
+def backup_key(encryption: BackupEncryption, key: EncryptionKey | None) -> EncryptionKey:
     """The private key of a backup. `key` is the recipient's, or already the backup's own. Raises `BackupRefused`."""
-    wanted = f"the private key with the id {encryption.recipient_key_id}"
+    required_key = f"the private key with the id {encryption.recipient_key_id}"
     if key is None:
-        raise BackupRefused(f"the backup is encrypted: give {wanted}")
+        raise BackupRefused(f"the backup is encrypted: give {required_key}")
     public = key.public_key().public_bytes_raw()
     if public == encryption.public_key:
         return key
@@ -66,7 +66,7 @@ def opened(encryption: BackupEncryption, key: EncryptionKey | None) -> Encryptio
         )
     except (InvalidTag, ValueError) as error:
         raise BackupRefused(
-            f"the key {recipient_key_id(public)} does not open the backup: it needs {wanted}"
+            f"the key {recipient_key_id(public)} does not open the backup: it needs {required_key}"
         ) from error
 
 
@@ -75,24 +75,24 @@ class Encryptor:
 
     def __init__(self, manifest: bytes, key: X25519PublicKey) -> None:
         self._key = key
-        self._place = _Place(manifest)
-        self._waiting = bytearray()
+        self._context = _PieceContext(manifest)
+        self._buffer = bytearray()
 
-    def take(self, plain: bytes) -> bytes:
+    def update(self, plain: bytes) -> bytes:
         """Adds bytes to the backup. Returns the pieces that are complete."""
-        self._waiting += plain
+        self._buffer += plain
         pieces = []
-        while len(self._waiting) > PIECE_BYTES:
-            pieces.append(self._piece(bytes(self._waiting[:PIECE_BYTES]), 0))
-            del self._waiting[:PIECE_BYTES]
+        while len(self._buffer) > PIECE_BYTES:
+            pieces.append(self._piece(bytes(self._buffer[:PIECE_BYTES]), 0))
+            del self._buffer[:PIECE_BYTES]
         return b"".join(pieces)
 
     def finish(self) -> bytes:
         """Returns the last piece."""
-        return self._piece(bytes(self._waiting), _LAST)
+        return self._piece(bytes(self._buffer), _LAST)
 
     def _piece(self, plain: bytes, mark: int) -> bytes:
-        stored = SUITE.encrypt(plain, self._key, self._place.next(bool(mark)))
+        stored = SUITE.encrypt(plain, self._key, self._context.next(bool(mark)))
         return _LENGTH.pack(len(stored) | mark) + stored
 
 
@@ -100,7 +100,7 @@ class Decrypted:
     """Reads the archive in an encrypted file, which stands behind its manifest."""
 
     def __init__(self, file: BinaryIO, manifest: bytes, key: EncryptionKey) -> None:
-        self._pieces = self._decrypt(file, _Place(manifest), key)
+        self._pieces = self._decrypt(file, _PieceContext(manifest), key)
         self._rest = b""
 
     def read(self, size: int) -> bytes:
@@ -114,7 +114,7 @@ class Decrypted:
         return found
 
     @staticmethod
-    def _decrypt(file: BinaryIO, place: _Place, key: EncryptionKey) -> Iterator[bytes]:
+    def _decrypt(file: BinaryIO, context: _PieceContext, key: EncryptionKey) -> Iterator[bytes]:
         is_last = False
         while not is_last:
             length = _read_length(file)
@@ -123,14 +123,14 @@ class Decrypted:
                 raise BackupRefused("the backup is damaged")
             stored = _read(file, length)
             try:
-                yield SUITE.decrypt(stored, key, place.next(is_last))
+                yield SUITE.decrypt(stored, key, context.next(is_last))
             except (InvalidTag, ValueError) as error:
                 raise BackupRefused("the backup is damaged, or was changed") from error
         if file.read(1):
             raise BackupRefused("the backup is damaged: something follows its end")
 
 
-class _Place:
+class _PieceContext:
     """Names each piece of one backup."""
 
     def __init__(self, manifest: bytes) -> None:

@@ -10,7 +10,7 @@ from typing import IO, Any, BinaryIO, NamedTuple
 
 from google.protobuf.json_format import Parse, ParseError
 
-from souverix.formats.backup.encryption import MAGIC, Decrypted, opened, read_header
+from souverix.formats.backup.encryption import MAGIC, Decrypted, backup_key, read_header
 from souverix.formats.backup.layout import (
     MANIFEST,
     MAX_MANIFEST_BYTES,
@@ -33,9 +33,9 @@ class Member(NamedTuple):
     size: int
     pieces: Iterator[bytes]
 
-    def content(self, most: int) -> bytes:
-        """The whole content. Raises `BackupRefused` if it is longer than `most` bytes."""
-        if self.size > most:
+    def content(self, max_bytes: int) -> bytes:
+        """The whole content. Raises `BackupRefused` if it is longer than `max_bytes` bytes."""
+        if self.size > max_bytes:
             raise BackupRefused(f"the backup is damaged: {self.name} has {self.size} bytes")
         return b"".join(self.pieces)
 
@@ -52,12 +52,12 @@ class BackupReader:
         file.seek(0)
         self._is_encrypted = file.read(len(MAGIC)) == MAGIC
         #: The manifest, as it is in the file.
-        self.shown = read_header(file) if self._is_encrypted else self._read_manifest()
+        self.raw_manifest = read_header(file) if self._is_encrypted else self._read_manifest()
         try:
             #: What the backup says about itself. It is proven once all members are read.
-            self.manifest: Backup = Parse(self.shown, Backup(), ignore_unknown_fields=True)
+            self.manifest: Backup = Parse(self.raw_manifest, Backup(), ignore_unknown_fields=True)
         except (ParseError, UnicodeDecodeError) as error:
-            raise BackupRefused("the file is no backup: its manifest cannot be read") from error
+            raise BackupRefused("the file is not a backup: its manifest cannot be read") from error
 
     def decrypted(self) -> BinaryIO | Decrypted:
         """The tar archive, from its beginning. Raises `BackupRefused` if the key does not open it."""
@@ -66,7 +66,9 @@ class BackupReader:
             return self._file
         self._file.seek(len(MAGIC))
         read_header(self._file)
-        return Decrypted(self._file, self.shown, opened(self.manifest.encryption, self._key))
+        return Decrypted(
+            self._file, self.raw_manifest, backup_key(self.manifest.encryption, self._key)
+        )
 
     def members(self) -> Iterator[Member]:
         """Yields all members except the manifest and the checksums, in the order of the file.
@@ -83,7 +85,7 @@ class BackupReader:
                 yield member
                 for _ in member.pieces:
                     pass
-            elif member.content(MAX_MANIFEST_BYTES) != self.shown:
+            elif member.content(MAX_MANIFEST_BYTES) != self.raw_manifest:
                 raise BackupRefused("the backup is damaged: its two manifests differ")
             if not member.name.startswith(NAMED_BY_CONTENT):
                 found[member.name] = hasher.hexdigest()
@@ -94,7 +96,7 @@ class BackupReader:
     def _read_manifest(self) -> bytes:
         first = next(self._raw_members(), None)
         if first is None or first[0].name != MANIFEST:
-            raise BackupRefused("the file is no backup")
+            raise BackupRefused("the file is not a backup")
         return first[0].content(MAX_MANIFEST_BYTES)
 
     def _raw_members(self) -> Iterator[tuple[Member, Any]]:
@@ -106,7 +108,7 @@ class BackupReader:
                 archive.members = []  # tarfile would remember every member
                 content = archive.extractfile(entry) if entry.isreg() else None
                 if content is None:
-                    raise BackupRefused(f"the backup is damaged: {entry.name} is no file")
+                    raise BackupRefused(f"the backup is damaged: {entry.name} is not a file")
                 hasher = hashlib.sha256()
                 yield Member(entry.name, entry.size, _pieces(content, hasher)), hasher
 
@@ -123,7 +125,7 @@ def _as_refusals() -> Iterator[None]:
     try:
         yield
     except tarfile.TarError as error:
-        raise BackupRefused(f"the file is no backup, or is damaged: {error}") from error
+        raise BackupRefused(f"the file is not a backup, or is damaged: {error}") from error
 
 
 def _check_sums(sums: bytes, found: Mapping[str, str]) -> None:

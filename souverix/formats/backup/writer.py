@@ -72,4 +72,4 @@ class BackupWriter:
         return ended + (self._encryptor.finish() if self._encryptor is not None else b"")
 
     def _stored(self, plain: bytes) -> bytes:
-        return self._encryptor.take(plain) if self._encryptor is not None else plain
+        return self._encryptor.update(plain) if self._encryptor is not None else plain

@@ -32,13 +32,13 @@ from souverix.internal.v1 import bundle_pb2, event_pb2
 from souverix.trust.keys import Ed25519Verifier
 
 #: Most replays until the control lane must be stable. Each settles what controllers one level further down wrote.
-MAX_FOLDS = 16
+MAX_REPLAYS = 16
 
 #: The replayed state has no controller of its own, so that it treats no event as its own.
-_NOBODY = ""
+_NO_CONTROLLER = ""
 
 
-class Standing(enum.Enum):
+class ProofStatus(enum.Enum):
     """What is proved of a stream."""
 
     #: The whole stream is complete, and signed by keys that lead to the root.
@@ -56,7 +56,7 @@ class StreamReport:
     """What is proved of one stream, and up to which event."""
 
     stream: StreamId
-    standing: Standing = Standing.PROVED
+    status: ProofStatus = ProofStatus.PROVED
     #: Number of proved events, counted from the first.
     proved: int = 0
     #: Number of events in the file.
@@ -66,10 +66,10 @@ class StreamReport:
     reason: str = ""
     where: str = ""
 
-    def stop(self, standing: Standing, reason: str, where: str) -> None:
+    def stop(self, status: ProofStatus, reason: str, where: str) -> None:
         """Records the first problem. Later events are only counted."""
-        if self.standing is Standing.PROVED:
-            self.standing, self.reason, self.where = standing, reason, where
+        if self.status is ProofStatus.PROVED:
+            self.status, self.reason, self.where = status, reason, where
 
 
 @dataclass(slots=True)
@@ -84,8 +84,8 @@ class AuditReport:
     @property
     def first_fault(self) -> StreamReport | None:
         """The first broken or unproved stream, control lane before audit lane; None if there is none."""
-        bad = (Standing.BROKEN, Standing.UNPROVED)
-        return next((each for each in self.streams if each.standing in bad), None)
+        bad = (ProofStatus.BROKEN, ProofStatus.UNPROVED)
+        return next((each for each in self.streams if each.status in bad), None)
 
 
 @dataclass(slots=True)
@@ -97,7 +97,7 @@ class _Claim:
     message: bytes = b""
     signature: bytes = b""
 
-    def signature_is_good(
+    def verify_signature(
         self, controller: str, key_id: str, message: bytes, signature: bytes
     ) -> bool:
         """Stores the claim and accepts it for now."""
@@ -123,14 +123,14 @@ class _Claim:
             )
 
 
-class _Follower:
+class _ChainChecker:
     """Checks the numbers and hash chains of streams, from their first event."""
 
     def __init__(self) -> None:
         self.reports: dict[StreamId, StreamReport] = {}
         self._heads: dict[StreamId, tuple[int, bytes]] = {}
 
-    def follows(self, stream: StreamId, run: event_pb2.Run) -> bytes | None:
+    def check(self, stream: StreamId, run: event_pb2.Run) -> bytes | None:
         """Counts a run of events.
 
         Returns the chain hash before it, or None if the stream is not complete up to its end.
@@ -138,18 +138,20 @@ class _Follower:
         report = self.reports.setdefault(stream, StreamReport(stream))
         report.events += len(run.events)
         report.seals += 1
-        if report.standing is not Standing.PROVED:
+        if report.status is not ProofStatus.PROVED:
             return None
         last, chain_hash = self._heads.get(stream) or (0, chain_start(stream))
         where = f"events {run.first_sequence} to {run.seal.sequence}"
         if run.first_sequence != last + 1:
             report.stop(
-                Standing.BROKEN, "GAP", f"events {last + 1} to {run.first_sequence - 1} lack"
+                ProofStatus.BROKEN,
+                "GAP",
+                f"events {last + 1} to {run.first_sequence - 1} are missing",
             )
         elif extend(chain_hash, run.events) != run.seal.chain_hash:
-            report.stop(Standing.BROKEN, "CHAIN_MISMATCH", where)
+            report.stop(ProofStatus.BROKEN, "CHAIN_MISMATCH", where)
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
-        return chain_hash if report.standing is Standing.PROVED else None
+        return chain_hash if report.status is ProofStatus.PROVED else None
 
 
 def verify_audit(
@@ -176,16 +178,16 @@ def verify_audit(
             Reason.ROOT_UNKNOWN,
             "this key is none of the roots that the file names; is it the key of another federation?",
         )
-    state, control = _fold_control(reader, root_key)
+    state, control = _replay_control(reader, root_key)
     if not state.authority.records:
         raise BundleRefused(
             Reason.ROOT_UNKNOWN,
             "nothing in the file was begun by the root of this key; is it the key of another federation?",
         )
     claim.check(state, manifest.exporter_domain)
-    audit = _Follower()
+    audit = _ChainChecker()
     for stream, run in _runs(reader, Lane.AUDIT):
-        before = audit.follows(stream, run)
+        before = audit.check(stream, run)
         if before is not None:
             _check_run(state, audit.reports[stream], run, before)
         advance(len(run.events))
@@ -194,47 +196,50 @@ def verify_audit(
     return AuditReport(manifest, reports, sorted(set(state.authority.records) - domains))
 
 
-def _fold_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[StreamReport]]:
+def _replay_control(reader: BundleReader, root_key: bytes) -> tuple[State, list[StreamReport]]:
     """Replays the control lane like a controller.
 
     Returns the state, and a report for each stream. Raises `BundleRefused`.
     """
     known_invalidations: KnownInvalidations | None = None
-    made_ms = reader.manifest.create_time.ToMilliseconds()
-    for _ in range(MAX_FOLDS):
+    create_ms = reader.manifest.create_time.ToMilliseconds()
+    for _ in range(MAX_REPLAYS):
         chain = reader.manifest.root_chain
-        state = State(_NOBODY, Ed25519Verifier(), root_key, known_invalidations, chain)
-        follower = _Follower()
+        state = State(_NO_CONTROLLER, Ed25519Verifier(), root_key, known_invalidations, chain)
+        checker = _ChainChecker()
         for stream, run in _runs(reader, Lane.CONTROL):
-            if follower.follows(stream, run) is not None:
+            if checker.check(stream, run) is not None:
                 commit = event_pb2.Commit(
-                    offset=state.next_offset, runs=[run], time_ms=made_ms, clock=stamp_of(made_ms)
+                    offset=state.next_offset,
+                    runs=[run],
+                    time_ms=create_ms,
+                    clock=stamp_of(create_ms),
                 )
                 state.apply(state.next_offset, commit)
         if state.validity.is_final:
-            for stream in follower.reports:
-                _report_control(state, follower.reports[stream])
-            return state, [follower.reports[stream] for stream in sorted(follower.reports)]
+            for stream in checker.reports:
+                _report_control(state, checker.reports[stream])
+            return state, [checker.reports[stream] for stream in sorted(checker.reports)]
         known_invalidations = state.validity.to_preload()
     raise BundleRefused(
-        Reason.MALFORMED, "the file's statements on keys void one another without end"
+        Reason.MALFORMED, "the file's statements on keys keep invalidating each other"
     )
 
 
 def _report_control(state: State, report: StreamReport) -> None:
-    held = state.streams.get(report.stream)
-    if held is None:
+    stream_state = state.streams.get(report.stream)
+    if stream_state is None:
         return
-    report.proved = held.applied
-    if held.applied == held.received:
+    report.proved = stream_state.applied
+    if stream_state.applied == stream_state.received:
         return
-    where = f"from event {held.applied + 1} on"
-    if not held.waiting:
-        report.stop(Standing.VOID_AT_END, held.quarantine_reason, where)
-    elif held.quarantine_reason:
-        report.stop(Standing.BROKEN, held.quarantine_reason, where)
+    where = f"from event {stream_state.applied + 1} on"
+    if not stream_state.waiting:
+        report.stop(ProofStatus.VOID_AT_END, stream_state.quarantine_reason, where)
+    elif stream_state.quarantine_reason:
+        report.stop(ProofStatus.BROKEN, stream_state.quarantine_reason, where)
     else:
-        report.stop(Standing.UNPROVED, held.waiting_reason, where)
+        report.stop(ProofStatus.UNPROVED, stream_state.waiting_reason, where)
 
 
 def _check_run(state: State, report: StreamReport, run: event_pb2.Run, before: bytes) -> None:
@@ -248,12 +253,12 @@ def _check_run(state: State, report: StreamReport, run: event_pb2.Run, before: b
     if limit is not None and last >= limit.last:
         counting = run.events[: max(0, limit.last - run.first_sequence + 1)]
         if limit.chain_hash and counting and extend(before, counting) != limit.chain_hash:
-            report.stop(Standing.BROKEN, CHAIN_CONTRADICTED, where)
+            report.stop(ProofStatus.BROKEN, CHAIN_CONTRADICTED, where)
             return
         if last > limit.last:
             # The controller that ended the stream vouches for the events up to the limit.
             report.proved = max(report.proved, limit.last if counting else 0)
-            report.stop(Standing.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on")
+            report.stop(ProofStatus.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on")
             return
     reason = check_run(
         stream, run.seal, None, run.first_sequence, state.keys, state.authority, verified=False
@@ -268,11 +273,13 @@ def _check_run(state: State, report: StreamReport, run: event_pb2.Run, before: b
             and (last < decision.last or decision.chain_hash == run.seal.chain_hash)
         ):
             if decision.discards:
-                report.stop(Standing.VOID_AT_END, "DISCARDED", where)
+                report.stop(ProofStatus.VOID_AT_END, "DISCARDED", where)
             else:
                 report.proved = last
             return
-    report.stop(Standing.UNPROVED if reason in PENDING_REASONS else Standing.BROKEN, reason, where)
+    report.stop(
+        ProofStatus.UNPROVED if reason in PENDING_REASONS else ProofStatus.BROKEN, reason, where
+    )
 
 
 def _runs(reader: BundleReader, lane: Lane) -> Iterator[tuple[StreamId, event_pb2.Run]]:

@@ -47,7 +47,7 @@ HASH_BYTES = 32
 class ExporterKeys(Protocol):
     """The keys of the controllers that are known here."""
 
-    def signature_is_good(
+    def verify_signature(
         self, controller: str, key_id: str, message: bytes, signature: bytes
     ) -> bool | None:
         """Whether that key of the controller made the signature; None if the key is unknown."""
@@ -70,7 +70,7 @@ class BundleReader:
         self.manifest = _signed_manifest(_read_head(file), keys)
         _check_manifest(self.manifest)
         self._segments_at = file.tell()
-        self._followed = False
+        self._is_checked = False
 
     @property
     def read_bytes(self) -> int:
@@ -83,7 +83,7 @@ class BundleReader:
         The payloads come first, in the order of the manifest. Then each run of events continues the previous run of its
         stream in the file. `private` is the audience's key, for an encrypted file.
         """
-        if self._followed:
+        if self._is_checked:
             yield from self._segments(private)
             return
         progress = {
@@ -93,19 +93,19 @@ class BundleReader:
         # The lengths of the parts of payloads that are still to come.
         lengths = deque(part.length for part in self.manifest.payloads)
         for content in self._segments(private):
-            _follow_payloads(content, lengths)
-            _follow(content, progress)
+            _check_payloads(content, lengths)
+            _check_runs(content, progress)
             yield content
         if lengths:
             raise BundleRefused(
-                Reason.NOT_AS_DECLARED, "a payload that the manifest declares lacks"
+                Reason.NOT_AS_DECLARED, "a payload that the manifest declares is missing"
             )
-        for stream, read in progress.items():
-            if read.next_sequence != read.declared.last_sequence + 1:
+        for stream, position in progress.items():
+            if position.next_sequence != position.declared.last_sequence + 1:
                 raise BundleRefused(
                     Reason.NOT_AS_DECLARED, f"{stream} ends before what the manifest declares"
                 )
-        self._followed = True
+        self._is_checked = True
 
     def _segments(self, private: X25519PrivateKey | None) -> Iterator[bundle_pb2.Content]:
         """Yields the contents of the segments in the manifest. Raises `BundleRefused` if the file has anything else."""
@@ -136,7 +136,7 @@ def _read_head(file: BinaryIO) -> bytes:
     """Returns the bytes of the signed manifest."""
     head = file.read(HEADER_BYTES)
     if not head.startswith(MAGIC) or len(head) < HEADER_BYTES:
-        raise BundleRefused(Reason.NOT_A_BUNDLE, "the file does not begin as a bundle does")
+        raise BundleRefused(Reason.NOT_A_BUNDLE, "the file has no bundle header")
     version = head[len(MAGIC)]
     if version != VERSION:
         raise BundleRefused(
@@ -161,16 +161,16 @@ def _signed_manifest(raw: bytes, keys: ExporterKeys) -> bundle_pb2.Manifest:
         # The exporter's name is needed to check the signature. Nothing else of the manifest is used before that.
         manifest.MergeFromString(signed.manifest)
     except DecodeError as error:
-        raise BundleRefused(Reason.MALFORMED, "the manifest is no message") from error
-    good = keys.signature_is_good(
+        raise BundleRefused(Reason.MALFORMED, "the manifest cannot be parsed") from error
+    is_valid = keys.verify_signature(
         manifest.exporter, signed.key_id, signed_form(signed.manifest), signed.signature
     )
-    if good is None:
+    if is_valid is None:
         raise BundleRefused(
             Reason.KEY_UNKNOWN,
             f"no key {signed.key_id[:16]!r} of a controller {manifest.exporter[:63]!r} is known here",
         )
-    if not good:
+    if not is_valid:
         raise BundleRefused(
             Reason.SIGNATURE_INVALID, f"{manifest.exporter} did not sign this manifest"
         )
@@ -181,21 +181,21 @@ def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
     """Refuses a manifest that contradicts itself. Its signer may be faulty or hostile."""
     if not 1 <= manifest.volume <= manifest.volumes <= MAX_VOLUMES:
         raise BundleRefused(
-            Reason.MALFORMED, f"volume {manifest.volume} of {manifest.volumes} is none"
+            Reason.MALFORMED, f"volume {manifest.volume} of {manifest.volumes} is invalid"
         )
     if len(manifest.segments) > MAX_SEGMENTS:
         raise BundleRefused(Reason.TOO_LARGE, f"{len(manifest.segments)} segments are too many")
     if not manifest.HasField("expire_time") or not manifest.HasField("create_time"):
-        raise BundleRefused(Reason.MALFORMED, "the manifest does not say from when until when")
+        raise BundleRefused(Reason.MALFORMED, "the manifest has no create_time or expire_time")
     for segment in manifest.segments:
         if not 0 < segment.content_size <= MAX_CONTENT_BYTES or not (
-            0 < segment.size <= _most_stored(segment.content_size)
+            0 < segment.size <= _max_stored_bytes(segment.content_size)
         ):
-            raise BundleRefused(Reason.TOO_LARGE, "a segment is larger than any may be")
+            raise BundleRefused(Reason.TOO_LARGE, "a segment exceeds the size limit")
     for part in manifest.payloads:
         if not 0 < part.length <= part.size_bytes - part.offset:
             raise BundleRefused(
-                Reason.MALFORMED, f"the range of payload {part.digest[:71]!r} is none"
+                Reason.MALFORMED, f"the range of payload {part.digest[:71]!r} is invalid"
             )
     seen: set[StreamId] = set()
     for declared in manifest.ranges:
@@ -208,17 +208,17 @@ def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
             or not 1 <= declared.first_sequence <= declared.last_sequence
             or len(declared.chain_hash) != HASH_BYTES
         ):
-            raise BundleRefused(Reason.MALFORMED, f"the range of {stream} is none")
+            raise BundleRefused(Reason.MALFORMED, f"the range of {stream} is invalid")
         seen.add(stream)
     try:
         check_chain(Ed25519Verifier(), manifest.root_chain)
     except RootChainRefused as error:
         raise BundleRefused(
-            Reason.ROOT_CHAIN_INVALID, f"the chain of roots in it is none: {error}"
+            Reason.ROOT_CHAIN_INVALID, f"its chain of roots is invalid: {error}"
         ) from error
 
 
-def _most_stored(content_size: int) -> int:
+def _max_stored_bytes(content_size: int) -> int:
     """Most bytes that a content may take in the file. Data that cannot be compressed grows a little."""
     return content_size + content_size // 128 + 1024 + ENCRYPTION_BYTES
 
@@ -258,7 +258,7 @@ def _content(
         ) from error
 
 
-def _follow_payloads(content: bundle_pb2.Content, lengths: deque[int]) -> None:
+def _check_payloads(content: bundle_pb2.Content, lengths: deque[int]) -> None:
     """Checks the bytes of a payload against the lengths of the declared parts, and removes them from there."""
     size = len(content.payload)
     if not lengths and not size:
@@ -272,34 +272,34 @@ def _follow_payloads(content: bundle_pb2.Content, lengths: deque[int]) -> None:
         lengths.popleft()
 
 
-def _follow(content: bundle_pb2.Content, progress: dict[StreamId, _Progress]) -> None:
+def _check_runs(content: bundle_pb2.Content, progress: dict[StreamId, _Progress]) -> None:
     """Checks runs of events against the declared ranges, and against the previous run's hash if the file has it."""
     for run in content.runs:
         try:
             stream = stream_from_message(run.stream)
         except InvalidWrite as error:
             raise BundleRefused(Reason.MALFORMED, str(error)) from error
-        read = progress.get(stream)
+        position = progress.get(stream)
         if (
-            read is None
-            or run.first_sequence != read.next_sequence
+            position is None
+            or run.first_sequence != position.next_sequence
             or not run.events
             or run.seal.sequence != run.first_sequence + len(run.events) - 1
-            or run.seal.sequence > read.declared.last_sequence
+            or run.seal.sequence > position.declared.last_sequence
         ):
             raise BundleRefused(
                 Reason.NOT_AS_DECLARED, f"a run of {stream} is not what the manifest declares"
             )
-        if read.chain_hash is not None and not leads_to_seal(read.chain_hash, run):
+        if position.chain_hash is not None and not leads_to_seal(position.chain_hash, run):
             raise BundleRefused(
                 Reason.CHAIN_BROKEN,
                 f"event {run.first_sequence} of {stream} does not follow the one before it",
             )
-        read.chain_hash = run.seal.chain_hash
-        read.next_sequence = run.seal.sequence + 1
+        position.chain_hash = run.seal.chain_hash
+        position.next_sequence = run.seal.sequence + 1
         if (
-            run.seal.sequence == read.declared.last_sequence
-            and run.seal.chain_hash != read.declared.chain_hash
+            run.seal.sequence == position.declared.last_sequence
+            and run.seal.chain_hash != position.declared.chain_hash
         ):
             raise BundleRefused(
                 Reason.CHAIN_BROKEN, f"the head of {stream} is not the one declared"

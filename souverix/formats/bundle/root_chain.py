@@ -46,7 +46,7 @@ class _Root:
 def read_chain(data: bytes) -> signing_key_pb2.RootChain:
     """Parses and verifies a chain. Raises `RootFileRefused`."""
     if len(data) > MAX_CHAIN_BYTES:
-        raise RootFileRefused(f"{len(data)} bytes are no chain of roots")
+        raise RootFileRefused(f"{len(data)} bytes are too many for a chain of roots")
     try:
         chain = signing_key_pb2.RootChain.FromString(data)
         check_chain(Ed25519Verifier(), chain.successions)
@@ -67,7 +67,7 @@ def root_keys(chain: Sequence[signing_key_pb2.RootSuccession]) -> list[str]:
 def read_genesis(data: bytes) -> facts_pb2.Genesis:
     """Parses a bootstrap record (genesis). The signature is not verified. Raises `RootFileRefused`."""
     if len(data) > MAX_GENESIS_BYTES:
-        raise RootFileRefused(f"{len(data)} bytes are no genesis")
+        raise RootFileRefused(f"{len(data)} bytes are too many for a genesis")
     try:
         genesis = facts_pb2.Genesis.FromString(data)
     except DecodeError as error:
@@ -77,7 +77,7 @@ def read_genesis(data: bytes) -> facts_pb2.Genesis:
     return genesis
 
 
-def lengthen(
+def extend_chain(
     before: Sequence[signing_key_pb2.RootSuccession],
     genesis: facts_pb2.Genesis,
     old: Ed25519PrivateKey,
@@ -100,8 +100,8 @@ def lengthen(
             raise RootFileRefused(
                 f"the genesis is of another root or federation: root {first.hex()} did not sign it for this chain"
             )
-        made = succeed(before, genesis_hash(genesis), last, _Root(new))
-        chain = signing_key_pb2.RootChain(successions=[*before, made])
+        succession = succeed(before, genesis_hash(genesis), last, _Root(new))
+        chain = signing_key_pb2.RootChain(successions=[*before, succession])
         check_chain(Ed25519Verifier(), chain.successions)
     except RootChainRefused as error:
         raise RootFileRefused(f"{error.objection.value}: {error}") from error

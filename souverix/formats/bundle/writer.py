@@ -98,7 +98,7 @@ class BundleWriter:
     def put_run(self, run: event_pb2.Run) -> None:
         """Adds a run of events."""
         size = run.ByteSize()
-        self._make_room(size)
+        self._flush_if_full(size)
         self._content.runs.append(run)
         self._content_bytes += size
         self._content_events += len(run.events)
@@ -106,7 +106,7 @@ class BundleWriter:
 
     def put_value(self, chunk: sync_pb2.Chunk) -> None:
         """Adds a blob."""
-        self._make_room(len(chunk.data))
+        self._flush_if_full(len(chunk.data))
         self._content.values.append(chunk)
         self._content_bytes += len(chunk.data)
 
@@ -131,7 +131,7 @@ class BundleWriter:
         for volume in self._volumes:
             volume.body.unlink(missing_ok=True)
 
-    def _make_room(self, size: int) -> None:
+    def _flush_if_full(self, size: int) -> None:
         if self._content_bytes and self._content_bytes + size > SEGMENT_BYTES:
             self._flush()
 
@@ -172,13 +172,13 @@ class BundleWriter:
     def _volume_for(self, size: int) -> _Volume:
         """The volume for a segment of `size` bytes: the last one, or a new one if it is full."""
         last = self._volumes[-1] if self._volumes else None
-        room = self._volume_bytes
+        max_bytes = self._volume_bytes
         if last is None or len(last.segments) == MAX_SEGMENTS:
             return self._begin_volume()
         if (
-            room is not None
+            max_bytes is not None
             and last.segments
-            and last.size + size + ENCRYPTION_BYTES + _manifest_bytes(last) > room
+            and last.size + size + ENCRYPTION_BYTES + _manifest_bytes(last) > max_bytes
         ):
             return self._begin_volume()
         return last
@@ -203,11 +203,11 @@ class BundleWriter:
         if self._recipient is not None:
             key_id = recipient_key_id(self._recipient.public_bytes_raw())
             manifest.encryption.recipient_key_id = key_id
-        said = manifest.SerializeToString()
+        serialized = manifest.SerializeToString()
         signed = bundle_pb2.SignedManifest(
-            manifest=said,
+            manifest=serialized,
             key_id=self._signer.key_id,
-            signature=self._signer.sign(signed_form(said)),
+            signature=self._signer.sign(signed_form(serialized)),
         ).SerializeToString()
         if len(signed) > MAX_MANIFEST_BYTES:
             raise BundleRefused(
@@ -234,12 +234,14 @@ def _manifest_bytes(volume: _Volume) -> int:
 def _extend(ranges: dict[StreamId, bundle_pb2.StreamRange], run: event_pb2.Run) -> None:
     """Adds a run of events to the ranges of its volume."""
     stream = stream_from_message(run.stream)
-    held = ranges.get(stream)
-    if held is None:
-        held = ranges[stream] = bundle_pb2.StreamRange(
+    stream_range = ranges.get(stream)
+    if stream_range is None:
+        stream_range = ranges[stream] = bundle_pb2.StreamRange(
             stream=run.stream, first_sequence=run.first_sequence
         )
-    elif run.first_sequence != held.last_sequence + 1:
-        raise ValueError(f"{stream} goes on at {run.first_sequence} after {held.last_sequence}")
-    held.last_sequence = run.seal.sequence
-    held.chain_hash = run.seal.chain_hash
+    elif run.first_sequence != stream_range.last_sequence + 1:
+        raise ValueError(
+            f"{stream} goes on at {run.first_sequence} after {stream_range.last_sequence}"
+        )
+    stream_range.last_sequence = run.seal.sequence
+    stream_range.chain_hash = run.seal.chain_hash

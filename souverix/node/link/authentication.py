@@ -18,7 +18,7 @@ from souverix.trust.controller_proofs import FrameTags, challenge_message
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
-from souverix.trust.keys import is_signed_by_bearer
+from souverix.trust.keys import is_signed_by_tls_key
 
 Response = nodelink_pb2.ConnectResponse
 
@@ -62,7 +62,7 @@ class Authenticator:
     def _challenge_in(self, sealed: nodelink_pb2.SealedFrame) -> Response:
         chain = self._controller_in(sealed)
         message = challenge_message(sealed.frame)
-        if not is_signed_by_bearer(chain.leaf.public_key(), message, sealed.seal):
+        if not is_signed_by_tls_key(chain.leaf.public_key(), message, sealed.seal):
             raise NotAuthentic(f"the challenge is not signed by {chain.identity.principal}")
         frame = _parsed(sealed.frame)
         if frame.challenge.hello.SerializeToString(deterministic=True) != self._hello:

@@ -24,7 +24,7 @@ from souverix.trust.channels import ClientTls, ListenerTls, Options, open_channe
 from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
 from souverix.trust.identity import Identity, Kind, nodes_name_of
-from souverix.trust.keys import TlsKey, sign_as_bearer
+from souverix.trust.keys import TlsKey, sign_with_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
 from souverix.v1 import reconnect_pb2
 
@@ -105,7 +105,7 @@ class AgentCertificate:
             certificates=[
                 to_der(each) for each in credentials.certificates if each not in credentials.roots
             ],
-            signature=sign_as_bearer(credentials.key, message),
+            signature=sign_with_tls_key(credentials.key, message),
         )
 
     def replace(self, key: TlsKey, certificates: Sequence[x509.Certificate]) -> None:
@@ -151,7 +151,7 @@ class AgentCertificate:
 def sign_key_binding(credentials: Credentials, message: bytes) -> nodelink_pb2.KeyBinding:
     """Signs a message with the key of a certificate."""
     return nodelink_pb2.KeyBinding(
-        certificate=to_der(credentials.leaf), signature=sign_as_bearer(credentials.key, message)
+        certificate=to_der(credentials.leaf), signature=sign_with_tls_key(credentials.key, message)
     )
 
 

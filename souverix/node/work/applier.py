@@ -264,7 +264,7 @@ def _check_names(request: command_pb2.ApplyConfig) -> None:
             )
     for part in parts:
         if part.payload_digest and not is_digest(part.payload_digest):
-            raise CommandRefused(f"{part.payload_digest[:80]!r} is no digest of a payload")
+            raise CommandRefused(f"{part.payload_digest[:80]!r} is not a digest of a payload")
 
 
 def canonical_document(document: Struct, name: str) -> bytes:

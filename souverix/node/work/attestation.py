@@ -24,19 +24,19 @@ from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.work.components import Components
-from souverix.trust.agent_proofs import SOFTWARE_SCHEME, Speaker, statement_message
+from souverix.trust.agent_proofs import SOFTWARE_SCHEME, Attester, statement_message
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import write_file
 
 KEY_FILE = "attestation.key"
 
 
-def sign(key_file: Path, speaker: Speaker, statement: AttestationStatement) -> None:
+def sign(key_file: Path, attester: Attester, statement: AttestationStatement) -> None:
     """Adds scheme, key and signature. Makes the key if it is missing. Raises StateUnavailable."""
     key = _load_or_create_key(key_file)
     statement.scheme = SOFTWARE_SCHEME
     statement.public_key = key.public_key().public_bytes_raw()
-    statement.signature = key.sign(statement_message(statement, speaker))
+    statement.signature = key.sign(statement_message(statement, attester))
 
 
 @dataclass(eq=False)
@@ -84,7 +84,7 @@ class Attestations:
             self.ready(self._statement.nonce)
 
     async def _build_statement(self, controller: str, nonce: bytes) -> AttestationStatement:
-        speaker = Speaker(controller, self.identity.node, self.identity.source, self.run_id)
+        attester = Attester(controller, self.identity.node, self.identity.source, self.run_id)
         statement = AttestationStatement(nonce=nonce, time=timestamp(self.clock.wall_us()))
         # Read here, because the database may only be used in this thread.
         configuration = await self._measured_configuration()
@@ -97,7 +97,7 @@ class Attestations:
                 added = statement.registers.add(name=register.name, value=register.value)
                 for part in register.parts:
                     added.events.add(name=part.name, digest=part.digest)
-            sign(self.key_file, speaker, statement)
+            sign(self.key_file, attester, statement)
 
         await asyncio.to_thread(measure_and_sign)
         return statement

@@ -7,7 +7,7 @@ from contextlib import aclosing, closing
 from pathlib import Path
 
 from souverix.payloads.download import Source
-from souverix.payloads.files import Draft, name_of, on_disk
+from souverix.payloads.files import PartialFile, name_of, on_disk
 from souverix.payloads.transfers import fill
 
 
@@ -20,7 +20,7 @@ async def fetch(digest: str, directory: Path, source: Source) -> Path:
     path = directory / name_of(digest)
     if await on_disk(_is_intact, path, digest):
         return path
-    with closing(await on_disk(Draft, path.with_suffix(".part"), digest)) as draft:
+    with closing(await on_disk(PartialFile, path.with_suffix(".part"), digest)) as draft:
         async with aclosing(fill(draft, source)) as steps:
             async for _ in steps:
                 pass

@@ -34,7 +34,7 @@ from souverix.trust.agent_proofs import wiped_message
 from souverix.trust.certificates import parse_pem, to_der, to_pem
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import TrustError
-from souverix.trust.keys import sign_as_bearer
+from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import lifecycle_pb2
 
 #: File in the state directory that holds the order.
@@ -103,7 +103,7 @@ def _build_order(order: str, settings: Settings, certificate: AgentCertificate) 
         certificate=to_der(credentials.leaf),
         order=order,
         data_wiped=data_wiped,
-        signature=sign_as_bearer(credentials.key, wiped_message(order, data_wiped=data_wiped)),
+        signature=sign_with_tls_key(credentials.key, wiped_message(order, data_wiped=data_wiped)),
     )
     return Order(
         domain=credentials.identity.domain,

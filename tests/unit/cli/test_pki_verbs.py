@@ -130,7 +130,10 @@ async def test_while_roots_are_exchanged_a_renewal_trusts_the_old_one_and_the_ne
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("issue", "user", "al ice", "--authority", "ca-region-a", "--out", "new"), "is no name"),
+        (
+            ("issue", "user", "al ice", "--authority", "ca-region-a", "--out", "new"),
+            "is not a name",
+        ),
         (("issue", "user", "a", "--authority", "missing", "--out", "new"), "cannot be read"),
         (
             ("issue", "user", "a", "--authority", "ca-region-a", "--ip", "::1", "--out", "new"),
@@ -146,7 +149,7 @@ async def test_while_roots_are_exchanged_a_renewal_trusts_the_old_one_and_the_ne
         ),
         (
             ("init", "--trust-domain", "Fleet!", "--passphrase-file", "secret", "--out", "new"),
-            "no trust domain",
+            "not a trust domain",
         ),
         (
             ("init", "--trust-domain", "a.b", "--passphrase-file", "short", "--out", "new"),

@@ -27,7 +27,7 @@ from controller.main import EXIT_CONFIG, EXIT_NOT_NOW, main
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import MasterTask
-from souverix.trust.passing_conditions import may_pass
+from souverix.trust.transient_errors import is_transient
 from souverix.v1 import node_pb2
 from tests.processes import READY_WITHIN_S, ProcessStarter, RunningProcess, free_port
 from tools.benchmarks.client import create_nodes, node_ids
@@ -151,7 +151,7 @@ async def test_a_wrong_configuration_is_refused_with_the_place(
         await live(laid_out)
     assert place in str(refused.value)
     # A file that is missing may be on a file system that is not mounted yet.
-    assert may_pass(refused.value) == (spoil in (missing_signing_key, missing_genesis))
+    assert is_transient(refused.value) == (spoil in (missing_signing_key, missing_genesis))
 
 
 def test_a_wrong_configuration_ends_the_process_with_its_exit_code(

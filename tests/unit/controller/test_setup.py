@@ -83,8 +83,8 @@ def test_nothing_is_overwritten(directory: Path) -> None:
     [
         (("global", "--host", "192.0.2.1"), "--trust-domain for a new federation, or --parent"),
         (BEGIN[:-2], "--admin alice"),
-        ((*BEGIN[:-1], "a lice"), "no name"),
-        (("Global", *BEGIN[1:]), "no domain"),
+        ((*BEGIN[:-1], "a lice"), "not a name"),
+        (("Global", *BEGIN[1:]), "not a domain"),
         (("global", "--host", "controller-1", *BEGIN[3:]), "controller-1"),
     ],
 )

@@ -27,7 +27,7 @@ class KnownKeys:
         self._signer = signer
         self._verifier = Ed25519Verifier()
 
-    def signature_is_good(
+    def verify_signature(
         self, controller: str, key_id: str, message: bytes, signature: bytes
     ) -> bool | None:
         if (controller, key_id) != (self._controller, self._signer.key_id):

@@ -21,7 +21,7 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.root_succession import succeed
 from federation.writes.stream_revocation import position_now, streams_below
-from souverix.formats.bundle.audit import AuditReport, Standing, StreamReport, verify_audit
+from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
 from souverix.formats.bundle.errors import BundleRefused, Reason
 from souverix.formats.bundle.layout import AUDITORS, header, signed_form
 from souverix.formats.bundle.writer import BundleWriter
@@ -124,7 +124,7 @@ def test_a_good_export_is_proved_from_the_roots_key_to_each_event(tree: Tree) ->
     read: list[int] = []
     report = verify_audit(io.BytesIO(tree.export()), tree.root_key, read.append)
     assert report.first_fault is None
-    assert all(each.standing is Standing.PROVED for each in report.streams)
+    assert all(each.status is ProofStatus.PROVED for each in report.streams)
     audits = {e.stream.domain: e.proved for e in report.streams if e.stream.lane is Lane.AUDIT}
     assert audits == {"global": 4, REGION: 4, ZONE: 4}
     assert sum(read) == 12
@@ -162,7 +162,7 @@ def test_what_a_controller_wrote_after_it_was_sealed_is_void_and_the_rest_stands
     tree.settle()
     report = tree.verified(tree.export())
     found = stream_in(report, ZONE_AUDIT)
-    assert (found.standing, found.reason) == (Standing.VOID_AT_END, "STREAM_SEALED")
+    assert (found.status, found.reason) == (ProofStatus.VOID_AT_END, "STREAM_SEALED")
     assert (found.proved, found.events) == (4, 5)
     assert report.first_fault is None, "it was decided by whom it is for to decide"
 
@@ -183,7 +183,7 @@ def test_every_root_of_the_chain_proves_an_export_and_no_other_does(tree: Tree) 
     for root in (first, second, third):
         report = verify_audit(io.BytesIO(data), root.public_key)
         assert report.first_fault is None
-        assert all(each.standing is Standing.PROVED for each in report.streams)
+        assert all(each.status is ProofStatus.PROVED for each in report.streams)
     assert tree.refusal(data, Ed25519Signer.generate().public_key) is Reason.ROOT_UNKNOWN
 
 
@@ -215,7 +215,7 @@ def test_a_chain_that_contradicts_the_facts_is_found(tree: Tree) -> None:
     fork = succeed([], named, tree.root.root_signer, Ed25519Signer.generate())
     fault = tree.verified(tree.export(chain=[fork])).first_fault
     assert fault is not None
-    assert (fault.standing, fault.reason) == (Standing.BROKEN, "ROOT_SUCCESSION_FORKED")
+    assert (fault.status, fault.reason) == (ProofStatus.BROKEN, "ROOT_SUCCESSION_FORKED")
 
 
 def test_a_bundle_for_a_controller_is_no_export(tree: Tree) -> None:
@@ -327,25 +327,25 @@ def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
 @pytest.mark.parametrize(
     ("forge", "standing", "reason"),
     [
-        (forged_entry, Standing.BROKEN, "SEAL_INVALID"),
-        (entry_by_a_key_of_its_own, Standing.UNPROVED, "KEY_UNKNOWN"),
-        (beginning_cut_off, Standing.BROKEN, "GAP"),
-        (carried_over, Standing.BROKEN, "CHAIN_MISMATCH"),
-        (grants_left_out, Standing.UNPROVED, "KEY_UNKNOWN"),
+        (forged_entry, ProofStatus.BROKEN, "SEAL_INVALID"),
+        (entry_by_a_key_of_its_own, ProofStatus.UNPROVED, "KEY_UNKNOWN"),
+        (beginning_cut_off, ProofStatus.BROKEN, "GAP"),
+        (carried_over, ProofStatus.BROKEN, "CHAIN_MISMATCH"),
+        (grants_left_out, ProofStatus.UNPROVED, "KEY_UNKNOWN"),
     ],
 )
 def test_an_exporter_in_hostile_hands_can_withhold_and_not_forge(
     tree: Tree,
     forge: Callable[[Tree, list[event_pb2.Run]], list[event_pb2.Run]],
-    standing: Standing,
+    status: ProofStatus,
     reason: str,
 ) -> None:
     report = tree.verified(tree.export(forge(tree, tree.runs())))
     found = stream_in(report, ZONE_AUDIT)
-    assert (found.standing, found.reason, found.proved) == (standing, reason, 0)
+    assert (found.status, found.reason, found.proved) == (status, reason, 0)
     assert report.first_fault is found
     others = [each for each in report.streams if each.stream.domain != ZONE]
-    assert all(each.standing is Standing.PROVED for each in others)
+    assert all(each.status is ProofStatus.PROVED for each in others)
 
 
 def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> bytes:
@@ -397,4 +397,4 @@ def test_a_zone_cannot_write_entries_of_its_region(tree: Tree) -> None:
     forged = resealed(run, tree.zone.signer)
     report = tree.verified(tree.export([*tree.runs(), forged]))
     found = stream_in(report, stream)
-    assert (found.standing, found.reason) == (Standing.BROKEN, "OUT_OF_REACH")
+    assert (found.status, found.reason) == (ProofStatus.BROKEN, "OUT_OF_REACH")

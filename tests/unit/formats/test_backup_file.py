@@ -131,7 +131,7 @@ def test_other_files_are_refused() -> None:
     other = io.BytesIO()
     with tarfile.open(fileobj=other, mode="w") as archive:
         archive.addfile(tarfile.TarInfo("other"))
-    with pytest.raises(BackupRefused, match="no backup"):
+    with pytest.raises(BackupRefused, match="not a backup"):
         BackupReader(other)
 
 

@@ -14,7 +14,7 @@ from souverix.formats.bundle.root_chain import (
     MAX_CHAIN_BYTES,
     MAX_GENESIS_BYTES,
     RootFileRefused,
-    lengthen,
+    extend_chain,
     read_chain,
     read_genesis,
 )
@@ -30,8 +30,8 @@ def raw(key: Ed25519PrivateKey) -> bytes:
 
 
 def test_a_chain_grows_root_by_root_and_is_read_back() -> None:
-    once = lengthen([], GENESIS, FIRST, SECOND)
-    twice = lengthen(once.successions, GENESIS, SECOND, THIRD)
+    once = extend_chain([], GENESIS, FIRST, SECOND)
+    twice = extend_chain(once.successions, GENESIS, SECOND, THIRD)
     again = read_chain(twice.SerializeToString())
     assert again == twice
     assert roots_of(again.successions) == [raw(FIRST), raw(SECOND), raw(THIRD)]
@@ -43,29 +43,29 @@ def test_the_longest_chain_fits_its_file() -> None:
     before: list[signing_key_pb2.RootSuccession] = []
     for old, new in itertools.pairwise(map(Ed25519Signer, keys[:-1])):
         before.append(succeed(before, genesis_hash(GENESIS), old, new))
-    chain = lengthen(before, GENESIS, *keys[-2:])
+    chain = extend_chain(before, GENESIS, *keys[-2:])
     assert len(chain.SerializeToString()) <= MAX_CHAIN_BYTES
     with pytest.raises(RootFileRefused, match="ROOT_SUCCESSION_TOO_MANY"):
-        lengthen(chain.successions, GENESIS, keys[-1], Ed25519PrivateKey.generate())
+        extend_chain(chain.successions, GENESIS, keys[-1], Ed25519PrivateKey.generate())
 
 
 def test_only_the_root_at_the_end_names_the_next_one() -> None:
-    once = lengthen([], GENESIS, FIRST, SECOND)
+    once = extend_chain([], GENESIS, FIRST, SECOND)
     with pytest.raises(RootFileRefused, match="the chain ends with root " + raw(SECOND).hex()):
-        lengthen(once.successions, GENESIS, FIRST, THIRD)
+        extend_chain(once.successions, GENESIS, FIRST, THIRD)
     with pytest.raises(RootFileRefused, match="did not sign"):
-        lengthen([], GENESIS, SECOND, THIRD)
+        extend_chain([], GENESIS, SECOND, THIRD)
     with pytest.raises(RootFileRefused, match="ROOT_RETURNS"):
-        lengthen(once.successions, GENESIS, SECOND, FIRST)
+        extend_chain(once.successions, GENESIS, SECOND, FIRST)
 
 
 def test_the_genesis_must_be_the_chains() -> None:
-    once = lengthen([], GENESIS, FIRST, SECOND)
+    once = extend_chain([], GENESIS, FIRST, SECOND)
     another = make_genesis(
         Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global"
     )
     with pytest.raises(RootFileRefused, match="the genesis is of another root or federation"):
-        lengthen(once.successions, another, SECOND, THIRD)
+        extend_chain(once.successions, another, SECOND, THIRD)
 
 
 @pytest.mark.parametrize(

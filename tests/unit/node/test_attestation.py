@@ -23,10 +23,10 @@ from souverix.node.host.measurements import (
     text_part,
 )
 from souverix.node.work.attestation import sign
-from souverix.trust.agent_proofs import Speaker
+from souverix.trust.agent_proofs import Attester
 from souverix.trust.keys import Ed25519Verifier
 
-SPEAKER = Speaker("zone-a1", "edge-7", "source", "run")
+SPEAKER = Attester("zone-a1", "edge-7", "source", "run")
 
 
 def test_a_register_starts_from_zeros_and_each_part_extends_it() -> None:

@@ -111,7 +111,7 @@ async def test_only_the_own_controller_can_order_a_wipe(
     }
     held, listener = ReloadedCredentials(files[server]), grpc.aio.server()
     join_pb2_grpc.add_JoinServiceServicer_to_server(Wiping(held), listener)
-    tls = ListenerTls(held, demand_certificates=False).credentials()
+    tls = ListenerTls(held, require_certificates=False).credentials()
     address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
     await listener.start()
     try:

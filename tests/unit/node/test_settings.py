@@ -69,7 +69,7 @@ def test_the_command_line_goes_before_the_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("nodes = 1", "nodes is no setting"),
+        ("nodes = 1", "nodes is not a setting"),
         ("tags = 1", "tags is 1, but must be a list"),
         ("heartbeat_s = true", "heartbeat_s is True"),
         ("telemetry = 1", "telemetry is 1"),

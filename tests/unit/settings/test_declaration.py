@@ -69,7 +69,7 @@ def test_a_default_is_accepted_though_it_breaks_the_rules() -> None:
 @pytest.mark.parametrize(
     ("table", "says"),
     [
-        ({"nam": "a"}, "nam is no setting; known are name, plan, doors"),
+        ({"nam": "a"}, "nam is not a setting; known are name, plan, doors"),
         ({}, "name is required"),
         ({"shelf": {}}, "shelf.height_m is required"),
         ({"name": 1}, "name is 1, but must be text"),

@@ -8,7 +8,7 @@ import hashlib
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import (
-    Speaker,
+    Attester,
     chain_next,
     chain_start,
     custody_message,
@@ -21,7 +21,7 @@ from souverix.trust.agent_proofs import (
     statement_message,
 )
 
-SPEAKER = Speaker("edge-zone-a1-control", "n1", "s1", "r1")
+SPEAKER = Attester("edge-zone-a1-control", "n1", "s1", "r1")
 KEY, NONCE, HEAD = b"k" * 32, b"n" * 32, b"h" * 32
 
 
@@ -37,15 +37,15 @@ def statement() -> nodelink_pb2.AttestationStatement:
 
 
 def test_the_messages_are_as_documented() -> None:
-    speaker = parts(*(word.encode() for word in SPEAKER))
-    assert proof_message(*SPEAKER, NONCE) == b"souverix.proof.v1\0" + speaker + NONCE
+    attester = parts(*(word.encode() for word in SPEAKER))
+    assert proof_message(*SPEAKER, NONCE) == b"souverix.proof.v1\0" + attester + NONCE
     proof = nodelink_pb2.AgentProof(
         voucher={"certificate": b"c", "signature": b"v"},
         encryption_key={"public_key": KEY, "signature": b"s", "certificates": [b"1", b"2"]},
     )
     assert proof_attachments(proof) == parts(b"c", b"v", KEY, b"s", b"1", b"2")
     assert key_binding_message(*SPEAKER, KEY, NONCE) == (
-        b"souverix.voucher.v1\0" + speaker + parts(KEY) + NONCE
+        b"souverix.voucher.v1\0" + attester + parts(KEY) + NONCE
     )
     assert end_message(b"t", 7, 2, HEAD) == (
         b"souverix.replay-end.v1\0" + parts(b"t", b"7", b"2") + HEAD
@@ -57,7 +57,7 @@ def test_the_messages_are_as_documented() -> None:
     )
     assert statement_message(statement(), SPEAKER) == (
         b"souverix.attestation.v1\0"
-        + speaker
+        + attester
         + parts(b"ed25519", KEY, NONCE, b"1800000000.5", b"a", HEAD, b"1", b"x")
     )
 

@@ -38,7 +38,7 @@ async def listening(
     server = grpc.aio.server()
     handlers: dict[str, Any] = {"Who": grpc.unary_unary_rpc_method_handler(_who)}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("trust.Test", handlers),))
-    tls = ListenerTls(held, demand_certificates=demand)
+    tls = ListenerTls(held, require_certificates=demand)
     port = server.add_secure_port("127.0.0.1:0", tls.credentials())
     await server.start()
     try:

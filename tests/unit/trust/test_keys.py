@@ -52,11 +52,11 @@ def test_openssl_reads_an_encrypted_key(tmp_path: Path) -> None:
 
 
 def test_one_kind_of_key_is_not_taken_for_the_other() -> None:
-    with pytest.raises(KeyUnreadable, match="no ECDSA P-256"):
+    with pytest.raises(KeyUnreadable, match="not an ECDSA P-256"):
         read_tls_key(to_pem(SigningKey.generate()))
-    with pytest.raises(KeyUnreadable, match="no Ed25519"):
+    with pytest.raises(KeyUnreadable, match="not an Ed25519"):
         read_signing_key(to_pem(new_tls_key()))
-    with pytest.raises(KeyUnreadable, match="no X25519"):
+    with pytest.raises(KeyUnreadable, match="not an X25519"):
         read_encryption_key(to_pem(SigningKey.generate()))
     encryption_key = EncryptionKey.generate()
     again = read_encryption_key(to_pem(encryption_key))

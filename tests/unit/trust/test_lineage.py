@@ -14,7 +14,7 @@ from souverix.trust.certificates import check_time, fingerprint, parse_der, to_d
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from souverix.trust.lineage import MAX_RENEWED_FROM, OID, extension_of_renewed, lineage_of
+from souverix.trust.lineage import MAX_RENEWED_FROM, OID, lineage_extension, lineage_of
 from tests.certificates import CertificateTree
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
@@ -138,7 +138,7 @@ def test_anything_else_in_its_place_is_refused(
     certificate_tree: CertificateTree, spoil: Callable[[bytes], bytes]
 ) -> None:
     [first] = line(certificate_tree, 1)
-    good = extension_of_renewed(first, first.not_valid_before_utc).value
+    good = lineage_extension(first, first.not_valid_before_utc).value
     assert lineage_of(principal(certificate_tree, good)).renewed_from == (hashed(first),)
     with pytest.raises(CertificateRefused):
         lineage_of(principal(certificate_tree, spoil(good)))

@@ -371,7 +371,7 @@ def test_keys_for_other_ends_are_passed_over_and_said(provider: Provider) -> Non
         {"kty": "new", "kid": "k8"},
     ]
     keys = parse_keys(json.dumps({"keys": [good, *others]}).encode())
-    assert len(keys.passed_over) == len(others)
+    assert len(keys.skipped) == len(others)
     assert keys.of({"alg": "ES256", "kid": "k1"})
     for number in range(2, 9):
         with pytest.raises(TokenRefused):
@@ -386,7 +386,7 @@ def test_a_key_for_encryption_may_have_the_id_of_the_signing_key(order: int) -> 
     listed = [signing, signing | {"use": "enc", "alg": "RSA-OAEP"}][::order]
     keys = parse_keys(json.dumps({"keys": listed}).encode())
     assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
-    assert len(keys.passed_over) == 1
+    assert len(keys.skipped) == 1
 
 
 def test_keys_of_several_kinds_may_share_an_id() -> None:
@@ -404,7 +404,7 @@ def test_a_key_that_cannot_be_used_costs_nobody_the_rest(provider: Provider) -> 
     listed = ["k1", None, doubled, other, provider.public("k1")]
     keys = parse_keys(json.dumps({"keys": listed}).encode())
     assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
-    assert "two keys for ES256 have the kid 'k2'" in keys.passed_over[-1]
+    assert "two keys for ES256 have the kid 'k2'" in keys.skipped[-1]
     with pytest.raises(TokenRefused):
         keys.of({"alg": "ES256", "kid": "k2"})
 

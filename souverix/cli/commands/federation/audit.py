@@ -23,7 +23,7 @@ from souverix.cli.output.times import format_time
 from souverix.cli.requests import fill
 from souverix.cli.results import Columns, coloured, columns_of, exact_time, present, show_table
 from souverix.cli.session import Session, Verbs
-from souverix.formats.bundle.audit import AuditReport, Standing, StreamReport, verify_audit
+from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
 from souverix.formats.bundle.errors import BundleRefused
 from souverix.formats.bundle.root_chain import root_keys
 from souverix.formatting import counted
@@ -65,10 +65,10 @@ VERDICTS: Columns = {
 }
 
 _DESCRIPTIONS = {
-    Standing.PROVED: "intact",
-    Standing.VOID_AT_END: "void at end",
-    Standing.UNPROVED: "unproved",
-    Standing.BROKEN: "faulty",
+    ProofStatus.PROVED: "intact",
+    ProofStatus.VOID_AT_END: "void at end",
+    ProofStatus.UNPROVED: "unproved",
+    ProofStatus.BROKEN: "faulty",
 }
 
 
@@ -77,7 +77,7 @@ def _origin(report: StreamReport) -> str:
 
 
 EXPORT_COLUMNS: Columns = {
-    "VERDICT": lambda report: coloured(_DESCRIPTIONS[report.standing]),
+    "VERDICT": lambda report: coloured(_DESCRIPTIONS[report.status]),
     "DOMAIN": lambda report: report.stream.domain,
     "ORIGIN": _origin,
     "LANE": lambda report: report.stream.lane.name.lower(),
@@ -284,7 +284,7 @@ def _document(report: AuditReport) -> dict[str, object]:
                 "controller": each.stream.origin.controller,
                 "incarnation": each.stream.origin.incarnation,
                 "lane": each.stream.lane.name.lower(),
-                "standing": each.standing.value,
+                "standing": each.status.value,
                 "firstSequence": 1,
                 "provedSequence": each.proved,
                 "events": each.events,

@@ -42,7 +42,7 @@ class _ExporterKey:
 
     public_key: bytes = b""
 
-    def signature_is_good(
+    def verify_signature(
         self, controller: str, key_id: str, message: bytes, signature: bytes
     ) -> bool:
         """Returns True if the signature is accepted."""

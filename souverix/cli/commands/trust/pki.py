@@ -33,8 +33,8 @@ from souverix.cli.output.times import parse_duration
 from souverix.cli.session import Session, Verbs
 from souverix.settings.options import option
 from souverix.trust.authority import (
-    AUTHORITY_LIFE,
-    LEAF_LIVES,
+    AUTHORITY_LIFETIME,
+    LEAF_LIFETIMES,
     ServerNames,
     describe,
     new_request,
@@ -67,7 +67,7 @@ from souverix.trust.keys import to_pem as key_to_pem
 #: The file with the request that `pki request` writes beside the key.
 REQUEST_FILE = "request.csr"
 
-_LEAVES = [kind.value for kind in LEAF_LIVES]
+_LEAVES = [kind.value for kind in LEAF_LIFETIMES]
 
 group = Verbs(
     "pki",
@@ -205,7 +205,7 @@ def request(session: Session, is_authority: bool, new_passphrase: bytes | None, 
 @option("--no-delegate", "The authority can issue no authorities for domains below.")
 @option(
     "--life DURATION",
-    f"How long the certificate is valid; never longer than its issuer. Default: {AUTHORITY_LIFE.days}d.",
+    f"How long the certificate is valid; never longer than its issuer. Default: {AUTHORITY_LIFETIME.days}d.",
     type=_span,
 )
 @_new_passphrase_option
@@ -239,7 +239,7 @@ def issue_ca(
         public_key or key.public_key(),
         domain,
         _now(),
-        life=life or AUTHORITY_LIFE,
+        life=life or AUTHORITY_LIFETIME,
         also_names=also_names,
         may_delegate=not no_delegate,
     )

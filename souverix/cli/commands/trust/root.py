@@ -24,7 +24,7 @@ from souverix.formats.bundle.root_chain import (
     MAX_CHAIN_BYTES,
     MAX_GENESIS_BYTES,
     RootFileRefused,
-    lengthen,
+    extend_chain,
     read_chain,
     read_genesis,
     root_keys,
@@ -84,7 +84,7 @@ def succeed(
     if chain is not None:
         before = _read(chain, MAX_CHAIN_BYTES, read_chain).successions
     try:
-        made = lengthen(before, began, _private_key(old_key), _private_key(new_key))
+        made = extend_chain(before, began, _private_key(old_key), _private_key(new_key))
     except RootFileRefused as error:
         raise BadInput(
             str(error),

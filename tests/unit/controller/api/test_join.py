@@ -12,9 +12,9 @@ from typing import Any
 
 import grpc
 import pytest
+from federation.events.aspects import ENROLLMENT
 
 from controller.features.enrollment.attempts import Attempts
-from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
 from souverix.node.errors import JoinRefused

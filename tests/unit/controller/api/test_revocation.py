@@ -15,7 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.config.sections import AccessSection
 from controller.fleet.revocation import entries
-from souverix.trust.authority import MAX_LEAF_LIFE
+from souverix.trust.authority import MAX_LEAF_LIFETIME
 from souverix.trust.certificates import fingerprint, to_der, to_pem
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
@@ -88,12 +88,12 @@ async def test_the_revocation_of_a_machines_certificate_outlives_what_was_renewe
     ends = leaf.not_valid_after_utc.replace(tzinfo=None)
     made = await revoke(controller, revoking(certificate=to_der(leaf)))
     assert made.spec.principal == "node:n1"
-    assert made.spec.expire_time.ToDatetime() >= ends + MAX_LEAF_LIFE
+    assert made.spec.expire_time.ToDatetime() >= ends + MAX_LEAF_LIFETIME
     end = Timestamp(seconds=int(time.time()) + 3600)
     by_fingerprint = revoking(fingerprint=ONE, certificate_expire_time=end)
     made = await revoke(controller, by_fingerprint)
     assert made.spec.principal == ""
-    assert made.spec.expire_time.seconds == end.seconds + MAX_LEAF_LIFE.total_seconds()
+    assert made.spec.expire_time.seconds == end.seconds + MAX_LEAF_LIFETIME.total_seconds()
     by_number = revoking(serial_number="1f", certificate_expire_time=end)
     assert (await revoke(controller, by_number)).spec.expire_time == end
 
@@ -124,7 +124,7 @@ async def test_of_an_identity_the_latest_time_counts(controller: Served) -> None
     revoked_s = first.spec.certificates.identity.issued_before.seconds
     assert before_s <= revoked_s <= time.time() + 1
     ends_s = first.spec.expire_time.seconds
-    assert ends_s == revoked_s + MAX_LEAF_LIFE.total_seconds()
+    assert ends_s == revoked_s + MAX_LEAF_LIFETIME.total_seconds()
     earlier = of_node(etag=first.etag)
     earlier.identity.issued_before.seconds = revoked_s - 1000
     second = await revoke(controller, earlier)

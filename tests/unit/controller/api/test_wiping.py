@@ -13,7 +13,7 @@ from souverix.trust.agent_proofs import wiped_message
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
-from souverix.trust.keys import TlsKey, sign_as_bearer
+from souverix.trust.keys import TlsKey, sign_with_tls_key
 from souverix.v1 import lifecycle_pb2, node_pb2, revocation_pb2
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
@@ -63,7 +63,7 @@ def confirmation(shown: Credentials, key: TlsKey, order: str) -> join_pb2.Confir
         certificate=to_der(shown.leaf),
         order=order,
         data_wiped=True,
-        signature=sign_as_bearer(key, wiped_message(order, data_wiped=True)),
+        signature=sign_with_tls_key(key, wiped_message(order, data_wiped=True)),
     )
 
 

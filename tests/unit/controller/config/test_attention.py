@@ -69,7 +69,7 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "named"),
     [
-        ("weight = 3", "attention.weight is no setting"),
+        ("weight = 3", "attention.weight is not a setting"),
         ("group_above = 0", "attention.group_above is 0"),
         ("flaps = 0", "attention.flaps is 0"),
         ("waiver_notice_s = -1", "attention.waiver_notice_s is -1"),

@@ -206,7 +206,7 @@ def test_people_can_be_without_a_provider(tmp_path: Path) -> None:
             "max_life_s = 1e9\njwks =",
             "access.oidc.max_life_s is 1000000000.0, but must be",
         ),
-        ("jwks =", "algorithms = []\njwks =", "access.oidc.algorithms is no setting"),
+        ("jwks =", "algorithms = []\njwks =", "access.oidc.algorithms is not a setting"),
     ],
 )
 def test_people_by_token_are_configured_whole_or_not_at_all(

@@ -49,10 +49,10 @@ def test_example_of_each_authority_level_is_read() -> None:
         (
             'replica = "r2"',
             "replicas = 2",
-            "controller.replicas is no setting; known are id, domain",
+            "controller.replicas is not a setting; known are id, domain",
         ),
         ('replica = "r2"', "replica = 2", "controller.replica is 2, but must be text"),
-        ("[sync]", "[snyc]", "snyc is no setting; known are"),
+        ("[sync]", "[snyc]", "snyc is not a setting; known are"),
         ("lease_ttl_s = 3", "lease_ttl_s = true", "log.lease_ttl_s is True, but must be a number"),
         (
             "frequency_s = 60",

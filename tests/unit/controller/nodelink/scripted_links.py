@@ -20,7 +20,7 @@ from souverix.trust.agent_proofs import (
 )
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
-from souverix.trust.keys import sign_as_bearer
+from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import node_pb2
 from tests.unit.controller.nodelink.served_links import Served, key_of
 from tools.lab.waiting import DEADLINE_S
@@ -132,7 +132,7 @@ def proof_of(
     if vouching is not None:
         proof.voucher.certificate = to_der(vouching.leaf)
         message = key_binding_message(*words, key.public_key, nonce)
-        proof.voucher.signature = sign_as_bearer(vouching.key, message)
+        proof.voucher.signature = sign_with_tls_key(vouching.key, message)
     return proof
 
 

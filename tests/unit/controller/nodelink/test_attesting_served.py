@@ -9,14 +9,14 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from federation.events.aspects import ATTESTATION
 from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.attestation.challenges import Challenges
 from controller.nodelink import attestation
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import ATTESTATION
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import Speaker, extended, statement_message
+from souverix.trust.agent_proofs import Attester, extended, statement_message
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
@@ -78,7 +78,7 @@ def statement(
     said.time.GetCurrentTime()
     register = said.registers.add(name="program", value=extended([digest]))
     register.events.add(name="main.py", digest=digest)
-    said.signature = key.sign(statement_message(said, Speaker(CONTROLLER, node, source, run)))
+    said.signature = key.sign(statement_message(said, Attester(CONTROLLER, node, source, run)))
     return said
 
 

@@ -214,7 +214,7 @@ async def test_a_node_that_is_moved_is_sent_on(served: Served) -> None:
 
 async def test_a_bad_handshake_is_refused_with_its_cause(served: Served) -> None:
     for agent, cause in (
-        (ScriptedAgent(served, "Not An Id"), "no node id"),
+        (ScriptedAgent(served, "Not An Id"), "not a node id"),
         (ScriptedAgent(served, source=""), "source"),
         (ScriptedAgent(served, source="x" * 200), "source"),
     ):

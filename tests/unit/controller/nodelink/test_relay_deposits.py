@@ -63,7 +63,7 @@ async def test_a_deposit_is_durable_without_its_node(served: Served, relay: Scri
     [
         ("n1", [report(5, "v5")], "report 5 came where 1 was expected"),
         ("nobody", [report(1, "v1")], "nobody is not known here"),
-        ("NO", [report(1, "v1")], "no node id"),
+        ("NO", [report(1, "v1")], "not a node id"),
         ("n2", [report(1, "v1")], "n2 did not come through relay relay-1 last"),
     ],
 )

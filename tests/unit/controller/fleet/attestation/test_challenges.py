@@ -8,13 +8,13 @@ import pytest
 
 from controller.fleet.attestation.challenges import Challenge, Challenges
 from controller.fleet.attestation.statement import StatementRefused
-from souverix.trust.agent_proofs import Speaker
+from souverix.trust.agent_proofs import Attester
 
 LINK = b"token"
 
 
 def challenge(node: str, nonce: bytes, made_s: float = 0.0, link: bytes = LINK) -> Challenge:
-    return Challenge(nonce, Speaker("c", node, "s", "r"), link, made_s, None)
+    return Challenge(nonce, Attester("c", node, "s", "r"), link, made_s, None)
 
 
 def refusal(challenges: Challenges, *asked: object) -> str:
@@ -49,7 +49,7 @@ def test_a_challenge_is_of_one_node_and_one_link() -> None:
     challenges.make(challenge("n1", b"a"))
     assert refusal(challenges, "n2", LINK, b"a", 1) == "UNSOLICITED"
     assert refusal(challenges, "n1", b"other", b"a", 1) == "UNSOLICITED"
-    assert challenges.take("n1", LINK, b"a", 1).speaker.node == "n1"
+    assert challenges.take("n1", LINK, b"a", 1).attester.node == "n1"
 
 
 def test_a_new_challenge_voids_the_nodes_earlier_one() -> None:

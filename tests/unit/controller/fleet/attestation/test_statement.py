@@ -16,11 +16,11 @@ from controller.fleet.attestation.statement import (
 )
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import Speaker, extended, statement_message
+from souverix.trust.agent_proofs import Attester, extended, statement_message
 from souverix.trust.keys import Ed25519Verifier
 
 SIGNER = Ed25519Signer.generate()
-SPEAKER = Speaker("c", "n1", "s1", "r1")
+SPEAKER = Attester("c", "n1", "s1", "r1")
 VERIFIER = Ed25519Verifier()
 
 Statement = nodelink_pb2.AttestationStatement
@@ -36,14 +36,14 @@ def unsigned(**registers: list[bytes]) -> Statement:
     return said
 
 
-def signed(said: Statement, speaker: Speaker = SPEAKER) -> Statement:
-    said.signature = SIGNER.sign(statement_message(said, speaker))
+def signed(said: Statement, attester: Attester = SPEAKER) -> Statement:
+    said.signature = SIGNER.sign(statement_message(said, attester))
     return said
 
 
-def refusal(said: Statement, speaker: Speaker = SPEAKER) -> str:
+def refusal(said: Statement, attester: Attester = SPEAKER) -> str:
     with pytest.raises(StatementRefused) as refused:
-        read_statement(said, speaker, VERIFIER)
+        read_statement(said, attester, VERIFIER)
     return refused.value.reason
 
 
@@ -57,15 +57,15 @@ def test_a_statement_in_order_is_read() -> None:
 @pytest.mark.parametrize(
     "speaker",
     [
-        Speaker("other", "n1", "s1", "r1"),
-        Speaker("c", "n2", "s1", "r1"),
-        Speaker("c", "n1", "s2", "r1"),
-        Speaker("c", "n1", "s1", "r2"),
-        Speaker("cn", "1", "s1", "r1"),
+        Attester("other", "n1", "s1", "r1"),
+        Attester("c", "n2", "s1", "r1"),
+        Attester("c", "n1", "s2", "r1"),
+        Attester("c", "n1", "s1", "r2"),
+        Attester("cn", "1", "s1", "r1"),
     ],
 )
-def test_a_statement_is_of_one_node_one_run_and_for_one_controller(speaker: Speaker) -> None:
-    assert refusal(signed(unsigned(a=[b"\x01" * 32])), speaker) == "BAD_SIGNATURE"
+def test_a_statement_is_of_one_node_one_run_and_for_one_controller(attester: Attester) -> None:
+    assert refusal(signed(unsigned(a=[b"\x01" * 32])), attester) == "BAD_SIGNATURE"
 
 
 def _other_nonce(said: Statement) -> None:

@@ -1,4 +1,4 @@
-"""Tells conditions of the host, which can pass by themselves, from mistakes in settings, which cannot.
+"""Tells transient conditions of the host from mistakes in settings.
 
 A supervisor does not restart a program that reports a mistake. So no program may report one for a host that is still
 booting: a file system is not mounted, an address is not assigned, the clock is not set.
@@ -17,7 +17,7 @@ _BY_CLOCK = (Reason.NOT_YET_VALID, Reason.EXPIRED)
 _BY_CONTENT = (ssl.SSLError, FileExistsError, IsADirectoryError, NotADirectoryError)
 
 
-def may_pass(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """Whether the same start may succeed later, with the same settings. The first cause of the error decides."""
     while error.__cause__ is not None:
         error = error.__cause__
