@@ -19,7 +19,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.connectivity.table import Change, Gone
 from controller.fleet.facts import exists, home_of, timestamp
 from controller.fleet.twin.node_flags import HAS_LINK, may_be
-from controller.nodelink.connectivity_history import Transition, TransitionQueue
+from controller.nodelink.connectivity_history import ChangeQueue, PendingChange
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.replica.journal import Journal
@@ -67,7 +67,7 @@ class ConnectivityRecorder:
         self._replica = replica
         self._links = links
         self._table = replica.connectivity
-        self._queue = TransitionQueue()
+        self._queue = ChangeQueue()
         self._commits = TokenBucket(COMMITS_PER_S, COMMITS_BURST, time.monotonic())
         self._wake = asyncio.Event()
 
@@ -217,7 +217,7 @@ class ConnectivityRecorder:
             _not_reconnected(grace_s),
         )
 
-    def _write(self, proposal: Proposal, due: list[Transition]) -> None:
+    def _write(self, proposal: Proposal, due: list[PendingChange]) -> None:
         table = proposal.state.authority
         domains = delivered_domains(table, proposal.identity.controller)
         for change, coalesced in due:

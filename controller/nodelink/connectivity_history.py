@@ -24,7 +24,7 @@ TRANSITIONS_PER_S = 1 / 30
 MAX_TRACKED_NODES = 20_000
 
 
-class Transition(NamedTuple):
+class PendingChange(NamedTuple):
     """A change of a node's mode that waits to be recorded."""
 
     change: Change
@@ -32,11 +32,11 @@ class Transition(NamedTuple):
     coalesced: int = 0
 
 
-class TransitionQueue:
+class ChangeQueue:
     """Transitions that wait to be recorded, only the last one of each node. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, Transition] = {}
+        self._waiting: dict[str, PendingChange] = {}
         self._rates: dict[str, TokenBucket] = {}
         #: Number of remembered rates at which idle ones are dropped. It grows, so that this search stays rare for each
         #: node even if many nodes change at once.
@@ -46,9 +46,9 @@ class TransitionQueue:
         """Adds a change. It replaces an earlier one of the same node."""
         earlier = self._waiting.pop(change.node, None)
         coalesced = earlier.coalesced + 1 if earlier is not None else 0
-        self._waiting[change.node] = Transition(change, coalesced)
+        self._waiting[change.node] = PendingChange(change, coalesced)
 
-    def take_due(self, now_s: float, limit: int) -> list[Transition]:
+    def take_due(self, now_s: float, limit: int) -> list[PendingChange]:
         """Removes and returns at most `limit` transitions that are due."""
         due = (node for node in self._waiting if self._rate_of(node, now_s).take(now_s))
         return [self._waiting.pop(node) for node in list(islice(due, limit))]

@@ -8,15 +8,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any
 
-from federation.events.aspects import LIFECYCLE, RETURN_INCIDENT
-
 from controller.fleet.facts import Facts, exists, timestamp
-from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Transition, stage_of
+from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
+from federation.events.aspects import LIFECYCLE, RETURN_INCIDENT
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.formatting import enum_name
@@ -220,11 +219,11 @@ def _draft_refusal(
     _draft(proposal, domain, node, incident)
     key = Key(domain, f"nodes/{node}", LIFECYCLE)
     recorded = key.read(proposal)
-    if (stage_of(recorded), Transition.QUARANTINE) not in TRANSITIONS:
+    if (stage_of(recorded), Trigger.QUARANTINE) not in TRANSITIONS:
         return
     principal = f"controller:{proposal.identity.controller}"
     request = Asked(
-        Transition.QUARANTINE,
+        Trigger.QUARANTINE,
         f"the backlog was refused: {incident.reason}",
         exit_condition=EXIT_CONDITION,
         decided_by=principal,

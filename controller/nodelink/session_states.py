@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
+
+from souverix.state_machine import Transition, Transitions
 
 
 class SessionState(enum.IntEnum):
@@ -44,51 +46,50 @@ class Step(enum.Enum):
     LOST = "the link is gone"
 
 
-class Edge(NamedTuple):
-    """The target state of a transition, and the reason for it."""
-
-    to: SessionState
-    because: str
-
-
 _S, _T = SessionState, Step
 
 #: All transitions. A step without a transition here changes nothing.
-TRANSITIONS: Final[Mapping[tuple[SessionState, Step], Edge]] = {
-    (_S.GREETED, _T.CAPACITY_FREE): Edge(_S.CHALLENGED, "the node is known here and may come in"),
-    (_S.GREETED, _T.RATE_LIMITED): Edge(
+TRANSITIONS: Final[Transitions[SessionState, Step]] = {
+    (_S.GREETED, _T.CAPACITY_FREE): Transition(
+        _S.CHALLENGED, "the node is known here and may come in"
+    ),
+    (_S.GREETED, _T.RATE_LIMITED): Transition(
         _S.DEFERRED, "linked nodes must not suffer: a later slot is reserved"
     ),
-    (_S.GREETED, _T.REJECTED): Edge(_S.REFUSED, "the goodbye says why, and what to do"),
-    (_S.CHALLENGED, _T.PROVED_IN_SYNC): Edge(_S.LIVE, "there is nothing to reconcile"),
-    (_S.CHALLENGED, _T.PROVED_BEHIND): Edge(
+    (_S.GREETED, _T.REJECTED): Transition(_S.REFUSED, "the goodbye says why, and what to do"),
+    (_S.CHALLENGED, _T.PROVED_IN_SYNC): Transition(_S.LIVE, "there is nothing to reconcile"),
+    (_S.CHALLENGED, _T.PROVED_BEHIND): Transition(
         _S.ADMITTED, "the lock is on: nothing is sent to the node before it is reconciled"
     ),
-    (_S.CHALLENGED, _T.PROVED_ISOLATED): Edge(
+    (_S.CHALLENGED, _T.PROVED_ISOLATED): Transition(
         _S.QUARANTINED, "its backlog was refused, and nobody has decided since"
     ),
-    (_S.CHALLENGED, _T.REJECTED): Edge(_S.REFUSED, "the goodbye says why, and what to do"),
-    (_S.ADMITTED, _T.SLOT_GRANTED): Edge(
+    (_S.CHALLENGED, _T.REJECTED): Transition(_S.REFUSED, "the goodbye says why, and what to do"),
+    (_S.ADMITTED, _T.SLOT_GRANTED): Transition(
         _S.REPLAYING, "first come, first served, so that no node starves"
     ),
-    (_S.REPLAYING, _T.CHUNK_STAGED): Edge(_S.REPLAYING, "kept without effect until the end"),
-    (_S.REPLAYING, _T.END_VERIFIED): Edge(
+    (_S.REPLAYING, _T.CHUNK_STAGED): Transition(_S.REPLAYING, "kept without effect until the end"),
+    (_S.REPLAYING, _T.END_VERIFIED): Transition(
         _S.RECONCILING, "all of it is the agent's and in order: it may take effect"
     ),
-    (_S.REPLAYING, _T.VIOLATION): Edge(
+    (_S.REPLAYING, _T.VIOLATION): Transition(
         _S.QUARANTINED, "none of it takes effect, and an operator must look"
     ),
-    (_S.RECONCILING, _T.MORE_BACKLOG): Edge(
+    (_S.RECONCILING, _T.MORE_BACKLOG): Transition(
         _S.ADMITTED, "a large backlog comes in parts, and takes turns with others'"
     ),
-    (_S.RECONCILING, _T.IN_EFFECT): Edge(_S.LIVE, "the lock is off: commands may come"),
-    (_S.QUARANTINED, _T.RELEASED): Edge(_S.ENDED, "the node reconnects, and is checked again"),
+    (_S.RECONCILING, _T.IN_EFFECT): Transition(_S.LIVE, "the lock is off: commands may come"),
+    (_S.QUARANTINED, _T.RELEASED): Transition(
+        _S.ENDED, "the node reconnects, and is checked again"
+    ),
     **{
-        (state, _T.LOST): Edge(_S.ENDED, "what is staged is kept for a while, for the next link")
+        (state, _T.LOST): Transition(
+            _S.ENDED, "what is staged is kept for a while, for the next link"
+        )
         for state in (_S.ADMITTED, _S.REPLAYING)
     },
     **{
-        (state, _T.LOST): Edge(_S.ENDED, "the next link starts from what is durable")
+        (state, _T.LOST): Transition(_S.ENDED, "the next link starts from what is durable")
         for state in (_S.GREETED, _S.CHALLENGED, _S.RECONCILING, _S.LIVE, _S.QUARANTINED)
     },
 }
@@ -128,10 +129,10 @@ class Session:
 
     def move(self, step: Step) -> bool:
         """Follows the transition table. Returns False and changes nothing if it has no such transition."""
-        edge = TRANSITIONS.get((self.state, step))
-        if edge is None:
+        transition = TRANSITIONS.get((self.state, step))
+        if transition is None:
             return False
-        self.state = edge.to
+        self.state = transition.to
         return True
 
     def takes(self, kind: str) -> bool:

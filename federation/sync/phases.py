@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
+
+from souverix.state_machine import Transition, Transitions
 
 
 class Phase(enum.Enum):
@@ -29,13 +31,6 @@ class Step(enum.Enum):
     SILENT = "silent"
     DISMISSED = "dismissed"
     ENDED = "ended"
-
-
-class Edge(NamedTuple):
-    """The phase to which a step leads, and the reason."""
-
-    to: Phase
-    because: str
 
 
 #: phase -> frame kind -> why it is allowed there. Any other frame ends the session as a protocol error. The fixed order
@@ -76,24 +71,24 @@ _ENDS: Final[Mapping[Step, str]] = {
     Step.ENDED: "the driver ends it: shutdown, lost mastership, a newer session of the same peer",
 }
 
-TRANSITIONS: Final[Mapping[tuple[Phase, Step], Edge]] = {
-    (Phase.HANDSHAKE, Step.ADMITTED): Edge(
+TRANSITIONS: Final[Transitions[Phase, Step]] = {
+    (Phase.HANDSHAKE, Step.ADMITTED): Transition(
         Phase.COMPARING, "the peer is known, speaks a common version and may replay now"
     ),
-    (Phase.HANDSHAKE, Step.REFUSED): Edge(
+    (Phase.HANDSHAKE, Step.REFUSED): Transition(
         Phase.CLOSED, "the peer is unknown, speaks no common version, or too many replay at once"
     ),
-    (Phase.COMPARING, Step.COMPARED): Edge(
+    (Phase.COMPARING, Step.COMPARED): Transition(
         Phase.POSITIONING, "all of the peer's digests came: it is known which domains differ"
     ),
-    (Phase.POSITIONING, Step.POSITIONED): Edge(
+    (Phase.POSITIONING, Step.POSITIONED): Transition(
         Phase.SYNCING, "all of the peer's positions came: it is known what it lacks"
     ),
-    (Phase.SYNCING, Step.IN_SYNC): Edge(
+    (Phase.SYNCING, Step.IN_SYNC): Transition(
         Phase.CLOSED, "both sides are level, and the mode keeps no session open"
     ),
     **{
-        (phase, step): Edge(Phase.CLOSED, reason)
+        (phase, step): Transition(Phase.CLOSED, reason)
         for phase in Phase
         if phase is not Phase.CLOSED
         for step, reason in _ENDS.items()

@@ -59,7 +59,8 @@ def test_the_reference_has_what_the_code_declares_and_is_not_committed(
         for service in file.service:
             assert all(f"| `{method.name}` | " in text for method in service.method)
     for machine in state_machines.machines():
-        assert all(f"    {move.before} --> {move.after}" in text for move in machine.moves)
+        for (before, _), transition in machine.transitions.items():
+            assert f"    {before.name} --> {transition.to.name}" in text
     for settings in (ControllerConfig, Settings, ConsoleSettings):
         for setting in dataclasses.fields(settings):
             assert re.search(rf"`\[*{setting.name}\]*`", reference[DOCS / "reference/settings.md"])

@@ -105,7 +105,7 @@ def _update_all(columns: NodeColumns, reports: Reports, spec: rollout_pb2.Rollou
             for node, attempt in attempts.items():
                 seen = observe(attempt, reports[node], limits, now_ms, live_since_ms=0)
                 assert seen is not None
-                edge = TRANSITIONS[AttemptState(attempt.state), seen]
-                attempt.state = edge.to.value  # type: ignore[assignment]
+                transition = TRANSITIONS[AttemptState(attempt.state), seen]
+                attempt.state = transition.to.value  # type: ignore[assignment]
                 nodes.note(node, attempt)
     return sum(wave.succeeded for wave in run.waves)

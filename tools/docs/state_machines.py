@@ -19,6 +19,7 @@ from federation.sync import phases as session_phases
 from souverix.node.link import link_states
 from souverix.node.storage import ledger
 from souverix.node.updates import states as updates
+from souverix.state_machine import Transitions
 
 HEAD = """\
 # State machines
@@ -29,31 +30,22 @@ allowed ends the session.
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
-    """One row of a transition table."""
-
-    before: str
-    trigger: str
-    after: str
-    why: str
-
-
-@dataclass(frozen=True, slots=True)
 class Machine:
     """One state machine, as the page shows it."""
 
     title: str
     module: str
     about: str
-    start: str
-    moves: Sequence[Move]
+    start: Enum
+    transitions: Transitions[Any, Any]
     #: Lines shown below the tables.
     more: Sequence[str] = ()
 
     def final_states(self) -> list[str]:
         """Returns the states without a transition to another state."""
-        left = {move.before for move in self.moves if move.before != move.after}
-        return [s for s in dict.fromkeys(move.after for move in self.moves) if s not in left]
+        arrows = _arrows(self.transitions)
+        left = {before for before, after in arrows if before != after}
+        return list(dict.fromkeys(after for _, after in arrows if after not in left))
 
 
 def machines() -> list[Machine]:
@@ -63,105 +55,94 @@ def machines() -> list[Machine]:
             "Sync session",
             "federation/sync/phases.py",
             "A session between a child and its parent. Both sides use the same table.",
-            session_phases.Phase.HANDSHAKE.name,
-            _moves(session_phases.TRANSITIONS),
+            session_phases.Phase.HANDSHAKE,
+            session_phases.TRANSITIONS,
             _frames_in_place(),
         ),
         Machine(
             "Connectivity of a node",
             "controller/fleet/connectivity/spectrum.py",
             "The connectivity mode of a node, as its controller records it.",
-            spectrum.Mode.UNKNOWN.name,
-            _moves(spectrum.TRANSITIONS),
+            spectrum.Mode.UNKNOWN,
+            spectrum.TRANSITIONS,
         ),
         Machine(
             "Link between controllers",
             "controller/fleet/connectivity/peer_links.py",
             "The link between a controller and its parent or child, as each side records it for other controllers.",
-            peer_links.PeerLinkState.UP.name,
-            _moves(peer_links.TRANSITIONS),
+            peer_links.PeerLinkState.UP,
+            peer_links.TRANSITIONS,
         ),
         Machine(
             "Lifecycle of a node",
             "controller/fleet/lifecycle/stages.py",
             "The lifecycle state of a node. The master-of-record of its domain makes the transitions.",
-            stages.Stage.PROVISIONING.name,
-            _moves(stages.TRANSITIONS),
+            stages.Stage.PROVISIONING,
+            stages.TRANSITIONS,
         ),
         Machine(
             "Attestation of a node",
             "controller/fleet/attestation/states.py",
             "The attestation result of a node, as its controller records it.",
-            states.Integrity.NEVER_ATTESTED.name,
-            _moves(states.TRANSITIONS),
+            states.Integrity.NEVER_ATTESTED,
+            states.TRANSITIONS,
         ),
         Machine(
             "Enrollment of a machine",
             "controller/fleet/enrollment/stages.py",
             "The enrollment of a machine with a valid token, as the controller that issues certificates records it.",
-            enrollment.Stage.PENDING.name,
-            _moves(enrollment.TRANSITIONS),
+            enrollment.Stage.PENDING,
+            enrollment.TRANSITIONS,
         ),
         Machine(
             "Delivery of a command",
             "controller/fleet/command/delivery.py",
             "One command at one node, as the node's controller records it.",
-            delivery.DeliveryState.PENDING.name,
-            _moves(delivery.TRANSITIONS),
+            delivery.DeliveryState.PENDING,
+            delivery.TRANSITIONS,
         ),
         Machine(
             "Session of a node",
             "controller/nodelink/session_states.py",
             "The connection of a node, as its controller sees it, from the handshake until the node is live.",
-            session_states.SessionState.GREETED.name,
-            _moves(session_states.TRANSITIONS),
+            session_states.SessionState.GREETED,
+            session_states.TRANSITIONS,
         ),
         Machine(
             "Agent's link",
             "souverix/node/link/link_states.py",
             "The connection of an agent to its controller, as the agent sees it.",
-            link_states.LinkState.DISCONNECTED.name,
-            _moves(link_states.TRANSITIONS),
+            link_states.LinkState.DISCONNECTED,
+            link_states.TRANSITIONS,
         ),
         Machine(
             "Ledger of a node",
             "souverix/node/storage/ledger.py",
             "One command in the ledger of a node's agent.",
-            ledger.EntryState.PENDING.name,
-            [
-                Move(before.name, "", after.name, reason)
-                for (before, after), reason in ledger.TRANSITIONS.items()
-            ],
+            ledger.EntryState.PENDING,
+            ledger.TRANSITIONS,
         ),
         Machine(
             "Update of a component",
             "souverix/node/updates/states.py",
             "One update of a component of a node.",
-            updates.State.STAGING.name,
-            _moves(updates.TRANSITIONS),
+            updates.State.STAGING,
+            updates.TRANSITIONS,
         ),
         Machine(
             "Rollout",
             "controller/features/rollouts/course.py",
             "A rollout, in the domain that declares it. A change of the target begins it again.",
-            course.State.WAITING.name,
-            _moves(course.TRANSITIONS),
+            course.State.WAITING,
+            course.TRANSITIONS,
         ),
         Machine(
             "Update of a node by a rollout",
             "controller/fleet/rollout/attempts.py",
             "What has become of one node, as its controller sees it.",
-            attempts.State.UPDATING.name,
-            _moves(attempts.TRANSITIONS),
+            attempts.State.UPDATING,
+            attempts.TRANSITIONS,
         ),
-    ]
-
-
-def _moves(transitions: Mapping[Any, Any]) -> list[Move]:
-    """Converts a table of (state, trigger) -> edge to rows."""
-    return [
-        Move(before.name, _words(trigger), edge.to.name, edge.because)
-        for (before, trigger), edge in transitions.items()
     ]
 
 
@@ -177,18 +158,17 @@ def _section(machine: Machine) -> Iterator[str]:
     yield ""
     yield "```mermaid"
     yield "stateDiagram-v2"
-    yield f"    [*] --> {machine.start}"
-    for (before, after), triggers in _arrows(machine.moves).items():
-        label = ", ".join(dict.fromkeys(t for t in triggers if t))
-        yield f"    {before} --> {after}" + (f": {label}" if label else "")
+    yield f"    [*] --> {machine.start.name}"
+    for (before, after), triggers in _arrows(machine.transitions).items():
+        yield f"    {before} --> {after}: {', '.join(triggers)}"
     for final in machine.final_states():
         yield f"    {final} --> [*]"
     yield "```"
     yield ""
     yield "| from | trigger | to | reason |"
     yield "|---|---|---|---|"
-    for move in machine.moves:
-        yield f"| {move.before} | {move.trigger} | {move.after} | {move.why} |"
+    for (before, trigger), transition in machine.transitions.items():
+        yield f"| {before.name} | {_label(trigger)} | {transition.to.name} | {transition.description} |"
     yield ""
     yield from machine.more
 
@@ -208,13 +188,13 @@ def _frames_in_place() -> list[str]:
     ]
 
 
-def _arrows(moves: Sequence[Move]) -> Mapping[tuple[str, str], list[str]]:
+def _arrows(transitions: Transitions[Any, Any]) -> Mapping[tuple[str, str], list[str]]:
     """Groups triggers by their states, so that each pair of states gets only one arrow."""
     arrows: dict[tuple[str, str], list[str]] = {}
-    for move in moves:
-        arrows.setdefault((move.before, move.after), []).append(move.trigger)
+    for (before, trigger), transition in transitions.items():
+        arrows.setdefault((before.name, transition.to.name), []).append(_label(trigger))
     return arrows
 
 
-def _words(trigger: Enum) -> str:
+def _label(trigger: Enum) -> str:
     return trigger.name.lower().replace("_", " ")

@@ -15,7 +15,7 @@ from controller.auth.client_identity import CertificateAuthentication
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import Facts, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms
-from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
+from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
 from controller.fleet.revocation.nodes import certificate_owner
 from controller.fleet.twin.node import find_node
@@ -84,7 +84,7 @@ class Wipes(Part):
         what = "keys, stored state and data" if data_wiped else "keys and stored state only"
         steps = [
             Asked(
-                Transition.CONFIRM_DECOMMISSION_STEP,
+                Trigger.CONFIRM_DECOMMISSION_STEP,
                 f"the node has deleted its {what}",
                 step=lifecycle_pb2.DECOMMISSION_STEP_WIPED,
                 decided_by=leaver.principal,
@@ -92,7 +92,7 @@ class Wipes(Part):
         ]
         if stage_of(key.read(proposal)) is not Stage.RETIRED:
             controller = f"controller:{proposal.identity.controller}"
-            steps.append(Asked(Transition.RETIRE, "it is wiped", decided_by=controller))
+            steps.append(Asked(Trigger.RETIRE, "it is wiped", decided_by=controller))
         for asked in steps:
             entered = transit(key.read(proposal), asked, proposal.wall_ms)
             proposal.write(*key, entered, principal=asked.decided_by)

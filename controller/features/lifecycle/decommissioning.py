@@ -17,7 +17,7 @@ from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_to, subject_of_command
 from controller.fleet.facts import Facts, conflicted, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms, next_step
-from controller.fleet.lifecycle.stages import Transition
+from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import Asked, transit
 from controller.fleet.revocation.nodes import revocation_of
 from controller.fleet.twin.node import find_node
@@ -128,10 +128,10 @@ class DecommissionReconciler(Reconciler[str]):
         )
         self.audit(proposal, due.lifecycle.domain, record)
         reason = ", ".join(f"{name} {value}" for name, value in due.evidence.items())
-        confirm = Asked(Transition.CONFIRM_DECOMMISSION_STEP, reason, step=due.step)
+        confirm = Asked(Trigger.CONFIRM_DECOMMISSION_STEP, reason, step=due.step)
         self._move(proposal, due.lifecycle, confirm)
         if next_step(due.lifecycle.read(proposal)) is None:
-            retire = Asked(Transition.RETIRE, "the whole checklist is done")
+            retire = Asked(Trigger.RETIRE, "the whole checklist is done")
             self._move(proposal, due.lifecycle, retire)
 
     def _move(self, proposal: Proposal, key: Key, asked: Asked) -> None:

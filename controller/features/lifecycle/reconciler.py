@@ -20,7 +20,7 @@ from controller.fleet.lifecycle.evidence import (
     leaning,
     moves_at_once,
 )
-from controller.fleet.lifecycle.stages import Transition
+from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import Asked, transit
 from controller.fleet.twin.node_flags import MAY_MOVE, may_be
 from controller.replica.reconciler import Outcome, Reconciler
@@ -39,7 +39,7 @@ TRIGGER_ASPECTS = (LIFECYCLE, LINK_STATE, ACTUAL_STATE)
 class _Lasting(NamedTuple):
     """A move that the node's health supports, and since when, in monotonic seconds."""
 
-    transition: Transition
+    transition: Trigger
     since_s: float
 
 

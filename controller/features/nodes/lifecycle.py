@@ -9,7 +9,7 @@ from controller.features.nodes.writes import change_of, write_node
 from controller.fleet.attestation.record import verified_ms
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.lifecycle.decommissioning import began_ms
-from controller.fleet.lifecycle.stages import Transition
+from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import Asked, transit
 from controller.fleet.revocation.nodes import certificate_owner, revocation_of
 from controller.fleet.revocation.targets import subject_of_identity
@@ -39,13 +39,13 @@ class NodeLifecycle(Part):
         """Moves a node to another lifecycle stage. Raises `InvalidField` if the transition is unknown."""
         check_text(request.reason, "reason")
         check_text(request.exit_condition, "exit_condition")
-        if int(request.transition) not in set(Transition):
+        if int(request.transition) not in set(Trigger):
             raise InvalidField(
                 "transition",
                 f"{request.transition} is none; one of "
-                f"{', '.join(t.name for t in Transition)} is needed",
+                f"{', '.join(t.name for t in Trigger)} is needed",
             )
-        transition = Transition(request.transition)
+        transition = Trigger(request.transition)
 
         def decide(draft: WriteContext, at: NodeAt) -> None:
             proposal, domain, subject = draft.proposal, at.home.domain, at.subject
@@ -69,7 +69,7 @@ class NodeLifecycle(Part):
             if request.step == lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED:
                 self._check_revoked(proposal, domain, subject)
             draft.write(domain, subject, LIFECYCLE, entered)
-            if transition is Transition.BEGIN_EMERGENCY_DECOMMISSION:
+            if transition is Trigger.BEGIN_EMERGENCY_DECOMMISSION:
                 self._revoke(draft, domain, subject, request.reason)
             if request.HasField("hardware"):
                 spec.hardware.CopyFrom(request.hardware)
@@ -80,7 +80,7 @@ class NodeLifecycle(Part):
         change = change_of(self._replica, request, caller, decide)
         # Replacing the hardware releases the agent's key, like ResetAgentKey. Accepting measurements needs the same
         # role, so skipping the attestation needs it, too.
-        if request.override_attestation or transition is Transition.REPLACE_HARDWARE:
+        if request.override_attestation or transition is Trigger.REPLACE_HARDWARE:
             part = "override_attestation" if request.override_attestation else "REPLACE_HARDWARE"
             action = f"{method_of(request)} with {part}"
             self._replica.authorizer.require(Role.DOMAIN_ADMIN, action, caller, change.domain)

@@ -6,11 +6,12 @@ Nodes that are away neither hold up a wave nor count in its favour.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import Final
 
 from souverix.internal.v1 import facts_pb2
+from souverix.state_machine import Transition, Transitions
 from souverix.v1 import advice_pb2, rollout_pb2
 
 _Action = rollout_pb2.RolloutAction
@@ -42,39 +43,44 @@ class Trigger(enum.Enum):
     MORE_TO_DO = "there are other nodes"
 
 
-class Edge(NamedTuple):
-    """The target state of a transition, and the reason for it."""
-
-    to: State
-    because: str
-
-
 _TO_PERSON = "a person must decide how to continue"
 _STOPPED = "nodes keep what they have"
 _NOT_APPROVED = "an approval covers only what was approved"
 
-TRANSITIONS: Final[Mapping[tuple[State, Trigger], Edge]] = {
-    (State.WAITING, Trigger.APPROVED): Edge(State.RUNNING, "nothing else was missing"),
-    (State.WAITING, Trigger.PAUSED): Edge(State.PAUSED, "an approval alone does not start it then"),
-    (State.WAITING, Trigger.HOLDER_CHANGED): Edge(State.PAUSED, _TO_PERSON),
-    (State.WAITING, Trigger.ABORTED): Edge(State.ABORTED, _STOPPED),
-    (State.RUNNING, Trigger.APPROVAL_MISSING): Edge(State.WAITING, _NOT_APPROVED),
-    (State.RUNNING, Trigger.PAUSED): Edge(State.PAUSED, "updates that have begun are completed"),
-    (State.RUNNING, Trigger.TOO_MANY_FAILURES): Edge(State.PAUSED, _TO_PERSON),
-    (State.RUNNING, Trigger.HOLDER_CHANGED): Edge(State.PAUSED, _TO_PERSON),
-    (State.RUNNING, Trigger.PRESENT_DONE): Edge(State.TAIL, "the others are updated on return"),
-    (State.RUNNING, Trigger.ABORTED): Edge(State.ABORTED, _STOPPED),
-    (State.PAUSED, Trigger.RESUMED): Edge(State.RUNNING, "it continues where it was"),
-    (State.PAUSED, Trigger.ABORTED): Edge(State.ABORTED, _STOPPED),
-    (State.TAIL, Trigger.APPROVAL_MISSING): Edge(State.WAITING, _NOT_APPROVED),
-    (State.TAIL, Trigger.PAUSED): Edge(State.PAUSED, "updates that have begun are completed"),
-    (State.TAIL, Trigger.TOO_MANY_FAILURES): Edge(State.PAUSED, _TO_PERSON),
-    (State.TAIL, Trigger.HOLDER_CHANGED): Edge(State.PAUSED, _TO_PERSON),
-    (State.TAIL, Trigger.ALL_DONE): Edge(State.COMPLETED, "there is nothing left to do"),
-    (State.TAIL, Trigger.ABORTED): Edge(State.ABORTED, _STOPPED),
-    (State.COMPLETED, Trigger.PAUSED): Edge(State.PAUSED, "nodes that come later wait as well"),
-    (State.COMPLETED, Trigger.ABORTED): Edge(State.ABORTED, "nodes that come later get nothing"),
-    (State.COMPLETED, Trigger.MORE_TO_DO): Edge(State.TAIL, "they get the same as all others"),
+TRANSITIONS: Final[Transitions[State, Trigger]] = {
+    (State.WAITING, Trigger.APPROVED): Transition(State.RUNNING, "nothing else was missing"),
+    (State.WAITING, Trigger.PAUSED): Transition(
+        State.PAUSED, "an approval alone does not start it then"
+    ),
+    (State.WAITING, Trigger.HOLDER_CHANGED): Transition(State.PAUSED, _TO_PERSON),
+    (State.WAITING, Trigger.ABORTED): Transition(State.ABORTED, _STOPPED),
+    (State.RUNNING, Trigger.APPROVAL_MISSING): Transition(State.WAITING, _NOT_APPROVED),
+    (State.RUNNING, Trigger.PAUSED): Transition(
+        State.PAUSED, "updates that have begun are completed"
+    ),
+    (State.RUNNING, Trigger.TOO_MANY_FAILURES): Transition(State.PAUSED, _TO_PERSON),
+    (State.RUNNING, Trigger.HOLDER_CHANGED): Transition(State.PAUSED, _TO_PERSON),
+    (State.RUNNING, Trigger.PRESENT_DONE): Transition(
+        State.TAIL, "the others are updated on return"
+    ),
+    (State.RUNNING, Trigger.ABORTED): Transition(State.ABORTED, _STOPPED),
+    (State.PAUSED, Trigger.RESUMED): Transition(State.RUNNING, "it continues where it was"),
+    (State.PAUSED, Trigger.ABORTED): Transition(State.ABORTED, _STOPPED),
+    (State.TAIL, Trigger.APPROVAL_MISSING): Transition(State.WAITING, _NOT_APPROVED),
+    (State.TAIL, Trigger.PAUSED): Transition(State.PAUSED, "updates that have begun are completed"),
+    (State.TAIL, Trigger.TOO_MANY_FAILURES): Transition(State.PAUSED, _TO_PERSON),
+    (State.TAIL, Trigger.HOLDER_CHANGED): Transition(State.PAUSED, _TO_PERSON),
+    (State.TAIL, Trigger.ALL_DONE): Transition(State.COMPLETED, "there is nothing left to do"),
+    (State.TAIL, Trigger.ABORTED): Transition(State.ABORTED, _STOPPED),
+    (State.COMPLETED, Trigger.PAUSED): Transition(
+        State.PAUSED, "nodes that come later wait as well"
+    ),
+    (State.COMPLETED, Trigger.ABORTED): Transition(
+        State.ABORTED, "nodes that come later get nothing"
+    ),
+    (State.COMPLETED, Trigger.MORE_TO_DO): Transition(
+        State.TAIL, "they get the same as all others"
+    ),
 }
 
 #: States in which the updates of further nodes may begin.
@@ -241,5 +247,5 @@ def _is_open(counts: rollout_pb2.RolloutWaveCounts) -> bool:
 
 
 def _move(course: Course, trigger: Trigger, reason: str) -> Course:
-    edge = TRANSITIONS.get((course.state, trigger))
-    return course if edge is None else replace(course, state=edge.to, reason=reason)
+    transition = TRANSITIONS.get((course.state, trigger))
+    return course if transition is None else replace(course, state=transition.to, reason=reason)

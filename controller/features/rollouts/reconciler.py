@@ -260,10 +260,12 @@ class RolloutReconciler(Reconciler[Run | str]):
             and why_overruled(effective_state(facts, domain, subject), attempt.wanted)
         ):
             seen = Seen.OVERRULED
-        edge = TRANSITIONS.get((AttemptState(attempt.state), seen)) if seen is not None else None
-        if edge is None or seen is None:
+        transition = (
+            TRANSITIONS.get((AttemptState(attempt.state), seen)) if seen is not None else None
+        )
+        if transition is None or seen is None:
             return None
-        attempt.state = edge.to.value  # type: ignore[assignment]
+        attempt.state = transition.to.value  # type: ignore[assignment]
         attempt.reason = seen.value
         return domain, attempt
 

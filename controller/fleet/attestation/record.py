@@ -14,7 +14,7 @@ from controller.fleet.attestation.policy import KEY, Expected, Verdict, appraise
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import Evidence, Integrity, moved
 from controller.fleet.facts import Facts, exists, home_of, some_of
-from controller.fleet.lifecycle.stages import TRANSITIONS, Transition, stage_of
+from controller.fleet.lifecycle.stages import TRANSITIONS, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import Asked
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -130,10 +130,10 @@ def quarantine(
         return None
     if expected.on_failure < attestation_pb2.FAILURE_ACTION_QUARANTINE:
         return None
-    if (stage_of(lifecycle), Transition.QUARANTINE) not in TRANSITIONS:
+    if (stage_of(lifecycle), Trigger.QUARANTINE) not in TRANSITIONS:
         return None
     return Asked(
-        Transition.QUARANTINE,
+        Trigger.QUARANTINE,
         f"attestation failed: {format_findings(entry)}",
         exit_condition=EXIT_CONDITION,
         decided_by=principal,

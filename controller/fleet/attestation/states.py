@@ -6,8 +6,9 @@ No state means that a node is intact. VERIFIED means that its last statement did
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
+
+from souverix.state_machine import Transition, Transitions
 
 
 class Integrity(enum.IntEnum):
@@ -30,33 +31,29 @@ class Evidence(enum.Enum):
     AGED = "the last verification does not count any more"
 
 
-class Edge(NamedTuple):
-    """The target of a transition, and its reason."""
-
-    to: Integrity
-    because: str
-
-
 _I, _E = Integrity, Evidence
 
 #: All transitions. Evidence without an entry does not change the state.
-TRANSITIONS: Final[Mapping[tuple[Integrity, Evidence], Edge]] = {
-    **{(state, _E.HOLDS): Edge(_I.VERIFIED, "the newest statement counts") for state in _I},
-    **{(state, _E.CONTRADICTS): Edge(_I.FAILED, "the newest statement counts") for state in _I},
+TRANSITIONS: Final[Transitions[Integrity, Evidence]] = {
+    **{(state, _E.HOLDS): Transition(_I.VERIFIED, "the newest statement counts") for state in _I},
     **{
-        (state, _E.NOT_EVALUATED): Edge(
+        (state, _E.CONTRADICTS): Transition(_I.FAILED, "the newest statement counts")
+        for state in _I
+    },
+    **{
+        (state, _E.NOT_EVALUATED): Transition(
             _I.UNKNOWN, "what it measured is kept, and cannot be compared with anything"
         )
         for state in (_I.NEVER_ATTESTED, _I.VERIFIED, _I.EXPIRED, _I.UNKNOWN)
     },
-    (_I.NEVER_ATTESTED, _E.SILENT): Edge(
+    (_I.NEVER_ATTESTED, _E.SILENT): Transition(
         _I.UNKNOWN, "its agent is too old to attest, or does not want to"
     ),
-    (_I.VERIFIED, _E.AGED): Edge(_I.EXPIRED, "what was true then may have changed since"),
+    (_I.VERIFIED, _E.AGED): Transition(_I.EXPIRED, "what was true then may have changed since"),
 }
 
 
 def moved(state: Integrity, evidence: Evidence) -> Integrity:
     """Returns the state after new evidence. A node cannot leave FAILED by not answering."""
-    edge = TRANSITIONS.get((state, evidence))
-    return edge.to if edge is not None else state
+    transition = TRANSITIONS.get((state, evidence))
+    return transition.to if transition is not None else state

@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 
 from google.protobuf.struct_pb2 import Struct
 
+from souverix.state_machine import Transition, Transitions
+
 #: The reason of a delivery that waits until its node may be changed, or has expired before.
 MUST_NOT_CHANGE: Final = "NODE_MUST_NOT_CHANGE"
 
@@ -56,14 +58,6 @@ class Trigger(enum.Enum):
     )
 
 
-class Edge(NamedTuple):
-    """The target state, the recorded reason (UPPER_SNAKE; empty if the state is enough), and an explanation."""
-
-    to: DeliveryState
-    reason: str
-    because: str
-
-
 _S, _T = DeliveryState, Trigger
 
 #: Final states. An answer that arrives in one of them is recorded as late.
@@ -79,48 +73,54 @@ ANSWERS: Final[dict[DeliveryState, Trigger]] = {
 }
 
 #: All transitions. A trigger that has no entry for a state changes nothing.
-TRANSITIONS: Final[dict[tuple[DeliveryState, Trigger], Edge]] = {
-    (_S.PENDING, _T.DISPATCH): Edge(
-        _S.DISPATCHED, "", "recorded before the frame leaves, so that no crash can hide a sending"
+TRANSITIONS: Final[Transitions[DeliveryState, Trigger]] = {
+    (_S.PENDING, _T.DISPATCH): Transition(
+        _S.DISPATCHED, "recorded before the frame leaves, so that no crash can hide a sending"
     ),
-    (_S.PENDING, _T.EXPIRY): Edge(_S.EXPIRED, "NOT_SENT", "an expired command is not begun"),
-    (_S.PENDING, _T.EXPIRY_FORBIDDEN): Edge(
-        _S.EXPIRED, MUST_NOT_CHANGE, "constraints or a freeze hold longer than the command"
+    (_S.PENDING, _T.EXPIRY): Transition(
+        _S.EXPIRED, "an expired command is not begun", reason="NOT_SENT"
     ),
-    (_S.PENDING, _T.CANCEL): Edge(
-        _S.CANCELLED, "CANCELLED_BEFORE_DISPATCH", "the node never heard of it"
+    (_S.PENDING, _T.EXPIRY_FORBIDDEN): Transition(
+        _S.EXPIRED, "constraints or a freeze hold longer than the command", reason=MUST_NOT_CHANGE
     ),
-    (_S.PENDING, _T.NODE_ISOLATED): Edge(
-        _S.REJECTED, "NODE_ISOLATED", "a node in quarantine or out of service is not worked on"
+    (_S.PENDING, _T.CANCEL): Transition(
+        _S.CANCELLED, "the node never heard of it", reason="CANCELLED_BEFORE_DISPATCH"
     ),
-    (_S.PENDING, _T.NOT_ADMITTED): Edge(
+    (_S.PENDING, _T.NODE_ISOLATED): Transition(
         _S.REJECTED,
-        "VERSION_NOT_VERIFIED",
+        "a node in quarantine or out of service is not worked on",
+        reason="NODE_ISOLATED",
+    ),
+    (_S.PENDING, _T.NOT_ADMITTED): Transition(
+        _S.REJECTED,
         "the gate can close, and trust can end, while a command waits",
+        reason="VERSION_NOT_VERIFIED",
     ),
-    (_S.PENDING, _T.DISPATCH_UNCONFIRMED): Edge(
+    (_S.PENDING, _T.DISPATCH_UNCONFIRMED): Transition(
         _S.INDETERMINATE,
-        "LOG_REWOUND",
         "it is older than the rewind of the log, which may have lost the record of its dispatch",
+        reason="LOG_REWOUND",
     ),
-    (_S.DISPATCHED, _T.RESEND): Edge(
-        _S.DISPATCHED, "RESENT", "the node's ledger drops repeats, so asking again does no harm"
+    (_S.DISPATCHED, _T.RESEND): Transition(
+        _S.DISPATCHED,
+        "the node's ledger drops repeats, so asking again does no harm",
+        reason="RESENT",
     ),
-    (_S.DISPATCHED, _T.EXPIRY): Edge(
-        _S.EXPIRED, "NO_ANSWER", "after its expiry nobody waits for an answer"
+    (_S.DISPATCHED, _T.EXPIRY): Transition(
+        _S.EXPIRED, "after its expiry nobody waits for an answer", reason="NO_ANSWER"
     ),
-    (_S.DISPATCHED, _T.DISPATCH_UNCONFIRMED): Edge(
+    (_S.DISPATCHED, _T.DISPATCH_UNCONFIRMED): Transition(
         _S.INDETERMINATE,
-        "MASTER_CHANGED",
         "nothing tells whether the frame left before the master ended, and it may not leave twice",
+        reason="MASTER_CHANGED",
     ),
     **{
-        (waiting, answer): Edge(state, "", "the node's word on its own doing is the outcome")
+        (waiting, answer): Transition(state, "the node's word on its own doing is the outcome")
         for waiting in (_S.PENDING, _S.DISPATCHED)
         for state, answer in ANSWERS.items()
     },
     **{
-        (ended, answer): Edge(ended, "", "the outcome was told; the answer is kept beside it")
+        (ended, answer): Transition(ended, "the outcome was told; the answer is kept beside it")
         for ended in sorted(TERMINAL)
         for answer in ANSWERS.values()
     },
@@ -179,16 +179,18 @@ def advance(
     `fencing_token` is given with DISPATCH and RESEND, `answer` with the node's answers. Only the first answer is
     recorded; a second one changes nothing.
     """
-    edge = TRANSITIONS.get((delivery.state, trigger))
-    if edge is None:
+    transition = TRANSITIONS.get((delivery.state, trigger))
+    if transition is None:
         return None
     if answer is not None and delivery.answer is not None:
         return None
     if answer is not None and delivery.is_terminal:
         reason = f"{delivery.reason}_THEN_{answer.state.name}".lstrip("_")
         return replace(delivery, reason=reason, answer=answer, late=True)
-    moved = replace(delivery, state=edge.to, reason=edge.reason, update_ms=now_ms, answer=answer)
-    if edge.to is not DeliveryState.DISPATCHED:
+    moved = replace(
+        delivery, state=transition.to, reason=transition.reason, update_ms=now_ms, answer=answer
+    )
+    if transition.to is not DeliveryState.DISPATCHED:
         return moved
     return replace(
         moved,

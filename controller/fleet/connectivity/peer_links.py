@@ -10,11 +10,12 @@ Times are monotonic seconds, given as arguments. None means "never".
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from controller.scheduling.token_bucket import TokenBucket
+from souverix.state_machine import Transition, Transitions
 
 #: Most transitions of one link that are recorded at once, and the long-term rate. The limits for a node's transitions
 #: are the same.
@@ -37,24 +38,20 @@ class PeerEvidence(enum.Enum):
     IN_SYNC = "a session stands, and what waited has arrived"
 
 
-class PeerEdge(NamedTuple):
-    """The target state of a transition, the reason that is recorded (a stable word), and an explanation."""
-
-    to: PeerLinkState
-    reason: str
-    because: str
-
-
 #: All transitions.
-TRANSITIONS: Final[Mapping[tuple[PeerLinkState, PeerEvidence], PeerEdge]] = {
-    (PeerLinkState.UP, PeerEvidence.LOST): PeerEdge(
-        PeerLinkState.DOWN, "connection_lost", "what happens beyond the link is unknown from now on"
+TRANSITIONS: Final[Transitions[PeerLinkState, PeerEvidence]] = {
+    (PeerLinkState.UP, PeerEvidence.LOST): Transition(
+        PeerLinkState.DOWN,
+        "what happens beyond the link is unknown from now on",
+        reason="connection_lost",
     ),
-    (PeerLinkState.DOWN, PeerEvidence.VISITED): PeerEdge(
-        PeerLinkState.DOWN, "visit_over", "what is beyond was known for the time of the visit"
+    (PeerLinkState.DOWN, PeerEvidence.VISITED): Transition(
+        PeerLinkState.DOWN,
+        "what is beyond was known for the time of the visit",
+        reason="visit_over",
     ),
-    (PeerLinkState.DOWN, PeerEvidence.IN_SYNC): PeerEdge(
-        PeerLinkState.UP, "connection_detected", "what is beyond the link is known again"
+    (PeerLinkState.DOWN, PeerEvidence.IN_SYNC): Transition(
+        PeerLinkState.UP, "what is beyond the link is known again", reason="connection_detected"
     ),
 }
 
@@ -119,14 +116,16 @@ class PeerLinks:
         if held is None:
             held = self._peers[peer] = _Peer(PeerLinkState.UP, None, None, _rate(now_s))
         evidence, detail = _evidence(held, contact, limit_s, now_s)
-        edge = TRANSITIONS.get((held.state, evidence)) if evidence is not None else None
-        if edge is None or held.heard_s is None or not held.rate.take(now_s):
+        transition = TRANSITIONS.get((held.state, evidence)) if evidence is not None else None
+        if transition is None or held.heard_s is None or not held.rate.take(now_s):
             return None
         # For a link that is up again, report the time before the outage: the state behind the link is not known yet.
-        reported_s = held.reported_s if edge.to is PeerLinkState.UP else None
-        held.state = edge.to
+        reported_s = held.reported_s if transition.to is PeerLinkState.UP else None
+        held.state = transition.to
         held.reported_s = held.heard_s
-        return PeerChange(peer, edge.to, edge.reason, detail, reported_s or held.heard_s)
+        return PeerChange(
+            peer, transition.to, transition.reason, detail, reported_s or held.heard_s
+        )
 
 
 def _evidence(

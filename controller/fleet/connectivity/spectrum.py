@@ -8,11 +8,11 @@ found in `table.py` and `due.py`.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
 from souverix.settings.declaration import above_zero, at_least
+from souverix.state_machine import Transition, Transitions
 
 
 class Mode(enum.IntEnum):
@@ -45,52 +45,56 @@ class Evidence(enum.Enum):
     STOPPED = "the agent said that it stops"
 
 
-class Edge(NamedTuple):
-    """The target mode of a transition, the reason that is recorded (a stable word), and an explanation."""
-
-    to: Mode
-    reason: str
-    because: str
-
-
 _M, _E = Mode, Evidence
 
-_LOST = Edge(
+_LOST = Transition(
     _M.AUTONOMOUS,
-    "connection_lost",
     "a cut-off node works on by the policies it holds, and records",
+    reason="connection_lost",
 )
-_STOPPED = Edge(_M.DISCONNECTED, "agent_stopped", "the node itself said that nothing works on")
-_BACK = Edge(
-    _M.RETURNING, "connection_detected", "what waits must be replayed before the node is live again"
+_STOPPED = Transition(
+    _M.DISCONNECTED, "the node itself said that nothing works on", reason="agent_stopped"
 )
-_REPLAYED = Edge(_M.LIVE, "replay_completed", "all that waited has arrived and is in effect")
+_BACK = Transition(
+    _M.RETURNING,
+    "what waits must be replayed before the node is live again",
+    reason="connection_detected",
+)
+_REPLAYED = Transition(
+    _M.LIVE, "all that waited has arrived and is in effect", reason="replay_completed"
+)
 
 #: All transitions.
-TRANSITIONS: Final[Mapping[tuple[Mode, Evidence], Edge]] = {
-    (_M.UNKNOWN, _E.LINKED): Edge(_M.LIVE, "first_contact", "heard for the first time"),
+TRANSITIONS: Final[Transitions[Mode, Evidence]] = {
+    (_M.UNKNOWN, _E.LINKED): Transition(
+        _M.LIVE, "heard for the first time", reason="first_contact"
+    ),
     (_M.UNKNOWN, _E.LINKED_WITH_BACKLOG): _BACK,
-    (_M.LIVE, _E.ROUND_TRIP_LONG): Edge(
-        _M.DELAYED, "latency_high", "connected, but not in real time"
+    (_M.LIVE, _E.ROUND_TRIP_LONG): Transition(
+        _M.DELAYED, "connected, but not in real time", reason="latency_high"
     ),
-    (_M.DELAYED, _E.ROUND_TRIP_SHORT): Edge(_M.LIVE, "latency_normal", "in real time again"),
-    (_M.EDGE_CACHED, _E.STEADY): Edge(
-        _M.LIVE, "link_steady", "the node stays instead of coming by at intervals"
+    (_M.DELAYED, _E.ROUND_TRIP_SHORT): Transition(
+        _M.LIVE, "in real time again", reason="latency_normal"
     ),
-    (_M.EDGE_CACHED, _E.VISIT_OVERDUE): Edge(
-        _M.AUTONOMOUS, "contact_overdue", "the node is away for longer than its interval explains"
+    (_M.EDGE_CACHED, _E.STEADY): Transition(
+        _M.LIVE, "the node stays instead of coming by at intervals", reason="link_steady"
     ),
-    (_M.AUTONOMOUS, _E.LINKED): Edge(
-        _M.LIVE, "connection_detected", "back, and there is nothing to replay"
+    (_M.EDGE_CACHED, _E.VISIT_OVERDUE): Transition(
+        _M.AUTONOMOUS,
+        "the node is away for longer than its interval explains",
+        reason="contact_overdue",
     ),
-    (_M.AUTONOMOUS, _E.SILENT_TOO_LONG): Edge(
-        _M.DISCONNECTED, "silent_too_long", "nothing tells any more that the node is working"
+    (_M.AUTONOMOUS, _E.LINKED): Transition(
+        _M.LIVE, "back, and there is nothing to replay", reason="connection_detected"
     ),
-    (_M.DISCONNECTED, _E.LINKED): Edge(
-        _M.LIVE, "connection_detected", "back, and there is nothing to replay"
+    (_M.AUTONOMOUS, _E.SILENT_TOO_LONG): Transition(
+        _M.DISCONNECTED, "nothing tells any more that the node is working", reason="silent_too_long"
     ),
-    (_M.RETURNING, _E.BACKLOG_ARRIVES): Edge(
-        _M.REPLAYING, "replay_started", "the node uploads what it recorded while it was away"
+    (_M.DISCONNECTED, _E.LINKED): Transition(
+        _M.LIVE, "back, and there is nothing to replay", reason="connection_detected"
+    ),
+    (_M.RETURNING, _E.BACKLOG_ARRIVES): Transition(
+        _M.REPLAYING, "the node uploads what it recorded while it was away", reason="replay_started"
     ),
     (_M.RETURNING, _E.BACKLOG_REPLAYED): _REPLAYED,
     (_M.REPLAYING, _E.BACKLOG_REPLAYED): _REPLAYED,
@@ -99,8 +103,10 @@ TRANSITIONS: Final[Mapping[tuple[Mode, Evidence], Edge]] = {
         for mode in (_M.LIVE, _M.DELAYED, _M.AUTONOMOUS, _M.DISCONNECTED)
     },
     **{
-        (mode, _E.VISITS): Edge(
-            _M.EDGE_CACHED, "sync_interval_long", "it works from its cache and syncs at intervals"
+        (mode, _E.VISITS): Transition(
+            _M.EDGE_CACHED,
+            "it works from its cache and syncs at intervals",
+            reason="sync_interval_long",
         )
         for mode in (_M.LIVE, _M.DELAYED)
     },

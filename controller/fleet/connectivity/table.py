@@ -378,21 +378,21 @@ class ConnectivityTable:
     def _move(self, row: int, evidence: Evidence, detail: str, now_s: float) -> Change | None:
         columns = self._columns
         before = Mode(columns["mode"][row])
-        edge = TRANSITIONS.get((before, evidence))
-        if edge is None:
+        transition = TRANSITIONS.get((before, evidence))
+        if transition is None:
             return None
-        columns["mode"][row] = edge.to
+        columns["mode"][row] = transition.to
         columns["turned_at"][row] = _NAN
         if evidence is Evidence.STEADY:
             self._forget_visits(row)
-        reason = edge.reason
+        reason = transition.reason
         if evidence in (Evidence.LOST, Evidence.STOPPED):
             reason = self._gone[row].reason
-        interval = columns["interval"][row] if edge.to is Mode.EDGE_CACHED else _NAN
+        interval = columns["interval"][row] if transition.to is Mode.EDGE_CACHED else _NAN
         return Change(
             self._nodes[row],
             before,
-            edge.to,
+            transition.to,
             reason,
             detail,
             now_s,

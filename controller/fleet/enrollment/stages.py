@@ -6,9 +6,10 @@ An enrollment begins when a machine presents a valid token.
 from __future__ import annotations
 
 import enum
-from typing import Final, NamedTuple
+from typing import Final
 
 from souverix.internal.v1 import facts_pb2
+from souverix.state_machine import Transition, Transitions
 from souverix.v1 import enrollment_pb2
 
 
@@ -31,29 +32,22 @@ class Step(enum.Enum):
     TIME_OVER = enum.auto()
 
 
-class Edge(NamedTuple):
-    """The target of a transition, and its reason."""
-
-    to: Stage
-    because: str
-
-
-TRANSITIONS: Final = {
-    (Stage.PENDING, Step.APPROVE): Edge(
+TRANSITIONS: Final[Transitions[Stage, Step]] = {
+    (Stage.PENDING, Step.APPROVE): Transition(
         Stage.APPROVED, "an operator knows the machine; without need of approval it begins here"
     ),
-    (Stage.PENDING, Step.REJECT): Edge(Stage.REJECTED, "an operator does not know it"),
-    (Stage.PENDING, Step.TIME_OVER): Edge(Stage.LAPSED, "nobody decided in time"),
-    (Stage.APPROVED, Step.FETCH): Edge(
+    (Stage.PENDING, Step.REJECT): Transition(Stage.REJECTED, "an operator does not know it"),
+    (Stage.PENDING, Step.TIME_OVER): Transition(Stage.LAPSED, "nobody decided in time"),
+    (Stage.APPROVED, Step.FETCH): Transition(
         Stage.ISSUED, "it asks again with the same key, and is given its certificate"
     ),
-    (Stage.APPROVED, Step.REJECT): Edge(
+    (Stage.APPROVED, Step.REJECT): Transition(
         Stage.REJECTED, "an operator thought better of it before the certificate was there"
     ),
-    (Stage.APPROVED, Step.TIME_OVER): Edge(
+    (Stage.APPROVED, Step.TIME_OVER): Transition(
         Stage.LAPSED, "it did not come back for its certificate"
     ),
-    (Stage.ISSUED, Step.FETCH): Edge(
+    (Stage.ISSUED, Step.FETCH): Transition(
         Stage.ISSUED, "the answer was lost: the same key is given the same certificate again"
     ),
 }
@@ -61,8 +55,8 @@ TRANSITIONS: Final = {
 
 def after(stage: Stage, step: Step) -> Stage | None:
     """Returns the stage that a step leads to, or None if the step is not possible."""
-    edge = TRANSITIONS.get((stage, step))
-    return edge.to if edge is not None else None
+    transition = TRANSITIONS.get((stage, step))
+    return transition.to if transition is not None else None
 
 
 def stage_at(record: facts_pb2.EnrollmentRecord, now_ms: int) -> Stage:

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import Facts, state_of
-from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
+from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import Asked
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.clock import stamp_of
@@ -145,7 +145,7 @@ def is_at_rest(recorded: lifecycle_pb2.LifecycleState, report: node_pb2.ActualSt
 class Leaning(NamedTuple):
     """A transition that is due if its evidence lasts for `after_s` seconds."""
 
-    transition: Transition
+    transition: Trigger
     after_s: float
     reason: str
 
@@ -163,7 +163,7 @@ def moves_at_once(facts: NodeFacts, automation: Automation) -> list[Asked]:
         reason = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[
             :MAX_REASON_CHARS
         ]
-        moves.append(Asked(Transition.ENROLL, f"its agent was admitted: {reason}"))
+        moves.append(Asked(Trigger.ENROLL, f"its agent was admitted: {reason}"))
         stage = Stage.ENROLLED
     if (
         stage is Stage.ENROLLED
@@ -174,7 +174,7 @@ def moves_at_once(facts: NodeFacts, automation: Automation) -> list[Asked]:
         version = facts.report.reported_version
         reason = f"health {_health_word(facts)}"
         reason += f", version {version}"[:MAX_REASON_CHARS] if version else ""
-        moves.append(Asked(Transition.ACTIVATE, f"its agent reports: {reason}"))
+        moves.append(Asked(Trigger.ACTIVATE, f"its agent reports: {reason}"))
     return moves
 
 
@@ -191,9 +191,9 @@ def leaning(facts: NodeFacts, automation: Automation) -> Leaning | None:
         and recorded.previous_phase == Stage.ACTIVE.phase
     )
     if stage is Stage.ACTIVE and runtime.health in _BAD:
-        transition, after_s = Transition.DEGRADE, automation.degrade_after_s
+        transition, after_s = Trigger.DEGRADE, automation.degrade_after_s
     elif stage is Stage.DEGRADED and runtime.health == node_pb2.RUNTIME_HEALTH_OK and by_health:
-        transition, after_s = Transition.RECOVER, automation.recover_after_s
+        transition, after_s = Trigger.RECOVER, automation.recover_after_s
     else:
         return None
     reason = f"health {_health_word(facts)} for {after_s:g} s"

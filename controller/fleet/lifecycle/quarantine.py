@@ -9,7 +9,7 @@ from typing import Final
 from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.lifecycle.evidence import MAX_REASON_CHARS, NodeFacts, reports_now
-from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
+from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import Asked
 from souverix.v1 import domain_pb2, node_pb2
 
@@ -51,11 +51,11 @@ def quarantine(
     if breach is Breach.HEALTH_FAILED and runtime.health == node_pb2.RUNTIME_HEALTH_FAILED:
         reason = f"health FAILED {lasted}"
         reason += f": {runtime.health_reason[:MAX_REASON_CHARS]}" if runtime.health_reason else ""
-        return Asked(Transition.QUARANTINE, reason, exit_condition="its health is OK")
+        return Asked(Trigger.QUARANTINE, reason, exit_condition="its health is OK")
     if breach is Breach.DRIFT_TOO_HIGH and 0 < rules.drift_score <= drift_score:
         reason = f"drift score {rules.drift_score} or more {lasted}, now {drift_score:g}"
         left = f"its drift score is below {rules.drift_score}"
-        return Asked(Transition.QUARANTINE, reason, exit_condition=left)
+        return Asked(Trigger.QUARANTINE, reason, exit_condition=left)
     return None
 
 

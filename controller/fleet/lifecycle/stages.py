@@ -8,9 +8,9 @@ maintenance, graceful and emergency decommissioning). Connectivity is separate: 
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
+from souverix.state_machine import Transition, Transitions
 from souverix.v1 import lifecycle_pb2
 
 
@@ -41,8 +41,8 @@ class Stage(enum.Enum):
         return self.value[1]
 
 
-class Transition(enum.IntEnum):
-    """The transitions of a node's lifecycle. The numbers are those of the protocol."""
+class Trigger(enum.IntEnum):
+    """What moves a node through its lifecycle. The numbers are those of the protocol (`LifecycleTransition`)."""
 
     ENROLL = 1
     ACTIVATE = 2
@@ -63,14 +63,7 @@ class Transition(enum.IntEnum):
     REPLACE_HARDWARE = 17
 
 
-class Edge(NamedTuple):
-    """The target stage of a transition, and an explanation."""
-
-    to: Stage
-    because: str
-
-
-_S, _T = Stage, Transition
+_S, _T = Stage, Trigger
 
 MAINTENANCE: Final = (_S.MAINTENANCE_SCHEDULED, _S.MAINTENANCE_UNSCHEDULED)
 
@@ -81,16 +74,20 @@ ISOLATED: Final = frozenset({_S.QUARANTINED, _S.DECOMMISSIONING_EMERGENCY, _S.RE
 LEFT_AS_IT_IS: Final = frozenset({*ISOLATED, *MAINTENANCE, _S.DECOMMISSIONING_GRACEFUL})
 
 #: All transitions. A transition that has no entry for a stage is refused.
-TRANSITIONS: Final[Mapping[tuple[Stage, Transition], Edge]] = {
-    (_S.PROVISIONING, _T.ENROLL): Edge(_S.ENROLLED, "enrollment is complete"),
-    (_S.ENROLLED, _T.ACTIVATE): Edge(_S.ACTIVE, "it goes into service"),
-    (_S.ACTIVE, _T.BEGIN_UPDATE): Edge(_S.UPDATE, "an update is initiated"),
-    (_S.UPDATE, _T.COMPLETE_UPDATE): Edge(_S.ACTIVE, "the update is complete"),
-    (_S.UPDATE, _T.FAIL_UPDATE): Edge(_S.DEGRADED, "the update failed, and the node serves on"),
-    (_S.ACTIVE, _T.DEGRADE): Edge(_S.DEGRADED, "its health has become worse than it should be"),
-    (_S.DEGRADED, _T.RECOVER): Edge(_S.ACTIVE, "it works as it should again"),
+TRANSITIONS: Final[Transitions[Stage, Trigger]] = {
+    (_S.PROVISIONING, _T.ENROLL): Transition(_S.ENROLLED, "enrollment is complete"),
+    (_S.ENROLLED, _T.ACTIVATE): Transition(_S.ACTIVE, "it goes into service"),
+    (_S.ACTIVE, _T.BEGIN_UPDATE): Transition(_S.UPDATE, "an update is initiated"),
+    (_S.UPDATE, _T.COMPLETE_UPDATE): Transition(_S.ACTIVE, "the update is complete"),
+    (_S.UPDATE, _T.FAIL_UPDATE): Transition(
+        _S.DEGRADED, "the update failed, and the node serves on"
+    ),
+    (_S.ACTIVE, _T.DEGRADE): Transition(
+        _S.DEGRADED, "its health has become worse than it should be"
+    ),
+    (_S.DEGRADED, _T.RECOVER): Transition(_S.ACTIVE, "it works as it should again"),
     **{
-        (stage, transition): Edge(to, "it is taken out for work on it, until a stated time")
+        (stage, transition): Transition(to, "it is taken out for work on it, until a stated time")
         for stage in (_S.ACTIVE, _S.DEGRADED)
         for transition, to in (
             (_T.ENTER_MAINTENANCE, _S.MAINTENANCE_SCHEDULED),
@@ -98,16 +95,22 @@ TRANSITIONS: Final[Mapping[tuple[Stage, Transition], Edge]] = {
         )
     },
     **{
-        (stage, _T.LEAVE_MAINTENANCE): Edge(_S.ACTIVE, "the work is done, or its time is over")
+        (stage, _T.LEAVE_MAINTENANCE): Transition(
+            _S.ACTIVE, "the work is done, or its time is over"
+        )
         for stage in MAINTENANCE
     },
     **{
-        (stage, _T.QUARANTINE): Edge(_S.QUARANTINED, "it cannot be trusted or has failed badly")
+        (stage, _T.QUARANTINE): Transition(
+            _S.QUARANTINED, "it cannot be trusted or has failed badly"
+        )
         for stage in (_S.PROVISIONING, _S.ENROLLED, _S.ACTIVE, _S.DEGRADED, _S.UPDATE, *MAINTENANCE)
     },
-    (_S.QUARANTINED, _T.RELEASE_FROM_QUARANTINE): Edge(_S.ACTIVE, "the remediation is complete"),
+    (_S.QUARANTINED, _T.RELEASE_FROM_QUARANTINE): Transition(
+        _S.ACTIVE, "the remediation is complete"
+    ),
     **{
-        (stage, _T.BEGIN_DECOMMISSION): Edge(
+        (stage, _T.BEGIN_DECOMMISSION): Transition(
             _S.DECOMMISSIONING_GRACEFUL, "it is taken out of service in order"
         )
         for stage in (
@@ -120,25 +123,25 @@ TRANSITIONS: Final[Mapping[tuple[Stage, Transition], Edge]] = {
         )
     },
     **{
-        (stage, _T.BEGIN_EMERGENCY_DECOMMISSION): Edge(
+        (stage, _T.BEGIN_EMERGENCY_DECOMMISSION): Transition(
             _S.DECOMMISSIONING_EMERGENCY, "it is isolated now; order comes later"
         )
         for stage in _S
         if stage not in (_S.DECOMMISSIONING_EMERGENCY, _S.RETIRED)
     },
-    (_S.DECOMMISSIONING_GRACEFUL, _T.CONFIRM_DECOMMISSION_STEP): Edge(
+    (_S.DECOMMISSIONING_GRACEFUL, _T.CONFIRM_DECOMMISSION_STEP): Transition(
         _S.DECOMMISSIONING_GRACEFUL, "a step of the checklist is done"
     ),
-    (_S.DECOMMISSIONING_GRACEFUL, _T.RETIRE): Edge(_S.RETIRED, "the whole checklist is done"),
+    (_S.DECOMMISSIONING_GRACEFUL, _T.RETIRE): Transition(_S.RETIRED, "the whole checklist is done"),
     **{
-        (stage, _T.CONFIRM_DECOMMISSION_STEP): Edge(stage, "its keys and data are deleted")
+        (stage, _T.CONFIRM_DECOMMISSION_STEP): Transition(stage, "its keys and data are deleted")
         for stage in (_S.DECOMMISSIONING_EMERGENCY, _S.RETIRED)
     },
-    (_S.DECOMMISSIONING_EMERGENCY, _T.RETIRE): Edge(
+    (_S.DECOMMISSIONING_EMERGENCY, _T.RETIRE): Transition(
         _S.RETIRED, "isolated already; nothing is owed"
     ),
     **{
-        (stage, _T.REPLACE_HARDWARE): Edge(
+        (stage, _T.REPLACE_HARDWARE): Transition(
             _S.PROVISIONING, "other hardware must be provisioned and enrolled anew; the twin stays"
         )
         for stage in (_S.PROVISIONING, _S.ENROLLED, _S.QUARANTINED, *MAINTENANCE)
@@ -162,6 +165,6 @@ def stage_of(recorded: lifecycle_pb2.LifecycleState | None) -> Stage:
     return _STAGES.get((phase, recorded.state)) or _STAGES.get((phase, ""), Stage.QUARANTINED)
 
 
-def legal_from(stage: Stage) -> list[Transition]:
+def legal_from(stage: Stage) -> list[Trigger]:
     """Returns the transitions that are allowed from a stage."""
-    return [transition for transition in Transition if (stage, transition) in TRANSITIONS]
+    return [transition for transition in Trigger if (stage, transition) in TRANSITIONS]

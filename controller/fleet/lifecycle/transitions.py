@@ -14,14 +14,14 @@ from controller.fleet.lifecycle.stages import (
     MAINTENANCE,
     TRANSITIONS,
     Stage,
-    Transition,
+    Trigger,
     legal_from,
     stage_of,
 )
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import lifecycle_pb2, supply_chain_pb2
 
-_T = Transition
+_T = Trigger
 
 #: Longest maintenance. A node that is away for longer should be in another lifecycle phase.
 MAX_MAINTENANCE_S = 90 * 24 * 3600
@@ -62,7 +62,7 @@ _ENDS_QUARANTINE: Final = frozenset({_T.RELEASE_FROM_QUARANTINE, _T.REPLACE_HARD
 class Asked:
     """A requested transition."""
 
-    transition: Transition
+    transition: Trigger
     reason: str = ""
     expire_ms: int | None = None
     exit_condition: str = ""
@@ -87,8 +87,8 @@ def transit(
     """
     _check_details(asked, now_ms)
     before = stage_of(recorded)
-    edge = TRANSITIONS.get((before, asked.transition))
-    if edge is None:
+    transition = TRANSITIONS.get((before, asked.transition))
+    if transition is None:
         legal = ", ".join(t.name for t in legal_from(before)) or "none"
         raise WrongState(
             f"{asked.transition.name} does not lead on from {before.name}; legal there: {legal}",
@@ -99,8 +99,8 @@ def transit(
     if asked.transition in _ENDS_QUARANTINE:
         _check_attested(recorded, asked)
     entered = lifecycle_pb2.LifecycleState(
-        phase=edge.to.phase,
-        state=edge.to.state,
+        phase=transition.to.phase,
+        state=transition.to.state,
         last_transition_time=timestamp(now_ms),
         reason=asked.reason,
         decided_by=asked.decided_by,
@@ -118,7 +118,7 @@ def transit(
         _go_through_checklist(entered, recorded, asked)
     if recorded is not None and before in (Stage.DECOMMISSIONING_EMERGENCY, Stage.RETIRED):
         _note_wipe(entered, recorded, asked)
-    elif edge.to is Stage.DECOMMISSIONING_EMERGENCY:
+    elif transition.to is Stage.DECOMMISSIONING_EMERGENCY:
         entered.wipe_not_confirmed = True
     return entered
 

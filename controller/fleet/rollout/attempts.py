@@ -8,7 +8,6 @@ succeeded when the node has the target and was healthy for a while, and not when
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -18,6 +17,7 @@ from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import ROLLOUT, ROLLOUT_ATTEMPT
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
+from souverix.state_machine import Transition, Transitions
 from souverix.v1 import command_pb2, node_pb2, rollout_pb2
 
 #: Targets that failed on a node and are remembered for it. A rollout seldom needs more than a few attempts.
@@ -56,28 +56,25 @@ class Seen(enum.Enum):
     OVERDUE = "the node was not heard of in time"
 
 
-class Edge(NamedTuple):
-    """The target state of a transition, and the reason for it."""
+_REPAIRED = Transition(State.SOAKING, "it was repaired, or came back late")
+_FAILED = Transition(State.FAILED, "it does not get this target again")
+_OVERRULED = Transition(State.FAILED, "the node will never report the target")
+_STUCK = Transition(State.STUCK, "its place in the budget stays taken until it is healthy")
+_SILENT = Transition(State.SILENT, "it may be down, so its place in the budget stays taken")
 
-    to: State
-    because: str
-
-
-_REPAIRED = Edge(State.SOAKING, "it was repaired, or came back late")
-_FAILED = Edge(State.FAILED, "it does not get this target again")
-_OVERRULED = Edge(State.FAILED, "the node will never report the target")
-_STUCK = Edge(State.STUCK, "its place in the budget stays taken until it is healthy")
-_SILENT = Edge(State.SILENT, "it may be down, so its place in the budget stays taken")
-
-TRANSITIONS: Final[Mapping[tuple[State, Seen], Edge]] = {
-    (State.UPDATING, Seen.TARGET_IN_FORCE): Edge(State.SOAKING, "some faults show only later"),
+TRANSITIONS: Final[Transitions[State, Seen]] = {
+    (State.UPDATING, Seen.TARGET_IN_FORCE): Transition(
+        State.SOAKING, "some faults show only later"
+    ),
     (State.UPDATING, Seen.FELL_BACK): _FAILED,
     (State.UPDATING, Seen.OVERRULED): _OVERRULED,
-    (State.UPDATING, Seen.DONE): Edge(State.SOAKING, "some faults show only later"),
-    (State.UPDATING, Seen.NOT_DONE): Edge(State.FAILED, "a rollout asks a node only once"),
+    (State.UPDATING, Seen.DONE): Transition(State.SOAKING, "some faults show only later"),
+    (State.UPDATING, Seen.NOT_DONE): Transition(State.FAILED, "a rollout asks a node only once"),
     (State.UPDATING, Seen.UNHEALTHY): _STUCK,
     (State.UPDATING, Seen.OVERDUE): _SILENT,
-    (State.SOAKING, Seen.SOAKED): Edge(State.SUCCEEDED, "its place in the budget is free again"),
+    (State.SOAKING, Seen.SOAKED): Transition(
+        State.SUCCEEDED, "its place in the budget is free again"
+    ),
     (State.SOAKING, Seen.FELL_BACK): _FAILED,
     (State.SOAKING, Seen.OVERRULED): _OVERRULED,
     (State.SOAKING, Seen.UNHEALTHY): _STUCK,
@@ -86,7 +83,7 @@ TRANSITIONS: Final[Mapping[tuple[State, Seen], Edge]] = {
     (State.SILENT, Seen.FELL_BACK): _FAILED,
     (State.SILENT, Seen.OVERRULED): _OVERRULED,
     (State.SILENT, Seen.DONE): _REPAIRED,
-    (State.SILENT, Seen.NOT_DONE): Edge(State.FAILED, "a rollout asks a node only once"),
+    (State.SILENT, Seen.NOT_DONE): Transition(State.FAILED, "a rollout asks a node only once"),
     (State.SILENT, Seen.UNHEALTHY): _STUCK,
     (State.STUCK, Seen.TARGET_IN_FORCE): _REPAIRED,
     (State.STUCK, Seen.FELL_BACK): _FAILED,

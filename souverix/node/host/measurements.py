@@ -21,7 +21,17 @@ MAX_FILE_BYTES = 64 * 1024 * 1024
 MAX_PROGRAM_FILES = 512
 """Most program files of the agent: three times the present number, and half of what the controller accepts."""
 
-PROGRAM_PACKAGES = ("agent", "internal", "node", "payloads", "settings", "telemetry", "trust", "v1")
+PROGRAM_PACKAGES = (
+    "agent",
+    "internal",
+    "node",
+    "payloads",
+    "settings",
+    "state_machine",
+    "telemetry",
+    "trust",
+    "v1",
+)
 """The packages within `souverix` that the agent runs."""
 
 _PIECE_BYTES = 1024 * 1024

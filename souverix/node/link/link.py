@@ -461,10 +461,10 @@ class Link:
                 self._transition(Trigger.GOODBYE_SENT)
 
     def _transition(self, trigger: Trigger) -> bool:
-        edge = TRANSITIONS.get((self.state, trigger))
-        if edge is None:
+        transition = TRANSITIONS.get((self.state, trigger))
+        if transition is None:
             return False
-        self.state = edge.to
+        self.state = transition.to
         return True
 
 

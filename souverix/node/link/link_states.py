@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
+from typing import Final
+
+from souverix.state_machine import Transition, Transitions
 
 
 class LinkState(Enum):
@@ -39,14 +41,6 @@ class Trigger(Enum):
     GOODBYE_SENT = "goodbye sent"
 
 
-@dataclass(frozen=True, slots=True)
-class Edge:
-    """The target state of a transition, and the reason for it."""
-
-    to: LinkState
-    because: str
-
-
 _D, _G, _L = LinkState.DISCONNECTED, LinkState.HANDSHAKE, LinkState.LINKED
 _R, _I, _K = LinkState.RETURNING, LinkState.ISOLATED, LinkState.CUSTODY
 _C, _S = LinkState.CLOSING, LinkState.STOPPED
@@ -54,25 +48,27 @@ _C, _S = LinkState.CLOSING, LinkState.STOPPED
 ESTABLISHED = frozenset({_R, _L, _I})
 """States in which the controller has welcomed us."""
 
-TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
-    (_D, Trigger.DIAL_DUE): Edge(_G, "the pause is over: dial, and say hello"),
-    (_D, Trigger.STOP_ASKED): Edge(_S, "nobody to say goodbye to"),
-    (_G, Trigger.WELCOMED): Edge(_L, "the controller took the hello under a fence we accept"),
-    (_G, Trigger.STREAM_ENDED): Edge(_D, "refused, unreachable, or lost before the welcome"),
-    (_G, Trigger.SILENCE): Edge(_D, "no welcome within the handshake timeout"),
-    (_G, Trigger.STALE_FENCE): Edge(_D, "the sender is not the known master"),
-    (_G, Trigger.NOT_AUTHENTIC): Edge(_D, "the sender has not proved to be our controller"),
-    (_G, Trigger.SENT_AWAY): Edge(_D, "the controller said goodbye instead of welcome"),
-    (_G, Trigger.PROTOCOL_BROKEN): Edge(_D, "the first frame was not a welcome"),
-    (_G, Trigger.OWN_FAILURE): Edge(_D, "a write to the state directory failed: try again later"),
-    (_G, Trigger.STOP_ASKED): Edge(_S, "not welcomed yet, so no goodbye is needed"),
-    (_G, Trigger.WELCOMED_LOCKED): Edge(
+TRANSITIONS: Final[Transitions[LinkState, Trigger]] = {
+    (_D, Trigger.DIAL_DUE): Transition(_G, "the pause is over: dial, and say hello"),
+    (_D, Trigger.STOP_ASKED): Transition(_S, "nobody to say goodbye to"),
+    (_G, Trigger.WELCOMED): Transition(_L, "the controller took the hello under a fence we accept"),
+    (_G, Trigger.STREAM_ENDED): Transition(_D, "refused, unreachable, or lost before the welcome"),
+    (_G, Trigger.SILENCE): Transition(_D, "no welcome within the handshake timeout"),
+    (_G, Trigger.STALE_FENCE): Transition(_D, "the sender is not the known master"),
+    (_G, Trigger.NOT_AUTHENTIC): Transition(_D, "the sender has not proved to be our controller"),
+    (_G, Trigger.SENT_AWAY): Transition(_D, "the controller said goodbye instead of welcome"),
+    (_G, Trigger.PROTOCOL_BROKEN): Transition(_D, "the first frame was not a welcome"),
+    (_G, Trigger.OWN_FAILURE): Transition(
+        _D, "a write to the state directory failed: try again later"
+    ),
+    (_G, Trigger.STOP_ASKED): Transition(_S, "not welcomed yet, so no goodbye is needed"),
+    (_G, Trigger.WELCOMED_LOCKED): Transition(
         _R, "what waits here must be reconciled before anything else"
     ),
-    (_G, Trigger.CUSTODY_OFFERED): Edge(_K, "a relay stores a copy of our oldest reports"),
-    (_K, Trigger.STOP_ASKED): Edge(_S, "no controller is connected, so no goodbye is needed"),
+    (_G, Trigger.CUSTODY_OFFERED): Transition(_K, "a relay stores a copy of our oldest reports"),
+    (_K, Trigger.STOP_ASKED): Transition(_S, "no controller is connected, so no goodbye is needed"),
     **{
-        (_K, trigger): Edge(_D, because)
+        (_K, trigger): Transition(_D, because)
         for trigger, because in (
             (Trigger.STREAM_ENDED, "the stream broke or the relay closed it"),
             (Trigger.SILENCE, "a lease TTL has passed: another address may lead to the controller"),
@@ -82,10 +78,12 @@ TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
             (Trigger.OWN_FAILURE, "we could not read our reports: try again later"),
         )
     },
-    (_R, Trigger.LOCK_RELEASED): Edge(_L, "the backlog is in effect at the controller"),
-    (_R, Trigger.ISOLATED): Edge(_I, "the backlog was refused: it waits here for an operator"),
+    (_R, Trigger.LOCK_RELEASED): Transition(_L, "the backlog is in effect at the controller"),
+    (_R, Trigger.ISOLATED): Transition(
+        _I, "the backlog was refused: it waits here for an operator"
+    ),
     **{
-        (state, trigger): Edge(_D, because)
+        (state, trigger): Transition(_D, because)
         for state in (_R, _L, _I)
         for trigger, because in (
             (Trigger.STREAM_ENDED, "the stream broke or the controller closed it"),
@@ -97,11 +95,14 @@ TRANSITIONS: dict[tuple[LinkState, Trigger], Edge] = {
             (Trigger.OWN_FAILURE, "a write to the state directory failed: try again later"),
         )
     },
-    **{(state, Trigger.STOP_ASKED): Edge(_C, "say goodbye, then stop") for state in (_R, _L, _I)},
-    (_C, Trigger.GOODBYE_SENT): Edge(_S, "the goodbye was sent"),
-    (_C, Trigger.STREAM_ENDED): Edge(_S, "the stream ended before the goodbye left"),
-    (_C, Trigger.SILENCE): Edge(_S, "the goodbye could not leave in time"),
-    (_C, Trigger.OWN_FAILURE): Edge(_S, "we stop anyway"),
+    **{
+        (state, Trigger.STOP_ASKED): Transition(_C, "say goodbye, then stop")
+        for state in (_R, _L, _I)
+    },
+    (_C, Trigger.GOODBYE_SENT): Transition(_S, "the goodbye was sent"),
+    (_C, Trigger.STREAM_ENDED): Transition(_S, "the stream ended before the goodbye left"),
+    (_C, Trigger.SILENCE): Transition(_S, "the goodbye could not leave in time"),
+    (_C, Trigger.OWN_FAILURE): Transition(_S, "we stop anyway"),
 }
 """All transitions. A trigger that has no edge in a state changes nothing."""
 

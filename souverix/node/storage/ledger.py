@@ -7,11 +7,13 @@ repeated command is answered from the ledger and never runs twice, even after a 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
+from typing import Final
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import US_PER_S, timestamp
 from souverix.node.storage.statedir import Database, Row
+from souverix.state_machine import Transition, Transitions
 from souverix.v1 import command_pb2
 
 PURGE_SKEW_S = 3600
@@ -34,11 +36,27 @@ class EntryState(StrEnum):
     FINISHED = "FINISHED"
 
 
-TRANSITIONS: dict[tuple[EntryState, EntryState], str] = {
-    (EntryState.PENDING, EntryState.BEGUN): "its turn came, which is recorded before it runs",
-    (EntryState.PENDING, EntryState.FINISHED): "refused, expired or cancelled before it ran",
-    (EntryState.BEGUN, EntryState.FINISHED): "it ran, or was interrupted and must not run again",
-    (EntryState.BEGUN, EntryState.PENDING): "interrupted, and running it again does no harm",
+class Trigger(Enum):
+    """What happens to a command."""
+
+    BEGIN = auto()
+    FINISH = auto()
+    PUT_BACK = auto()
+
+
+TRANSITIONS: Final[Transitions[EntryState, Trigger]] = {
+    (EntryState.PENDING, Trigger.BEGIN): Transition(
+        EntryState.BEGUN, "its turn came, which is recorded before it runs"
+    ),
+    (EntryState.PENDING, Trigger.FINISH): Transition(
+        EntryState.FINISHED, "refused, expired or cancelled before it ran"
+    ),
+    (EntryState.BEGUN, Trigger.FINISH): Transition(
+        EntryState.FINISHED, "it ran, or was interrupted and must not run again"
+    ),
+    (EntryState.BEGUN, Trigger.PUT_BACK): Transition(
+        EntryState.PENDING, "interrupted, and running it again does no harm"
+    ),
 }
 """All transitions, with their reasons. FINISHED is final."""
 
@@ -118,26 +136,26 @@ class Ledger:
 
     def begin(self, command_id: str) -> bool:
         """Record that the command runs now; durable on return. Returns False if it no longer waits."""
-        return self._transition(command_id, EntryState.PENDING, EntryState.BEGUN)
+        return self._transition(command_id, EntryState.PENDING, Trigger.BEGIN)
 
     def requeue(self, command_id: str) -> bool:
         """Let an interrupted command wait again."""
-        return self._transition(command_id, EntryState.BEGUN, EntryState.PENDING)
+        return self._transition(command_id, EntryState.BEGUN, Trigger.PUT_BACK)
 
     def finish(self, before: EntryState, result: nodelink_pb2.CommandResult) -> bool:
         """Record the result of a command; durable on return. Returns False if its state is not `before`."""
         columns = {"result": result.SerializeToString(), "action": None}
-        return self._transition(result.command_id, before, EntryState.FINISHED, **columns)
+        return self._transition(result.command_id, before, Trigger.FINISH, **columns)
 
     def _transition(
-        self, command_id: str, before: EntryState, after: EntryState, **columns: object
+        self, command_id: str, before: EntryState, trigger: Trigger, **columns: object
     ) -> bool:
-        if (before, after) not in TRANSITIONS:
-            raise ValueError(f"no transition from {before} to {after}")
+        if (before, trigger) not in TRANSITIONS:
+            raise ValueError(f"no transition from {before} by {trigger.name}")
         changes = "".join(f", {column} = ?" for column in columns)
         changed = self._database.write(
             f"UPDATE command SET state = ?{changes} WHERE node = ? AND command_id = ? AND state = ?",  # noqa: S608
-            after,
+            TRANSITIONS[before, trigger].to,
             *columns.values(),
             self._node,
             command_id,

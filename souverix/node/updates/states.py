@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final
+
+from souverix.state_machine import Transition, Transitions
 
 
 class State(StrEnum):
@@ -29,31 +31,28 @@ class Outcome(StrEnum):
     UNDONE = "undone"
 
 
-class Edge(NamedTuple):
-    """The target state of a transition, and the reason for it."""
-
-    to: State
-    because: str
-
-
 _S, _O = State, Outcome
 
-TRANSITIONS: dict[tuple[State, Outcome], Edge] = {
-    (_S.STAGING, _O.DONE): Edge(_S.APPLYING, "everything is prepared"),
-    (_S.STAGING, _O.FAILED): Edge(_S.FAILED, "nothing was changed, so there is no way back to go"),
-    (_S.STAGING, _O.UNDONE): Edge(
+TRANSITIONS: Final[Transitions[State, Outcome]] = {
+    (_S.STAGING, _O.DONE): Transition(_S.APPLYING, "everything is prepared"),
+    (_S.STAGING, _O.FAILED): Transition(
+        _S.FAILED, "nothing was changed, so there is no way back to go"
+    ),
+    (_S.STAGING, _O.UNDONE): Transition(
         _S.UNDONE, "others have undone it too often; it is tried again within an hour"
     ),
-    (_S.APPLYING, _O.DONE): Edge(_S.VERIFYING, "only a measurement proves that it works"),
-    (_S.APPLYING, _O.FAILED): Edge(_S.ROLLING_BACK, "it is not known how much was changed"),
-    (_S.VERIFYING, _O.DONE): Edge(_S.COMMITTING, "it was measured, and stayed healthy"),
-    (_S.VERIFYING, _O.FAILED): Edge(_S.ROLLING_BACK, "it did not come up, or not healthy"),
-    (_S.COMMITTING, _O.DONE): Edge(_S.SUCCEEDED, "the way back is no longer needed"),
-    (_S.COMMITTING, _O.FAILED): Edge(_S.SUCCEEDED, "it works; what is left over does no harm"),
-    (_S.ROLLING_BACK, _O.DONE): Edge(
+    (_S.APPLYING, _O.DONE): Transition(_S.VERIFYING, "only a measurement proves that it works"),
+    (_S.APPLYING, _O.FAILED): Transition(_S.ROLLING_BACK, "it is not known how much was changed"),
+    (_S.VERIFYING, _O.DONE): Transition(_S.COMMITTING, "it was measured, and stayed healthy"),
+    (_S.VERIFYING, _O.FAILED): Transition(_S.ROLLING_BACK, "it did not come up, or not healthy"),
+    (_S.COMMITTING, _O.DONE): Transition(_S.SUCCEEDED, "the way back is no longer needed"),
+    (_S.COMMITTING, _O.FAILED): Transition(
+        _S.SUCCEEDED, "it works; what is left over does no harm"
+    ),
+    (_S.ROLLING_BACK, _O.DONE): Transition(
         _S.ROLLED_BACK, "the previous state was measured, and has not failed"
     ),
-    (_S.ROLLING_BACK, _O.FAILED): Edge(_S.STUCK, "a person must look at the node"),
+    (_S.ROLLING_BACK, _O.FAILED): Transition(_S.STUCK, "a person must look at the node"),
 }
 
 #: The verb with which a state begins. In VERIFYING the component is only inspected.

@@ -30,7 +30,7 @@ def audit(controller: MemoryController, domain: str) -> None:
 
 def test_every_phase_but_the_last_has_a_way_on_and_a_way_out() -> None:
     for phase in Phase:
-        leads_to = {edge.to for (at, _), edge in TRANSITIONS.items() if at is phase}
+        leads_to = {transition.to for (at, _), transition in TRANSITIONS.items() if at is phase}
         if phase is Phase.CLOSED:
             assert leads_to == set()
         else:
@@ -44,7 +44,7 @@ def test_every_phase_but_the_last_has_a_way_on_and_a_way_out() -> None:
 
 
 def test_tables_give_a_reason_for_each_entry() -> None:
-    assert all(edge.because for edge in TRANSITIONS.values())
+    assert all(transition.description for transition in TRANSITIONS.values())
     assert all(reason for kinds in ALLOWED.values() for reason in kinds.values())
 
 

@@ -86,7 +86,7 @@ def left(link: Link, effects: list[Any]) -> Trigger:
 
 def test_every_state_but_the_last_has_a_way_out_and_each_edge_a_reason() -> None:
     assert {state for state, _ in TRANSITIONS} == set(LinkState) - {LinkState.STOPPED}
-    assert all(edge.because for edge in TRANSITIONS.values())
+    assert all(transition.description for transition in TRANSITIONS.values())
 
 
 def test_says_hello_once_and_nothing_else_before_the_welcome() -> None:

@@ -12,8 +12,8 @@ from controller.nodelink import connectivity_history
 from controller.nodelink.connectivity_history import (
     TRANSITIONS_BURST,
     TRANSITIONS_PER_S,
-    Transition,
-    TransitionQueue,
+    ChangeQueue,
+    PendingChange,
 )
 from controller.nodelink.link import Link
 from controller.nodelink.links import Links
@@ -47,7 +47,7 @@ def test_a_token_bucket_allows_a_burst_and_then_its_rate() -> None:
 
 
 def test_the_first_transitions_of_a_node_are_due_at_once() -> None:
-    queue = TransitionQueue()
+    queue = ChangeQueue()
     for number in range(TRANSITIONS_BURST):
         queue.note(change(number))
         assert [t.change.evidence for t in queue.take_due(100.0, 10)] == [f"change {number}"]
@@ -55,8 +55,8 @@ def test_the_first_transitions_of_a_node_are_due_at_once() -> None:
 
 
 def test_a_flapping_link_is_recorded_at_a_bounded_rate_and_its_last_change_always() -> None:
-    queue = TransitionQueue()
-    recorded: list[Transition] = []
+    queue = ChangeQueue()
+    recorded: list[PendingChange] = []
     for tenth in range(DAY_S * 10 // 100):
         now_s = tenth / 10
         queue.note(change(tenth))
@@ -70,7 +70,7 @@ def test_a_flapping_link_is_recorded_at_a_bounded_rate_and_its_last_change_alway
 
 
 def test_one_nodes_flapping_does_not_hold_up_another() -> None:
-    queue = TransitionQueue()
+    queue = ChangeQueue()
     for number in range(TRANSITIONS_BURST * 2):
         queue.note(change(number))
         queue.take_due(100.0, 10)
@@ -79,7 +79,7 @@ def test_one_nodes_flapping_does_not_hold_up_another() -> None:
 
 
 def test_no_more_are_taken_than_asked_for() -> None:
-    queue = TransitionQueue()
+    queue = ChangeQueue()
     for number in range(5):
         queue.note(change(0, f"n{number}"))
     assert len(queue.take_due(100.0, 3)) == 3
@@ -116,7 +116,7 @@ def test_a_fleet_that_changes_at_once_costs_each_node_a_few_looks(
 
     monkeypatch.setattr(connectivity_history, "MAX_TRACKED_NODES", 10)
     monkeypatch.setattr(connectivity_history, "TokenBucket", CountedBucket)
-    queue = TransitionQueue()
+    queue = ChangeQueue()
     for number in range(1000):
         queue.note(change(1, f"n{number}"))
     assert len(queue.take_due(100.0, 1000)) == 1000

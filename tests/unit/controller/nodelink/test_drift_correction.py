@@ -6,7 +6,7 @@ import time
 from typing import Any
 
 from controller.fleet.facts import timestamp
-from controller.fleet.lifecycle.stages import Transition
+from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import Asked, transit
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
@@ -46,7 +46,7 @@ async def write(controller: Served, subject: str, domain: str = ROOT, **aspects:
     await controller.submit(decide)
 
 
-async def move(controller: Served, transition: Transition, **details: Any) -> None:
+async def move(controller: Served, transition: Trigger, **details: Any) -> None:
     key = Key(ROOT, "nodes/n1", LIFECYCLE)
 
     def decide(proposal: Proposal) -> None:
@@ -162,17 +162,17 @@ async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(
 async def test_nodes_in_maintenance_and_in_quarantine_are_left_as_they_are(served: Served) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
-    for transition in (Transition.ENROLL, Transition.ACTIVATE):
+    for transition in (Trigger.ENROLL, Trigger.ACTIVATE):
         await move(served, transition)
     agent = ScriptedAgent(served)
     await agent.greet()
     await desired(agent)
     end_ms = time.time_ns() // 1_000_000 + 3_600_000
-    await move(served, Transition.ENTER_MAINTENANCE, expire_ms=end_ms)
+    await move(served, Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
     assert await desired(agent) == command_pb2.ApplyConfig()
-    await move(served, Transition.LEAVE_MAINTENANCE)
+    await move(served, Trigger.LEAVE_MAINTENANCE)
     assert (await desired(agent)).target_version == "1.0.0"
-    await move(served, Transition.QUARANTINE, exit_condition="new seal")
+    await move(served, Trigger.QUARANTINE, exit_condition="new seal")
     assert await desired(agent) == command_pb2.ApplyConfig()
     await declare_version(served, "2.0.0")
     assert await agent.hears_nothing_for(QUIET_S)

@@ -60,15 +60,15 @@ def test_every_state_by_every_step(state: SessionState) -> None:
 
 
 def test_every_edge_says_why_and_nothing_leads_out_of_an_end() -> None:
-    assert all(edge.because for edge in TRANSITIONS.values())
+    assert all(transition.description for transition in TRANSITIONS.values())
     assert {before for before, _ in TRANSITIONS} == set(SessionState) - FINAL_STATES
 
 
 def test_a_locked_session_is_unlocked_by_nothing_but_the_effect_of_its_backlog() -> None:
     ways = {
         (before, step)
-        for (before, step), edge in TRANSITIONS.items()
-        if edge.to is S.LIVE and before is not S.LIVE
+        for (before, step), transition in TRANSITIONS.items()
+        if transition.to is S.LIVE and before is not S.LIVE
     }
     assert ways == {(S.CHALLENGED, T.PROVED_IN_SYNC), (S.RECONCILING, T.IN_EFFECT)}
     assert frozenset({S.LIVE, S.QUARANTINED}) == UNLOCKED

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from controller.fleet.lifecycle.stages import Transition
+from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import Asked, transit
 from federation.events.aspects import LIFECYCLE
 from federation.events.chain import key_id_of
@@ -252,7 +252,7 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
 
     def release(proposal: Proposal) -> None:
         held = LIFECYCLE.read(proposal, ROOT, "nodes/n1")
-        asked = Asked(Transition.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin")
+        asked = Asked(Trigger.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin")
         entered = transit(held, asked, proposal.wall_ms)
         proposal.write(ROOT, "nodes/n1", LIFECYCLE, entered, principal="user:admin")
 

@@ -10,7 +10,7 @@ import pytest
 
 from controller.features.lifecycle import decommissioning
 from controller.features.lifecycle.decommissioning import DecommissionReconciler
-from controller.fleet.lifecycle.stages import Stage, Transition
+from controller.fleet.lifecycle.stages import Stage, Trigger
 from federation.events import aspects
 from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.identifiers import Key
@@ -35,7 +35,7 @@ async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     monkeypatch.setattr(decommissioning, "LOOK_S", 0.3)
     async with root_served(tmp_path) as served:
         await submit(served, lambda p: create(p, "n1"))
-        await submit(served, lambda p: move(p, "n1", Transition.BEGIN_DECOMMISSION))
+        await submit(served, lambda p: move(p, "n1", Trigger.BEGIN_DECOMMISSION))
         duty = DecommissionReconciler(served.replica)
         task = asyncio.create_task(duty.run(served.replica.journal()))
         yield served
@@ -66,7 +66,7 @@ async def answer(controller: Served, number: int, state: str, **output: str) -> 
 
 
 def confirm(step: lifecycle_pb2.DecommissionStep) -> Callable[[Proposal], None]:
-    return lambda p: move(p, "n1", Transition.CONFIRM_DECOMMISSION_STEP, step=step)
+    return lambda p: move(p, "n1", Trigger.CONFIRM_DECOMMISSION_STEP, step=step)
 
 
 async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Served) -> None:

@@ -16,7 +16,7 @@ import pytest
 from controller.config.sections import DomainLifecycleSection, LifecycleSection
 from controller.errors.exceptions import JournalClosed
 from controller.features.lifecycle.reconciler import LifecycleReconciler
-from controller.fleet.lifecycle.stages import Stage, Transition, stage_of
+from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.identifiers import Key
@@ -92,7 +92,7 @@ def appear(proposal: Proposal, node: str, health: Any = OK) -> None:
     report(proposal, node, health)
 
 
-def move(proposal: Proposal, node: str, transition: Transition, **brought: Any) -> None:
+def move(proposal: Proposal, node: str, transition: Trigger, **brought: Any) -> None:
     key = Key(ROOT, f"nodes/{node}", LIFECYCLE)
     winner = proposal.winner(key)
     asked = Asked(transition, "by hand", decided_by="user:alice", **brought)
@@ -171,12 +171,12 @@ async def test_the_last_report_of_a_linked_node_counts_again_after_a_while(
 
         def decide(proposal: Proposal) -> None:
             for node in ("n1", "away"):
-                move(proposal, node, Transition.ENTER_MAINTENANCE, expire_ms=end_ms)
+                move(proposal, node, Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
                 report(proposal, node, DEGRADED)
             link(proposal, "away", AUTONOMOUS)
 
         await submit(controller, decide)
-        leave = Transition.LEAVE_MAINTENANCE
+        leave = Trigger.LEAVE_MAINTENANCE
         await submit(controller, *(partial(move, node=n, transition=leave) for n in ("n1", "away")))
         assert stage(controller) is Stage.ACTIVE
         await until(lambda: stage(controller) is Stage.DEGRADED)
@@ -231,9 +231,9 @@ async def test_what_people_decide_stands(controller: Served) -> None:
         end_ms = time.time_ns() // 1_000_000 + 3_600_000
 
         def decide(proposal: Proposal) -> None:
-            move(proposal, "n1", Transition.ENTER_MAINTENANCE, expire_ms=end_ms)
-            move(proposal, "n2", Transition.QUARANTINE, exit_condition="new seal")
-            move(proposal, "n3", Transition.DEGRADE)
+            move(proposal, "n1", Trigger.ENTER_MAINTENANCE, expire_ms=end_ms)
+            move(proposal, "n2", Trigger.QUARANTINE, exit_condition="new seal")
+            move(proposal, "n3", Trigger.DEGRADE)
             for node in ("n1", "n2"):
                 report(proposal, node, DEGRADED)
             report(proposal, "n3")
@@ -250,8 +250,6 @@ async def test_a_domain_may_leave_enrollment_to_people(controller: Served) -> No
     own = DomainLifecycleSection(domain=ROOT, enrollment="by-operator")
     async with moving(controller, LifecycleSection(domains=(own,))):
         await submit(controller, lambda p: appear(p, "n1"))
-        await submit(
-            controller, lambda p: appear(p, "n2"), lambda p: move(p, "n2", Transition.ENROLL)
-        )
+        await submit(controller, lambda p: appear(p, "n2"), lambda p: move(p, "n2", Trigger.ENROLL))
         await until(lambda: stage(controller, "n2") is Stage.ACTIVE)
     assert stage(controller) is Stage.PROVISIONING

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from controller.features.lifecycle.quarantine import QuarantineReconciler
-from controller.fleet.lifecycle.stages import Stage, Transition
+from controller.fleet.lifecycle.stages import Stage, Trigger
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2
@@ -52,7 +52,7 @@ async def rule(controller: Served, **rules: Any) -> None:
 def serve(proposal: Proposal, node: str, health: Any = node_pb2.RUNTIME_HEALTH_OK) -> None:
     """Puts a node in service that reports a health."""
     appear(proposal, node)
-    for transition in (Transition.ENROLL, Transition.ACTIVATE):
+    for transition in (Trigger.ENROLL, Trigger.ACTIVATE):
         move(proposal, node, transition)
     report(proposal, node, health)
 
@@ -102,7 +102,7 @@ async def test_a_released_node_is_judged_by_new_reports(controller: Served) -> N
     await submit(controller, partial(serve, node="n1", health=FAILED))
     await rule(controller, failed_after=SOON)
     await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
-    release = Transition.RELEASE_FROM_QUARANTINE
+    release = Trigger.RELEASE_FROM_QUARANTINE
     await submit(controller, lambda p: move(p, "n1", release))
     await asyncio.sleep(0.3)
     assert stage(controller, "n1") is Stage.ACTIVE

@@ -353,7 +353,7 @@ def test_a_record_that_is_damaged_meanwhile_is_written_again(program: Program) -
 
 
 def test_each_state_ends_in_a_final_one() -> None:
-    reached = {edge.to for edge in TRANSITIONS.values()} | {State.STAGING}
+    reached = {transition.to for transition in TRANSITIONS.values()} | {State.STAGING}
     assert reached == set(State)
     assert {state for state, _ in TRANSITIONS} == set(State) - FINAL
     assert all((state, Outcome.DONE) in TRANSITIONS for state in set(State) - FINAL)

@@ -38,7 +38,7 @@ def test_each_kind_of_evidence_at_each_state(state: Integrity, evidence: Evidenc
 def test_only_evidence_that_holds_leads_out_of_failure() -> None:
     ways = [
         evidence
-        for (state, evidence), edge in TRANSITIONS.items()
-        if state is Integrity.FAILED and edge.to is not Integrity.FAILED
+        for (state, evidence), transition in TRANSITIONS.items()
+        if state is Integrity.FAILED and transition.to is not Integrity.FAILED
     ]
     assert ways == [Evidence.HOLDS]

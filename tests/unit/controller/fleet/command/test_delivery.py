@@ -56,12 +56,18 @@ def test_every_trigger_in_every_state_does_what_the_contract_says() -> None:
 
 
 def test_every_edge_says_why() -> None:
-    assert all(edge.because for edge in TRANSITIONS.values())
-    assert all(edge.reason == edge.reason.upper() for edge in TRANSITIONS.values())
+    assert all(transition.description for transition in TRANSITIONS.values())
+    assert all(
+        transition.reason == transition.reason.upper() for transition in TRANSITIONS.values()
+    )
 
 
 def test_a_terminal_state_never_changes() -> None:
-    assert all(edge.to is state for (state, _), edge in TRANSITIONS.items() if state in TERMINAL)
+    assert all(
+        transition.to is state
+        for (state, _), transition in TRANSITIONS.items()
+        if state in TERMINAL
+    )
 
 
 def test_dispatch_counts_attempts_and_keeps_the_first_time() -> None:

@@ -28,8 +28,8 @@ EXPECTED = {(UP, E.LOST): DOWN, (DOWN, E.VISITED): DOWN, (DOWN, E.IN_SYNC): UP}
 def test_every_state_by_every_piece_of_evidence(
     state: PeerLinkState, evidence: PeerEvidence
 ) -> None:
-    edge = TRANSITIONS.get((state, evidence))
-    assert (edge.to if edge is not None else None) == EXPECTED.get((state, evidence))
+    transition = TRANSITIONS.get((state, evidence))
+    assert (transition.to if transition is not None else None) == EXPECTED.get((state, evidence))
 
 
 def test_numbers_are_the_wires() -> None:

@@ -49,15 +49,17 @@ EXPECTED: dict[Mode, dict[Evidence, Mode]] = {
 
 @pytest.mark.parametrize("mode", Mode)
 def test_every_mode_by_every_evidence(mode: Mode) -> None:
-    edges = {evidence: TRANSITIONS.get((mode, evidence)) for evidence in Evidence}
-    assert {e: edge.to for e, edge in edges.items() if edge} == EXPECTED[mode]
+    transitions = {evidence: TRANSITIONS.get((mode, evidence)) for evidence in Evidence}
+    assert {e: transition.to for e, transition in transitions.items() if transition} == EXPECTED[
+        mode
+    ]
 
 
 def test_every_edge_has_a_reason_word_and_says_why() -> None:
-    for edge in TRANSITIONS.values():
-        assert edge.reason.replace("_", "").isalpha()
-        assert edge.reason.islower()
-        assert edge.because
+    for transition in TRANSITIONS.values():
+        assert transition.reason.replace("_", "").isalpha()
+        assert transition.reason.islower()
+        assert transition.description
 
 
 def test_modes_are_those_of_the_contract() -> None:
@@ -67,7 +69,7 @@ def test_modes_are_those_of_the_contract() -> None:
 
 
 def test_every_mode_but_unknown_can_be_reached_and_left() -> None:
-    entered = {edge.to for edge in TRANSITIONS.values()}
+    entered = {transition.to for transition in TRANSITIONS.values()}
     left = {mode for mode, _ in TRANSITIONS}
     assert entered == set(Mode) - {Mode.UNKNOWN}
     assert left == set(Mode)

@@ -355,13 +355,13 @@ class Model:
     history: list[tuple[Mode, float]] = field(default_factory=list)
 
     def move(self, evidence: Evidence, now_s: float) -> None:
-        edge = TRANSITIONS.get((self.mode, evidence))
-        if edge is None:
+        transition = TRANSITIONS.get((self.mode, evidence))
+        if transition is None:
             return
-        self.mode, self.turned_s = edge.to, None
+        self.mode, self.turned_s = transition.to, None
         if evidence is Evidence.STEADY:
             self.visits, self.interval_s, self.visit_s = 0, None, None
-        self.history.append((edge.to, now_s))
+        self.history.append((transition.to, now_s))
 
     def link(self, now_s: float) -> None:
         if self.left_s is None or now_s - self.left_s >= LIMITS.autonomous_after_s:

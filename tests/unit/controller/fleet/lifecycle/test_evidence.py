@@ -17,10 +17,10 @@ from controller.fleet.lifecycle.evidence import (
     leaning,
     moves_at_once,
 )
-from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, Transition, stage_of
+from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, Trigger, stage_of
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 
-T = Transition
+T = Trigger
 OK = node_pb2.RUNTIME_HEALTH_OK
 DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
 FAILED = node_pb2.RUNTIME_HEALTH_FAILED
@@ -46,11 +46,11 @@ def known(
     return NodeFacts(state, stamps[0], 1, link, stamps[1], report, report_stamp)
 
 
-def at_once(facts: NodeFacts, **automation: Any) -> list[Transition]:
+def at_once(facts: NodeFacts, **automation: Any) -> list[Trigger]:
     return [asked.transition for asked in moves_at_once(facts, Automation(**automation))]
 
 
-def lean(facts: NodeFacts, **automation: Any) -> Transition | None:
+def lean(facts: NodeFacts, **automation: Any) -> Trigger | None:
     towards = leaning(facts, Automation(**automation))
     return towards.transition if towards is not None else None
 

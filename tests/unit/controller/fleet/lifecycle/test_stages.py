@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Stage, Transition, stage_of
+from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Stage, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import ALLOWED_IN_ISOLATION, takes_command
 from souverix.v1 import lifecycle_pb2
 
-S, T = Stage, Transition
+S, T = Stage, Trigger
 
 _SERVICE = {
     T.ENTER_MAINTENANCE: S.MAINTENANCE_SCHEDULED,
@@ -28,7 +28,7 @@ _MAINTENANCE = {
 }
 
 #: Where transitions lead; what is not here is refused.
-EXPECTED: dict[Stage, dict[Transition, Stage]] = {
+EXPECTED: dict[Stage, dict[Trigger, Stage]] = {
     S.PROVISIONING: {T.ENROLL: S.ENROLLED, **_BEFORE_SERVICE, **_OUT},
     S.ENROLLED: {T.ACTIVATE: S.ACTIVE, **_BEFORE_SERVICE, **_OUT},
     S.ACTIVE: {T.BEGIN_UPDATE: S.UPDATE, T.DEGRADE: S.DEGRADED, **_SERVICE, **_OUT},
@@ -61,20 +61,24 @@ EXPECTED: dict[Stage, dict[Transition, Stage]] = {
 
 @pytest.mark.parametrize("stage", Stage)
 def test_every_stage_by_every_transition(stage: Stage) -> None:
-    edges = {transition: TRANSITIONS.get((stage, transition)) for transition in Transition}
-    assert {t: edge.to for t, edge in edges.items() if edge} == EXPECTED[stage]
+    transitions = {trigger: TRANSITIONS.get((stage, trigger)) for trigger in Trigger}
+    assert {t: transition.to for t, transition in transitions.items() if transition} == EXPECTED[
+        stage
+    ]
 
 
 def test_every_edge_says_why_and_nothing_leads_out_of_the_end() -> None:
-    assert all(edge.because for edge in TRANSITIONS.values())
-    left = {before for (before, _), edge in TRANSITIONS.items() if edge.to is not before}
+    assert all(transition.description for transition in TRANSITIONS.values())
+    left = {
+        before for (before, _), transition in TRANSITIONS.items() if transition.to is not before
+    }
     assert left == set(Stage) - {Stage.RETIRED}
 
 
 def test_transitions_and_phases_are_those_of_the_contract() -> None:
     values = lifecycle_pb2.LifecycleTransition.items()
     words = {v: n.removeprefix("LIFECYCLE_TRANSITION_") for n, v in values if v}
-    assert words == {t.value: t.name for t in Transition}
+    assert words == {t.value: t.name for t in Trigger}
     phases = {v for v in lifecycle_pb2.LifecyclePhase.values() if v}
     assert phases == {stage.phase for stage in Stage}
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.lifecycle.stages import Stage, Transition
+from controller.fleet.lifecycle.stages import Stage, Trigger
 from controller.fleet.lifecycle.transitions import (
     CHECKLIST,
     MAX_MAINTENANCE_S,
@@ -20,7 +20,7 @@ from souverix.v1 import lifecycle_pb2, supply_chain_pb2
 NOW_MS = 1_700_000_000_000
 HOUR_MS = 3_600_000
 UNHEARD_STEP: Any = 99
-T = Transition
+T = Trigger
 
 
 def at(stage: Stage, **fields: Any) -> lifecycle_pb2.LifecycleState:
