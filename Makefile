@@ -11,7 +11,9 @@ unexport PYTHONDONTWRITEBYTECODE
 PROTOS := $(shell find proto -mindepth 1 -type d -o -name '*.proto')
 SOURCES := controller federation souverix tools tests hatch_build.py
 
+RUNNABLE := .venv/.runnable
 INSTALLED := .venv/.installed
+BROWSER_FILES := .tools/.browser-files
 GENERATED := .venv/.generated
 TOOLS := .tools/.complete
 
@@ -25,6 +27,7 @@ ENGINE ?= $(firstword $(shell command -v docker podman))
 BASE ?= debian:bookworm-slim
 # More workers than cores, because tests with processes mostly wait. Each worker starts whole federations.
 TEST_WORKERS ?= 4
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 PYTEST := $(BIN)/pytest tests --dist loadfile --no-loadscope-reorder
 
 .PHONY: setup tools proto lint test-quick test test-system sim bench demo tour demo-check pictures docs constraints packages image clean help
@@ -37,8 +40,16 @@ setup: $(INSTALLED) $(GENERATED) ## create .venv with the project (editable) and
 
 $(INSTALLED): pyproject.toml client/pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ./client -e '.[dev]'
-	touch $@ $(GENERATED)
+	$(PIP_INSTALL) -e ./client -e '.[dev]'
+	touch $@ $(GENERATED) $(RUNNABLE)
+
+# Only what the programs need. Python compiles the few modules that they import.
+$(RUNNABLE): pyproject.toml client/pyproject.toml constraints.txt hatch_build.py $(PROTOS)
+	@echo "Installing Souverix into .venv ..."
+	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
+	@$(PIP_INSTALL) --no-compile -e ./client -e '.[console]'
+	@$(BIN)/python -c 'import controller.app, souverix.fleetsim.main'
+	@touch $@
 
 proto: $(INSTALLED) ## rebuild the generated packages of the contract from proto/
 	$(BIN)/python hatch_build.py
@@ -48,15 +59,17 @@ $(GENERATED): $(INSTALLED) hatch_build.py $(PROTOS)
 	$(BIN)/python hatch_build.py
 	touch $@
 
-tools: ## install etcd, etcdctl, buf, grpcurl and jemalloc into .tools, and fetch what the console sends to browsers
+tools: $(BROWSER_FILES) ## install etcd, etcdctl, buf, grpcurl and jemalloc into .tools, and fetch what the console sends to browsers
 	$(PYTHON) tools/install.py
-	$(PYTHON) tools/browser_files.py
 	touch $(TOOLS)
 
-$(TOOLS): tools/install.py tools/browser_files.py
+$(TOOLS): tools/install.py $(BROWSER_FILES)
 	$(PYTHON) tools/install.py
-	$(PYTHON) tools/browser_files.py
 	touch $@
+
+$(BROWSER_FILES): tools/browser_files.py
+	@$(PYTHON) tools/browser_files.py
+	@mkdir -p $(@D) && touch $@
 
 lint: setup $(TOOLS) ## check style, types, imports between packages, and the .proto files
 	$(BIN)/ruff check $(SOURCES)
@@ -85,10 +98,14 @@ sim: setup ## run simulated fleets: make sim SEEDS=10000 START=0
 bench: setup $(TOOLS) ## run all benchmarks, or one: make bench BENCH=catchup; AGAINST=commit compares with an earlier build
 	$(BIN)/python -m tools.benchmarks$(if $(AGAINST),.against $(AGAINST)) $(BENCH)
 
+demo: $(RUNNABLE) $(BROWSER_FILES) ## start a federation with a console and lines to try; needs only Python
+	@$(BIN)/python -m tools.demo
+
 tour: setup $(TOOLS) ## play a story of outages, conflicts, fail-over and attacks, and keep its controllers running
 	$(BIN)/python -m tools.tour
 
-demo-check: setup $(TOOLS) ## run the demonstration as a test, and exit; STEPS=1 only starts it
+demo-check: setup $(TOOLS) ## run the demo and the tour as tests, and exit; STEPS=1 only starts the tour
+	$(BIN)/python -m tools.demo --check
 	$(BIN)/python -m tools.tour --check$(if $(STEPS), --steps $(STEPS))
 
 pictures: setup $(TOOLS) ## make a picture of every page of the console: make pictures TO=build/pictures

@@ -14,7 +14,6 @@ from typing import Annotated, Any
 
 from souverix.node.errors import SettingsInvalid
 from souverix.node.updates.declaration import Components
-from souverix.node.work.decommissioning import DecommissioningSettings
 from souverix.payloads.link_limits import LinkLimits
 from souverix.settings.addresses import Address, host_of, is_loopback
 from souverix.settings.declaration import Rule, above_zero, from_table, max_entries, one_of
@@ -83,6 +82,27 @@ _Socket = Annotated[
         lambda path: Path(path).is_absolute() and len(path.encode()) <= 107,
     ),
 ]
+
+
+_Program = Annotated[
+    str, Rule("the path of a program from /", lambda path: Path(path).is_absolute())
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DecommissioningSettings:
+    """Programs that run when the node is decommissioned (docs/how-to/decommission-a-node.md). Without one, a person
+    does the step.
+    """
+
+    #: Moves the node's workload to other nodes.
+    move_workload: _Program = ""
+    #: Exports the node's data, and prints `file=PATH`.
+    export_data: _Program = ""
+    #: Deletes the node's data after an emergency. The agent deletes its own keys and files before.
+    wipe_data: _Program = ""
+    #: How long one call may take. Then the program is killed, and the step has failed.
+    timeout_s: Annotated[float, above_zero(86_400)] = 1_800.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

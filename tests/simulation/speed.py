@@ -1,5 +1,5 @@
-"""Benchmark: simulated fleets per second on one core, with the real core and all its checks. The baseline is one
-replica that merges the events of the same fleets from a log, without network, faults or checks.
+"""`python -m tests.simulation.speed`: simulated fleets per second on one core, with the real core and all its checks.
+The baseline is one replica that merges the events of the same fleets from a log, without network, faults or checks.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from federation.state.state import State
 from souverix.internal.v1 import event_pb2
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.run import play
-from tools.benchmarks.report import RUNS, report, say
+from tools.benchmarks.report import RUNS, line, report, say
 
 #: Number of fleets in one run. It takes a few seconds, so that one large fleet or a pause of the machine has little
 #: effect.
@@ -52,3 +52,7 @@ def _replay(logs: list[tuple[str, list[bytes]]]) -> float:
             commit = event_pb2.Commit.FromString(data)
             state.apply(commit.offset, commit)
     return time.perf_counter() - began_s
+
+
+if __name__ == "__main__":
+    print(line(run()))

@@ -17,6 +17,9 @@ ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 ENVIRONMENTS = tomllib.loads((ROOT / "deploy" / "environments.toml").read_text())
 
+#: Every environment has the modules directly in `souverix`.
+IN_ALL = {"souverix", *(f"souverix.{file.stem}" for file in ROOT.glob("souverix/*.py"))}
+
 #: Many distributions share this package, so an import does not tell which of them is meant.
 TELEMETRY = "opentelemetry"
 
@@ -51,7 +54,7 @@ def test_an_environment_has_what_its_programs_import(
         for module in graph.find_upstream_modules(program, as_package=True)
     }
     libraries = {module for module in modules if graph.is_module_squashed(module)}
-    packages = {package_of(module) for module in modules - libraries - {"souverix"}} | programs
+    packages = {package_of(module) for module in modules - libraries} - IN_ALL | programs
     assert environment["packages"] == sorted(packages)
 
     distributions = packages_distributions()

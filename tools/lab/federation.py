@@ -1,6 +1,6 @@
 """A whole federation on this machine: etcds, controllers and agents as real processes on loopback.
 
-Used by the demonstration, the end-to-end tests and the benchmarks. Files and addresses are in `local_layout`.
+Used by the demo, the tour, the end-to-end tests and the benchmarks. Files and addresses are in `layout`.
 """
 
 from __future__ import annotations

@@ -23,7 +23,6 @@ MAX_PROGRAM_FILES = 512
 
 PROGRAM_PACKAGES = (
     "agent",
-    "internal",
     "node",
     "payloads",
     "settings",
@@ -32,7 +31,7 @@ PROGRAM_PACKAGES = (
     "trust",
     "v1",
 )
-"""The packages within `souverix` that the agent runs."""
+"""The packages within `souverix` that the agent runs. It has the modules beside them, too."""
 
 _PIECE_BYTES = 1024 * 1024
 
@@ -81,11 +80,8 @@ def file_part(path: Path, name: str) -> Part:
 
 def program_register(root: Path) -> Register:
     """The program files of the agent, from its packages below `root`."""
-    files = [
-        file.relative_to(root)
-        for package in PROGRAM_PACKAGES
-        for file in sorted((root / "souverix" / package).rglob("*.py"))
-    ]
+    patterns = ["souverix/*.py", *(f"souverix/{package}/**/*.py" for package in PROGRAM_PACKAGES)]
+    files = [file.relative_to(root) for pattern in patterns for file in sorted(root.glob(pattern))]
     parts = [file_part(root / file, file.as_posix()) for file in files[:MAX_PROGRAM_FILES]]
     return Register("agent.program", tuple(parts))
 

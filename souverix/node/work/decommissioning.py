@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Final
 
 from souverix.node.errors import CommandRefused, StepFailed
 from souverix.node.logs import EventLog
+from souverix.node.settings import DecommissioningSettings
 from souverix.node.updates.updater import EXIT_TEMPFAIL
 from souverix.node.work.hooks import HookRunner
-from souverix.settings.declaration import Rule, above_zero
 from souverix.trust.documents import Json
 from souverix.v1 import lifecycle_pb2
 
@@ -25,26 +24,6 @@ DIRECTORY: Final = "decommissioning"
 
 #: Pause before a program is called again that said "not now".
 TEMPFAIL_PAUSE_S = 60.0
-
-_Program = Annotated[
-    str, Rule("the path of a program from /", lambda path: Path(path).is_absolute())
-]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DecommissioningSettings:
-    """Programs that run when the node is decommissioned (docs/how-to/decommission-a-node.md). Without one, a person
-    does the step.
-    """
-
-    #: Moves the node's workload to other nodes.
-    move_workload: _Program = ""
-    #: Exports the node's data, and prints `file=PATH`.
-    export_data: _Program = ""
-    #: Deletes the node's data after an emergency. The agent deletes its own keys and files before.
-    wipe_data: _Program = ""
-    #: How long one call may take. Then the program is killed, and the step has failed.
-    timeout_s: Annotated[float, above_zero(86_400)] = 1_800.0
 
 
 class DecommissionHooks:

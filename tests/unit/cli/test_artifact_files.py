@@ -39,7 +39,7 @@ def test_signature_is_read_however_it_is_written(written: bytes) -> None:
 
 def test_what_is_expected_is_what_agents_measure(tmp_path: Path) -> None:
     (tmp_path / "gateway").write_text("2.0")
-    root = Path(measurements.__file__).parent.parent
+    root = Path(measurements.__file__).parents[3]
     value = "sha256:" + "ab" * 32
     installed = str(tmp_path / "gateway")
     expected = expected_measurements([f"{installed}={installed}"], root, [f"kernel={value}"])

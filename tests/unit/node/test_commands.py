@@ -15,6 +15,7 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.errors import CommandRefused
+from souverix.node.settings import DecommissioningSettings
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import MAX_DOCUMENT_BYTES, ConfigurationStore
 from souverix.node.storage.identity import Identity
@@ -25,7 +26,7 @@ from souverix.node.work.applier import Applier
 from souverix.node.work.collected_logs import MAX_LOG_BYTES, CollectedLogs
 from souverix.node.work.commands import Commands
 from souverix.node.work.components import Components
-from souverix.node.work.decommissioning import DecommissionHooks, DecommissioningSettings
+from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import MAX_OUTPUT_BYTES, Scripts

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from souverix.node.errors import CommandRefused, StepFailed
+from souverix.node.settings import DecommissioningSettings
 from souverix.node.work import decommissioning
-from souverix.node.work.decommissioning import DecommissionHooks, DecommissioningSettings
+from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import lifecycle_pb2
 from tools.lab.waiting import until

@@ -149,7 +149,7 @@ def expected_measurements(
         expected.files.add(name=path, digest=f"sha256:{digest.hex()}")
     if agent is not None:
         program = program_register(agent)
-        if not program.parts:
+        if not (agent / "souverix" / "node").is_dir():
             raise BadInput(
                 f"{agent} does not contain the packages of an agent",
                 "give the directory that contains `souverix`, such as site-packages",

@@ -61,7 +61,7 @@ def test_the_files_of_a_failed_tour_are_kept(
 
 
 @pytest.mark.usefixtures("etcd_binary")
-def test_a_tour_needs_no_grpcurl_and_leaves_no_files(
+def test_a_tour_leaves_no_files_and_needs_no_grpcurl(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def succeed(_: Stage) -> str:

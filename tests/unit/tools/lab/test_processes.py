@@ -11,7 +11,7 @@ from tools.lab.processes import MALLOC_CONF, PORT_SHARES, PORT_SPAN, free_port, 
 
 pytestmark = pytest.mark.usefixtures("outside")
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 SHARE = PORT_SPAN // PORT_SHARES
 
 

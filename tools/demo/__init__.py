@@ -1,0 +1,1 @@
+"""`make demo`: a federation of real processes on this machine, to look at and to try commands with."""

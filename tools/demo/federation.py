@@ -1,0 +1,153 @@
+"""The federation of the demo: its tree, its nodes, and what they are busy with."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shlex
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from souverix.client import Client, Context
+from souverix.trust.identity import Kind
+from souverix.v1 import domain_pb2
+from tools.demo.links import serve_links
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.link_proxy import LinkProxy
+from tools.lab.processes import find_program
+from tools.lab.waiting import wait_until
+
+ROOT = "global"
+USER = "operator"
+
+#: Zones that connect only from time to time do so this often. In production it would be minutes or hours.
+_OPPORTUNISTIC = DomainPlan("", level="autonomous", sync_mode="opportunistic", sync_frequency_s=15)
+
+#: Parents before children.
+TREE = (
+    DomainPlan(ROOT),
+    DomainPlan("region-a", ROOT, kind="region", level="regional"),
+    DomainPlan("edge-zone-a1", "region-a"),
+    DomainPlan("edge-zone-a2", "region-a"),
+    DomainPlan("region-b", ROOT, kind="region", level="regional"),
+    replace(_OPPORTUNISTIC, domain="edge-zone-b1", parent="region-b"),
+    replace(_OPPORTUNISTIC, domain="edge-zone-c", parent=ROOT),
+)
+
+#: Zone -> number of simulated nodes, their scenario (`souverix-fleetsim --help`), and their label `site`.
+SIMULATED = {
+    "edge-zone-a1": (24, "upgrades", "harbour"),
+    "edge-zone-a2": (25, "mixed", "airport"),
+    "edge-zone-b1": (40, "upgrades", "mine"),
+    "edge-zone-c": (15, "outages", "island"),
+}
+
+#: The node that is this machine, with the real agent.
+HOST_NODE, HOST_ZONE = "edge-7", "edge-zone-a1"
+
+NODES = sum(count for count, _, _ in SIMULATED.values()) + 1
+
+#: A laptop may pause a process for seconds. Its controller must not lose its lease by that.
+LEASE_TTL_S = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Demo:
+    """A running demo."""
+
+    federation: LocalFederation
+    #: Commands for a shell that make `souverixctl` and `demo-link` work.
+    shell_setup: str
+    console_url: str
+    uses_etcd: bool
+
+
+@contextlib.contextmanager
+def running_demo(directory: Path) -> Iterator[Demo]:
+    """Runs the federation until the block ends. The block begins when all nodes are known at the root.
+
+    Raises `TimeoutError` or `AssertionError` if a part does not start.
+    """
+    uses_etcd = _has_etcd()
+    plans = [replace(plan, log="etcd" if uses_etcd else "sqlite") for plan in TREE]
+    federation = LocalFederation(
+        directory, plans, LEASE_TTL_S, secured=True, admins=[f"user:{USER}"]
+    )
+    with contextlib.ExitStack() as stack:
+        links = {}
+        for plan in plans[1:]:
+            links[plan.domain] = stack.enter_context(LinkProxy(federation.address(plan.parent)))
+            federation.parent_addresses[plan.controller] = [links[plan.domain].endpoint]
+        stack.enter_context(federation)
+        stack.enter_context(serve_links(directory / "links.sock", links))
+        tls = str(federation.certificates.leaf(ROOT, Kind.USER, USER))
+        federation.start_all()
+        _start_nodes(federation)
+        console_url = _start_console(federation, tls)
+        with Client(Context(server=federation.server(ROOT), tls=tls)) as client:
+            wait_until(lambda: _count_nodes(client) == NODES, f"{NODES} nodes at {ROOT}")
+        yield Demo(federation, _write_shell_files(federation, tls), console_url, uses_etcd)
+
+
+def _has_etcd() -> bool:
+    try:
+        find_program("etcd")
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def _start_nodes(federation: LocalFederation) -> None:
+    federation.start_agent(
+        HOST_ZONE, HOST_NODE, "--display-name", "this machine", "--label", "site=harbour"
+    )
+    for seed, (zone, (count, scenario, site)) in enumerate(SIMULATED.items()):
+        options = ("--scenario", scenario, "--label", f"site={site}", "--tag", "gateway")
+        federation.start_simulated_agents(zone, count, seed, *options)
+
+
+def _start_console(federation: LocalFederation, tls: str) -> str:
+    """Starts the console, and returns its address."""
+    program = [sys.executable, "-P", "-m", "souverix.cli.main"]
+    console = federation.start_program(
+        "console", [*program, "--server", federation.server(ROOT), "--tls", tls, "console"]
+    )
+    wait_until(lambda: "\n" in console.log_path.read_text(), "the address of the console")
+    url = console.log_path.read_text().split()[0]
+    assert url.startswith("http://"), f"the console has not started: {console.log_path.read_text()}"
+    return url
+
+
+def _count_nodes(client: Client) -> int:
+    domains = client.call(domain_pb2.ListDomainsRequest()).domains
+    return sum(domain.summary.node_count for domain in domains)
+
+
+def _write_shell_files(federation: LocalFederation, tls: str) -> str:
+    """Writes a context for each controller, and the program `demo-link`. Returns what a shell needs to find them."""
+    directory = federation.directory
+    contexts = [f'default = "{ROOT}"']
+    for plan in federation.plans:
+        server = federation.server(plan.domain)
+        contexts += [
+            f"[contexts.{plan.domain}]",
+            f'server = "{server}"',
+            f"tls = {json.dumps(tls)}",
+        ]
+    (directory / "contexts.toml").write_text("\n".join(contexts) + "\n")
+
+    command = [sys.executable, "-P", "-m", "tools.demo.links", str(directory / "links.sock")]
+    program = directory / "bin" / "demo-link"
+    program.parent.mkdir()
+    program.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+    program.chmod(0o755)
+
+    path = shlex.quote(f"{program.parent}:{Path(sys.executable).parent}")
+    return (
+        "unset SOUVERIX_SERVER SOUVERIX_CONTEXT SOUVERIX_TLS\n"
+        f"export SOUVERIX_CONTEXTS={shlex.quote(str(directory / 'contexts.toml'))}\n"
+        f'export PATH={path}:"$PATH"\n'
+    )
