@@ -158,14 +158,14 @@ def health(path: Path, liveness: bool, wait_s: float) -> None:
     until_s = time.monotonic() + wait_s
     try:
         config = load_config(path)
-        code, said = _health_of(config, liveness)
+        code, message = _health_of(config, liveness)
         while code != 0 and time.monotonic() < until_s:
             time.sleep(HEALTH_PAUSE_S)
-            code, said = _health_of(config, liveness)
+            code, message = _health_of(config, liveness)
     except ConfigError as error:
         click.echo(f"souverix-controller: {error}", err=True)
         sys.exit(EXIT_CONFIG)
-    click.echo(said)
+    click.echo(message)
     sys.exit(code)
 
 
@@ -175,9 +175,13 @@ def _health_of(config: ControllerConfig, liveness: bool) -> tuple[int, str]:
     The certificate is read each time: a replica that starts with an expired one renews it.
     """
     # Its listener for health checks answers also while the log is replayed.
-    held = None if config.listen.health_address else read_credentials(config)
+    credentials = None if config.listen.health_address else read_credentials(config)
     address = config.listen.health_address or config.listen.address
-    tls = None if held is None else ClientTls.of(held.current, held.current.controller_name())
+    tls = (
+        None
+        if credentials is None
+        else ClientTls.of(credentials.current, credentials.current.controller_name())
+    )
     try:
         if is_serving(address, tls, LIVENESS if liveness else ""):
             return 0, "it runs" if liveness else "it serves"

@@ -155,6 +155,7 @@ nav:
       - develop/testing.md
       - develop/benchmarks.md
       - Recipes:
+          - develop/add-a-feature.md
           - develop/add-a-resource.md
           - develop/change-the-contract.md
           - develop/write-docs.md

@@ -17,17 +17,17 @@ P = TypeVar("P")
 class ClientRefused(ServiceError):
     """The caller has no valid certificate or token, or is not who it claims to be. Always audited, whatever the method.
 
-    `bearer` is set if the certificate itself is valid and a later check refused it.
+    `client` is set if the certificate itself is valid and a later check refused it.
     """
 
-    bearer: ClientIdentity | None = None
+    client: ClientIdentity | None = None
 
 
 class _ActiveCall(Generic[P]):
     """A call in progress."""
 
-    def __init__(self, proof: P, scope: asyncio.Timeout) -> None:
-        self.proof = proof
+    def __init__(self, identity: P, scope: asyncio.Timeout) -> None:
+        self.identity = identity
         self.refusal: ClientRefused | None = None
         self._scope = scope
 
@@ -46,15 +46,15 @@ class ActiveCalls(Generic[P]):
         self._calls: set[_ActiveCall[P]] = set()
 
     @contextlib.asynccontextmanager
-    async def standing(
-        self, proof: P, not_after: datetime, ended: ClientRefused
+    async def track(
+        self, identity: P, not_after: datetime, ended: ClientRefused
     ) -> AsyncIterator[None]:
         """Lets the block run until `not_after` at most. Raises `ended` then, or the refusal found by `recheck`."""
         remaining_s = (not_after - self._now()).total_seconds()
         call: _ActiveCall[P] | None = None
         try:
             async with asyncio.timeout(max(0.0, remaining_s)) as scope:
-                call = _ActiveCall(proof, scope)
+                call = _ActiveCall(identity, scope)
                 self._calls.add(call)
                 yield
         except TimeoutError as error:
@@ -65,14 +65,14 @@ class ActiveCalls(Generic[P]):
             if call is not None:
                 self._calls.discard(call)
 
-    def proofs(self) -> list[P]:
+    def identities(self) -> list[P]:
         """Returns the certificates or tokens of the callers, one for each active call."""
-        return [call.proof for call in self._calls]
+        return [call.identity for call in self._calls]
 
     def recheck(self, check: Callable[[P], object]) -> None:
         """Checks the callers of all active calls again. Ends the calls for which `check` raises `ClientRefused`."""
         for call in list(self._calls):
             try:
-                check(call.proof)
+                check(call.identity)
             except ClientRefused as refusal:
                 call.end(refusal)

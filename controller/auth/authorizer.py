@@ -13,7 +13,7 @@ from controller.auth.bindings import ROLE_BINDING, Grant, Grants, Principal, rea
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, OPEN_SERVICES
 from controller.auth.roles import Role
-from controller.auth.scope import NOT_KNOWN, Place, domains_of, root_of, stated_domains
+from controller.auth.scope import NOT_KNOWN, ScopeRule, domains_of, root_of, stated_domains
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import forwarded_from
 from federation.events.aspects import AUTHORITY, EXISTENCE, GENESIS
@@ -83,11 +83,11 @@ class Authorizer:
             return
         principal = self.principal_of(caller)
         within = forwarded_from(self._state, caller.via)
-        domains = domains_of(rule.place, request, self._state, self._own_domain, within)
-        if not domains and rule.place is Place.LISTED:
-            self._narrow(method, request, principal, rule.role)
+        domains = domains_of(rule.scope, request, self._state, self._own_domain, within)
+        if not domains and rule.scope is ScopeRule.LISTED:
+            self._limit_to_visible(method, request, principal, rule.role)
             return
-        stated = stated_domains(rule.place, request, self._own_domain)
+        stated = stated_domains(rule.scope, request, self._own_domain)
         if denial := self.denial(method, rule.role, principal, domains, stated):
             raise denial
 
@@ -113,7 +113,7 @@ class Authorizer:
         these.
         """
         rule = METHODS.get(method)
-        if not self.enforced or rule is None or rule.place is Place.NAME_AND_DOMAIN:
+        if not self.enforced or rule is None or rule.scope is ScopeRule.NAME_AND_DOMAIN:
             return
         if denial := self.denial(method, rule.role, self.principal_of(caller), {domain}, ()):
             raise denial
@@ -184,7 +184,7 @@ class Authorizer:
             if is_anywhere
             else "for what it names"
         )
-        needs = f"needs the role {role.label} {where}, and {principal.principal} has {self._held(principal)}"
+        needs = f"needs the role {role.label} {where}, and {principal.principal} has {self._format_roles(principal)}"
         above = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
         surely_exists = domain in above or (domain and self._covers(principal, Role.VIEWER, domain))
         # Who has a role elsewhere has more likely mistyped a name.
@@ -219,7 +219,9 @@ class Authorizer:
             )
         return self._grants
 
-    def _narrow(self, method: str, request: Any, principal: Principal, role: Role) -> None:
+    def _limit_to_visible(
+        self, method: str, request: Any, principal: Principal, role: Role
+    ) -> None:
         """Limits a list of all domains to the domains that the caller may see."""
         if denial := self.denial(method, role, principal, (), ()):
             raise denial
@@ -228,16 +230,16 @@ class Authorizer:
         if root in reach:
             return
         if len(reach) > 1 or "include_subtree" not in request.DESCRIPTOR.fields_by_name:
-            text = f"{principal.principal} may not see all domains at once; ask for a domain of: {_some(reach)}"
+            text = f"{principal.principal} may not see all domains at once; ask for a domain of: {_abbreviate(reach)}"
             raise _denied(method, principal.principal, text, role)
         request.domain, request.include_subtree = reach[0], True
 
-    def _held(self, principal: Principal) -> str:
+    def _format_roles(self, principal: Principal) -> str:
         grants = sorted({f"{g.role.label} over {g.domain}" for g in self.grants().of(principal)})
-        return _some(grants) or "no role"
+        return _abbreviate(grants) or "no role"
 
 
-def _some(names: list[str]) -> str:
+def _abbreviate(names: list[str]) -> str:
     presented = ", ".join(names[:DOMAINS_NAMED])
     return (
         f"{presented} and {len(names) - DOMAINS_NAMED} more"

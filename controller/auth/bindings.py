@@ -65,12 +65,12 @@ class Grants:
     def of(self, principal: Principal) -> list[Grant]:
         """Returns a caller's grants, reduced to the part within the caller's limits. Omits those without one."""
         found = []
-        held = (
+        granted = (
             g
             for member in (principal.principal, *principal.groups)
             for g in self._of.get(member, ())
         )
-        for grant in held:
+        for grant in granted:
             domain: str | None = self._root if grant.role is Role.FLEET_ADMIN else grant.domain
             for bound in principal.bounds:
                 domain = self._lower(domain, bound)
@@ -82,12 +82,12 @@ class Grants:
 
     def reach(self, principal: Principal, role: Role) -> list[str]:
         """Returns the topmost domains in which a caller has at least this role, sorted."""
-        held = {grant.domain for grant in self.of(principal) if grant.role >= role}
+        domains = {grant.domain for grant in self.of(principal) if grant.role >= role}
         return sorted(
             domain
-            for domain in held
+            for domain in domains
             if not any(
-                other != domain and self._authority.is_within(domain, other) for other in held
+                other != domain and self._authority.is_within(domain, other) for other in domains
             )
         )
 

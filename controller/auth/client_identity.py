@@ -22,7 +22,7 @@ import grpc
 from cryptography import x509
 
 from controller.auth.active_calls import ActiveCalls, ClientRefused
-from controller.auth.identities import ClientIdentity, Proof, TokenIdentity
+from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.fleet.revocation.targets import Issued
 from federation.events.aspects import CERTIFICATE_AUTHORITY, REVOCATION
 from federation.events.identifiers import Key
@@ -54,32 +54,32 @@ _LEAF = "x509_pem_cert"
 _SECURITY = "transport_security_type"
 
 
-_PROOF: ContextVar[Proof | None] = ContextVar("proof", default=None)
+_IDENTITY: ContextVar[VerifiedIdentity | None] = ContextVar("identity", default=None)
 
 
-def current_proof() -> Proof | None:
+def current_identity() -> VerifiedIdentity | None:
     """Returns the certificate or token of the current call's caller, or None without TLS."""
-    return _PROOF.get()
+    return _IDENTITY.get()
 
 
 def current_client() -> ClientIdentity | None:
     """Returns the call's client certificate, or None without TLS. Raises `ClientRefused` if it shows a token."""
-    proof = _PROOF.get()
-    if isinstance(proof, TokenIdentity):
+    identity = _IDENTITY.get()
+    if isinstance(identity, TokenIdentity):
         raise ClientRefused(
             grpc.StatusCode.UNAUTHENTICATED,
             "CERTIFICATE_MISSING",
-            f"{proof.principal} shows a token, and machines prove themselves by certificates",
+            f"{identity.principal} presented a token; machines must authenticate with certificates",
         )
-    return proof
+    return identity
 
 
 def check_client(kind: Kind, name: str, domain: str) -> None:
     """Raises `ClientRefused` unless the client certificate names this identity. Without TLS every caller passes."""
-    bearer = current_client()
-    if bearer is None:
+    client = current_client()
+    if client is None:
         return
-    found = bearer.identity
+    found = client.identity
     if (found.kind, found.name, found.domain) != (kind, name, domain):
         raise ClientRefused(
             grpc.StatusCode.PERMISSION_DENIED,
@@ -99,16 +99,16 @@ def token_presented(context: Any) -> bool:
     return any(key == AUTHORIZATION for key, _ in context.invocation_metadata() or ())
 
 
-class CertificateAuthentication:
+class CertificateAuthenticator:
     """Authenticates the clients of one replica by certificate."""
 
     def __init__(
         self,
-        held: ReloadedCredentials,
+        credentials: ReloadedCredentials,
         state: State,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        self.held = held
+        self.credentials = credentials
         self._state = state
         self._now = now
         self._verified: dict[bytes, ClientIdentity] = {}
@@ -126,7 +126,7 @@ class CertificateAuthentication:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "TOKEN_NOT_TAKEN",
-                "a token was shown, and this listener takes certificates alone; tokens are taken at the controller's "
+                "this listener accepts only certificates; send tokens to the controller's "
                 "listen.people_address",
             )
         presented = context.auth_context().get(_LEAF)
@@ -134,7 +134,7 @@ class CertificateAuthentication:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "CERTIFICATE_MISSING",
-                "no certificate was shown, and this listener demands one",
+                "this listener requires a client certificate",
             )
         return self._admit(presented[0])
 
@@ -148,39 +148,39 @@ class CertificateAuthentication:
         return self._admit(leaf)
 
     def _admit(self, leaf: bytes) -> ClientIdentity:
-        return self._let_in(self._of_leaf(leaf))
+        return self._run_checks(self._of_leaf(leaf))
 
-    def _let_in(self, bearer: ClientIdentity) -> ClientIdentity:
+    def _run_checks(self, client: ClientIdentity) -> ClientIdentity:
         try:
-            self._check(bearer)
+            self._check(client)
         except ClientRefused as refusal:
-            refusal.bearer = bearer
+            refusal.client = client
             for listener in self.on_refusal:
-                listener(bearer, refusal)
+                listener(client, refusal)
             raise
-        return bearer
+        return client
 
-    def has_ended(self, bearer: ClientIdentity) -> bool:
+    def has_ended(self, client: ClientIdentity) -> bool:
         """Returns whether a client's certificate has expired since it was checked."""
-        return self._now() > bearer.not_after
+        return self._now() > client.not_after
 
-    def why_refused(self, bearer: ClientIdentity) -> str:
+    def why_refused(self, client: ClientIdentity) -> str:
         """Returns why a client that was accepted earlier would be refused now. Empty: it would be accepted."""
         try:
-            self._check(self._of_leaf(bearer.leaf))
+            self._check(self._of_leaf(client.leaf))
         except ClientRefused as refusal:
             return str(refusal)
         return ""
 
     def _of_leaf(self, leaf: bytes) -> ClientIdentity:
-        bearer = self._verified.get(leaf)
-        if bearer is None or not bearer.not_before <= self._now() <= bearer.not_after:
-            bearer = self._verify(leaf)
-        return bearer
+        client = self._verified.get(leaf)
+        if client is None or not client.not_before <= self._now() <= client.not_after:
+            client = self._verify(leaf)
+        return client
 
-    def _check(self, bearer: ClientIdentity) -> None:
+    def _check(self, client: ClientIdentity) -> None:
         for check in self.checks:
-            check(bearer)
+            check(client)
 
     def of_presented(self, der: bytes, recovery: timedelta = timedelta(0)) -> ClientIdentity:
         """Returns the client identity of a certificate that was sent in a request, not through TLS.
@@ -195,31 +195,33 @@ class CertificateAuthentication:
             now = self._now()
             at = min(max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc)
             at = at if abs(at - now) <= recovery else now
-            bearer = self._bearer(certificate, to_pem([certificate]), at)
+            client = self._client_of(certificate, to_pem([certificate]), at)
         except CertificateRefused as error:
             raise _refused(error) from error
-        return self._let_in(bearer)
+        return self._run_checks(client)
 
     def _verify(self, leaf: bytes) -> ClientIdentity:
         try:
-            bearer = self._bearer(parse_pem(leaf)[0], leaf, self._now())
+            client = self._client_of(parse_pem(leaf)[0], leaf, self._now())
         except CertificateRefused as error:
             raise _refused(error) from error
         if len(self._verified) >= MAX_CACHED:
             self._verified.clear()
-        self._verified[leaf] = bearer
-        return bearer
+        self._verified[leaf] = client
+        return client
 
     def authorities_of(self, domain: str) -> list[x509.Certificate]:
         """Returns the authorities that may issue certificates for members of a domain."""
-        known = [c for c in self.held.current.authorities if identity_of(c).domain == domain]
-        return known + self.stated_authorities(domain)
+        known = [c for c in self.credentials.current.authorities if identity_of(c).domain == domain]
+        return known + self.published_authorities(domain)
 
-    def stated_authorities(self, domain: str) -> list[x509.Certificate]:
+    def published_authorities(self, domain: str) -> list[x509.Certificate]:
         """Returns the authorities of a domain that an authorised controller declared in the log."""
-        return stated_authorities(self._state, domain)
+        return published_authorities(self._state, domain)
 
-    def _bearer(self, certificate: x509.Certificate, leaf: bytes, at: datetime) -> ClientIdentity:
+    def _client_of(
+        self, certificate: x509.Certificate, leaf: bytes, at: datetime
+    ) -> ClientIdentity:
         """Returns the identity of a certificate that is valid at `at`. Raises `CertificateRefused`."""
         identity = identity_of(certificate)
         issuer = check_issued(certificate, self.authorities_of(identity.domain), at)
@@ -233,10 +235,10 @@ class CertificateAuthentication:
             lineage_of(certificate),
         )
 
-    def chain_of(self, bearer: ClientIdentity) -> list[x509.Certificate]:
+    def chain_of(self, client: ClientIdentity) -> list[x509.Certificate]:
         """Returns the client's certificate and the authorities up to the root, as far as they are known here."""
-        leaf = parse_pem(bearer.leaf)[0]
-        issuer = issuer_among(leaf, self.authorities_of(bearer.domain))
+        leaf = parse_pem(client.leaf)[0]
+        issuer = issuer_among(leaf, self.authorities_of(client.domain))
         return [leaf, *self._authorities_above(leaf, issuer)]
 
     def _rests_on(
@@ -253,35 +255,35 @@ class CertificateAuthentication:
     ) -> Iterator[x509.Certificate]:
         # The own authorities are known even before the domain tree is. Those of domains below come from facts, together
         # with the tree.
-        known = list(self.held.current.authorities)
+        known = list(self.credentials.current.authorities)
         for domain in self._state.authority.path_of(identity_of(certificate).domain) or ():
-            known += stated_authorities(self._state, domain)
+            known += published_authorities(self._state, domain)
         if issuer is not None:
             yield issuer
             yield from issuers_above(issuer, known)
 
     # Long-running calls.
 
-    def standing(self, bearer: ClientIdentity) -> AbstractAsyncContextManager[None]:
+    def track(self, client: ClientIdentity) -> AbstractAsyncContextManager[None]:
         """Lets the block run until the certificate expires. Raises `ClientRefused` then."""
-        return self._calls.standing(
-            bearer,
-            bearer.not_after,
+        return self._calls.track(
+            client,
+            client.not_after,
             ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 Reason.EXPIRED.value,
-                f"the certificate of {bearer.principal} ended at {bearer.not_after:%Y-%m-%dT%H:%M:%SZ}",
+                f"the certificate of {client.principal} ended at {client.not_after:%Y-%m-%dT%H:%M:%SZ}",
             ),
         )
 
     def linked(self) -> list[ClientIdentity]:
         """Returns the client identities of the active calls, one for each call."""
-        return self._calls.proofs()
+        return self._calls.identities()
 
     def recheck(self) -> None:
         """Checks the clients of active calls again, as authorities have changed, and ends calls of refused ones."""
         self._verified.clear()
-        self._calls.recheck(lambda bearer: self._check(self._of_leaf(bearer.leaf)))
+        self._calls.recheck(lambda client: self._check(self._of_leaf(client.leaf)))
         self._notify_rechecked()
 
     def note(self, applied: Applied) -> None:
@@ -301,22 +303,22 @@ def _refused(error: CertificateRefused) -> ClientRefused:
     return ClientRefused(grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error))
 
 
-def now_serving(proof: Proof) -> None:
+def set_current_identity(identity: VerifiedIdentity) -> None:
     """Sets the caller's certificate or token for the rest of the `serving` block."""
-    _PROOF.set(proof)
+    _IDENTITY.set(identity)
 
 
 @contextlib.contextmanager
-def serving(proof: Proof | None = None) -> Iterator[None]:
-    """Context of one call: `current_proof` returns the caller's certificate or token only within the block."""
-    token = _PROOF.set(proof)
+def serving(identity: VerifiedIdentity | None = None) -> Iterator[None]:
+    """Context of one call: `current_identity` returns the caller's certificate or token only within the block."""
+    token = _IDENTITY.set(identity)
     try:
         yield
     finally:
-        _PROOF.reset(token)
+        _IDENTITY.reset(token)
 
 
-def stated_authorities(state: State, domain: str) -> list[x509.Certificate]:
+def published_authorities(state: State, domain: str) -> list[x509.Certificate]:
     """Returns the authorities of a domain, as declared above it. Leaves out certificates that name another domain."""
     write = state.winner(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY))
     if write is None:

@@ -67,4 +67,4 @@ class TokenIdentity:
 
 
 #: What authenticates a caller.
-Proof = ClientIdentity | TokenIdentity
+VerifiedIdentity = ClientIdentity | TokenIdentity

@@ -11,7 +11,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
 from controller.auth.roles import Role
-from controller.auth.scope import Place, place_of
+from controller.auth.scope import ScopeRule, scope_rule_of
 from souverix import agent, internal, v1
 from souverix.formatting import enum_name
 from souverix.v1 import options_pb2
@@ -37,7 +37,7 @@ class Rule(NamedTuple):
     #: The least role. For methods that only machines or everybody may call: `ANYBODY`.
     role: Role
     #: Where the caller needs the role.
-    place: Place
+    scope: ScopeRule
     #: Kinds of machines, such as "node", that need no role. The service checks their identity.
     machines: frozenset[str] = frozenset()
 
@@ -62,11 +62,11 @@ def _rule_of(method: MethodDescriptor) -> Rule | None:
         for each in options[options_pb2.callers]
     }
     if callers == {"anybody"}:
-        return Rule(Role.ANYBODY, Place.ANYWHERE)
+        return Rule(Role.ANYBODY, ScopeRule.ANYWHERE)
     role = Role(options[options_pb2.role])
     if role:
-        return Rule(role, place_of(method, options[options_pb2.scope]), frozenset(callers))
-    return Rule(Role.ANYBODY, Place.ANYWHERE, frozenset(callers)) if callers else None
+        return Rule(role, scope_rule_of(method, options[options_pb2.scope]), frozenset(callers))
+    return Rule(Role.ANYBODY, ScopeRule.ANYWHERE, frozenset(callers)) if callers else None
 
 
 #: The rule of each method, by its full name, such as "/souverix.v1.NodeService/GetNode". Other methods are denied.

@@ -31,7 +31,7 @@ LOOK_S: Final = 1.0
 _SCHEME: Final = "bearer "
 
 
-class OidcAuthentication:
+class OidcAuthenticator:
     """Authenticates the callers of one replica by token."""
 
     def __init__(
@@ -55,15 +55,15 @@ class OidcAuthentication:
         """Returns the identity in the token of a call. Raises `ClientRefused`."""
         return self.of_token(presented_token(context))
 
-    def standing(self, bearer: TokenIdentity) -> AbstractAsyncContextManager[None]:
+    def track(self, identity: TokenIdentity) -> AbstractAsyncContextManager[None]:
         """Lets the block run until the token expires. Raises `ClientRefused` then."""
-        return self._calls.standing(
-            bearer,
-            bearer.not_after,
+        return self._calls.track(
+            identity,
+            identity.not_after,
             ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 TokenReason.EXPIRED.value,
-                f"the token of {bearer.principal} ended while the call went on; get a new one",
+                f"the token of {identity.principal} expired during the call; get a new one",
             ),
         )
 
@@ -72,22 +72,22 @@ class OidcAuthentication:
         self._log_skipped_keys()
         while True:
             await asyncio.sleep(LOOK_S)
-            self._look()
+            self._reload_keys()
 
-    def _look(self) -> None:
+    def _reload_keys(self) -> None:
         try:
             replaced = self._keys.reload()
         except TrustError as error:
             if str(error) != self._logged_problem:
                 self._logged_problem = str(error)
-                _log.error("keys of tokens cannot be read again", extra={"error": str(error)})
+                _log.error("failed to reload the OIDC signing keys", extra={"error": str(error)})
             return
         self._logged_problem = ""
         if replaced:
-            _log.info("keys of tokens replaced", extra={"file": str(self._keys.path)})
+            _log.info("reloaded the OIDC signing keys", extra={"file": str(self._keys.path)})
             self._log_skipped_keys()
             self._verified.clear()
-            self._calls.recheck(lambda bearer: self.of_token(bearer.token))
+            self._calls.recheck(lambda identity: self.of_token(identity.token))
 
     def of_token(self, token: str) -> TokenIdentity:
         """Returns the identity in a token. Raises `ClientRefused`."""
@@ -112,7 +112,7 @@ class OidcAuthentication:
 
     def _log_skipped_keys(self) -> None:
         for reason in self._keys.current.skipped:
-            _log.warning("a key of tokens is passed over", extra={"reason": reason})
+            _log.warning("skipping an unusable OIDC signing key", extra={"reason": reason})
 
 
 def presented_token(context: Any) -> str:
@@ -122,7 +122,7 @@ def presented_token(context: Any) -> str:
         raise ClientRefused(
             grpc.StatusCode.UNAUTHENTICATED,
             "TOKEN_MISSING",
-            "no token was shown, and this listener demands one: souverixctl --token-file FILE",
+            "this listener requires a token: souverixctl --token-file FILE",
         )
     text = presented[0] if isinstance(presented[0], str) else presented[0].decode(errors="replace")
     if len(presented) > 1 or not text.isascii() or text[: len(_SCHEME)].lower() != _SCHEME:

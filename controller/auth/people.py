@@ -14,21 +14,21 @@ from typing import Any
 import grpc
 
 from controller.auth.active_calls import ClientRefused
-from controller.auth.client_identity import CertificateAuthentication
-from controller.auth.identities import ClientIdentity, Proof, TokenIdentity
-from controller.auth.oidc import OidcAuthentication, presented_token
+from controller.auth.client_identity import CertificateAuthenticator
+from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
+from controller.auth.oidc import OidcAuthenticator, presented_token
 from souverix.trust.certificate_tokens import certificate_in, verify_signed
 from souverix.trust.errors import CertificateRefused, TokenReason, TokenRefused
 from souverix.trust.identity import Kind
 
 
-class PeopleAuthentication:
+class PeopleAuthenticator:
     """Authenticates the people who call one replica. Without `oidc`, no provider's tokens are accepted."""
 
     def __init__(
         self,
-        certificates: CertificateAuthentication,
-        oidc: OidcAuthentication | None,
+        certificates: CertificateAuthenticator,
+        oidc: OidcAuthenticator | None,
         domain: str,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
@@ -37,7 +37,7 @@ class PeopleAuthentication:
         self._domain = domain
         self._now = now
 
-    def of_call(self, context: Any) -> Proof:
+    def of_call(self, context: Any) -> VerifiedIdentity:
         """Returns the identity in the token of a call. Raises `ClientRefused`."""
         token = presented_token(context)
         certificate = certificate_in(token)
@@ -51,11 +51,11 @@ class PeopleAuthentication:
             )
         return self._oidc.of_token(token)
 
-    def standing(self, proof: Any) -> AbstractAsyncContextManager[None]:
+    def track(self, identity: Any) -> AbstractAsyncContextManager[None]:
         """Lets the block run while the caller's token is accepted. Raises `ClientRefused` then."""
-        if self._oidc is not None and isinstance(proof, TokenIdentity):
-            return self._oidc.standing(proof)
-        return self._certificates.standing(proof)
+        if self._oidc is not None and isinstance(identity, TokenIdentity):
+            return self._oidc.track(identity)
+        return self._certificates.track(identity)
 
     def _of_signed(self, token: str, certificate: bytes) -> ClientIdentity:
         try:
@@ -69,6 +69,6 @@ class PeopleAuthentication:
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 TokenReason.NAMES_NOBODY.value,
-                f"the token is of {found.principal}, and only people may show one",
+                f"the token is of {found.principal}, and only users may present tokens",
             )
         return replace(found, not_after=min(found.not_after, end))

@@ -18,24 +18,24 @@ class RevocationCheck:
     def __init__(self, revocations: Revocations) -> None:
         self._revocations = revocations
 
-    def check(self, bearer: ClientIdentity) -> None:
+    def check(self, client: ClientIdentity) -> None:
         """Raises `ClientRefused` if a certificate that the client relies on is revoked.
 
         A revocation normally ends when the revoked certificate expires. For an expired certificate, which may be shown
         to recover it, ended revocations count as well.
         """
-        identity = bearer.identity
-        has_ended = bearer.not_after.timestamp() * 1000 <= self._revocations.now_ms()
+        identity = client.identity
+        has_ended = client.not_after.timestamp() * 1000 <= self._revocations.now_ms()
         entry = self._revocations.find(
-            bearer.rests_on,
+            client.rests_on,
             identity.domain,
             identity.principal,
-            bearer.began_s,
-            bearer.renewed_from,
+            client.began_s,
+            client.renewed_from,
             ever=has_ended,
         )
         if entry is not None:
-            itself = any(entry.key in each.keys for each in bearer.rests_on)
+            itself = any(entry.key in each.keys for each in client.rests_on)
             raise ClientRefused(
                 grpc.StatusCode.UNAUTHENTICATED,
                 Reason.REVOKED.value,

@@ -15,7 +15,7 @@ from souverix.v1 import options_pb2
 NOT_KNOWN: Final = ""
 
 
-class Place(enum.Enum):
+class ScopeRule(enum.Enum):
     """How to find the domains of a request."""
 
     #: No specific domain: the role in any domain is enough.
@@ -42,92 +42,92 @@ class Place(enum.Enum):
     TARGETS = enum.auto()
 
 
-_DECLARED: Final[dict[int, Place]] = {
-    options_pb2.SCOPE_ANY: Place.ANYWHERE,
-    options_pb2.SCOPE_PARENT: Place.PARENT,
-    options_pb2.SCOPE_BOTH: Place.NAME_AND_DOMAIN,
+_DECLARED: Final[dict[int, ScopeRule]] = {
+    options_pb2.SCOPE_ANY: ScopeRule.ANYWHERE,
+    options_pb2.SCOPE_PARENT: ScopeRule.PARENT,
+    options_pb2.SCOPE_BOTH: ScopeRule.NAME_AND_DOMAIN,
 }
 
 _BY_FIELD: Final = {
-    "name": Place.NAME,
-    "node": Place.NODE,
-    "items": Place.ITEMS,
-    "targets": Place.TARGETS,
-    "domain": Place.DOMAIN,
+    "name": ScopeRule.NAME,
+    "node": ScopeRule.NODE,
+    "items": ScopeRule.ITEMS,
+    "targets": ScopeRule.TARGETS,
+    "domain": ScopeRule.DOMAIN,
 }
 
 #: Prefixes of methods that return many things: without `domain`, those of all domains.
 _LISTING: Final = ("List", "Watch", "Find", "Verify", "Count", "Report")
 
 
-def place_of(method: MethodDescriptor, scope: int) -> Place:
+def scope_rule_of(method: MethodDescriptor, scope: int) -> ScopeRule:
     """Returns where the role for a method is needed: as its option `scope` says, or by the fields of its request."""
     if scope:
         return _DECLARED[scope]
     if method.client_streaming:  # The call is admitted before its first request has come.
-        return Place.OWN
+        return ScopeRule.OWN
     fields = method.input_type.fields_by_name
     first = method.input_type.fields_by_number.get(1)
     if method.name.startswith("Update") and first is not None and first.message_type is not None:
-        return Place.UPDATED
+        return ScopeRule.UPDATED
     if method.name.startswith(_LISTING) and "domain" in fields:
-        return Place.LISTED
-    return next((place for field, place in _BY_FIELD.items() if field in fields), Place.OWN)
+        return ScopeRule.LISTED
+    return next((rule for field, rule in _BY_FIELD.items() if field in fields), ScopeRule.OWN)
 
 
 def domains_of(
-    place: Place, request: Any, state: State, own_domain: str, within: str = ""
+    scope: ScopeRule, request: Any, state: State, own_domain: str, within: str = ""
 ) -> set[str]:
     """Returns the domains in which a request acts. Empty for `ANYWHERE`, and for a list of all domains.
 
     `within` is the subtree from which it was forwarded. A request about nodes means the nodes there.
     """
-    match place:
-        case Place.ANYWHERE:
+    match scope:
+        case ScopeRule.ANYWHERE:
             return set()
-        case Place.OWN:
+        case ScopeRule.OWN:
             return {own_domain}
-        case Place.DOMAIN:
+        case ScopeRule.DOMAIN:
             return {request.domain or own_domain}
-        case Place.LISTED:
+        case ScopeRule.LISTED:
             return {request.domain} if request.domain else set()
-        case Place.NAME:
+        case ScopeRule.NAME:
             return _domains_named(request.name, state, own_domain, within)
-        case Place.UPDATED:
+        case ScopeRule.UPDATED:
             return _domains_named(updated(request).name, state, own_domain, within)
-        case Place.NODE:
+        case ScopeRule.NODE:
             return _domains_named(_node_name(request.node), state, own_domain)
-        case Place.NAME_AND_DOMAIN:
+        case ScopeRule.NAME_AND_DOMAIN:
             return {
                 *_domains_named(request.name, state, own_domain, within),
                 request.domain or own_domain,
             }
-        case Place.PARENT:
+        case ScopeRule.PARENT:
             return {_parent_in(request, state, own_domain)}
-        case Place.ITEMS:
+        case ScopeRule.ITEMS:
             return _domains_of_items(request.items, state, own_domain, within)
-        case Place.TARGETS:
+        case ScopeRule.TARGETS:
             return _domains_of_targets(request.targets, state, own_domain)
 
 
-def stated_domains(place: Place, request: Any, own_domain: str) -> set[str]:
+def stated_domains(scope: ScopeRule, request: Any, own_domain: str) -> set[str]:
     """Returns those domains of `domains_of` that follow from the request alone. A refusal may always name them."""
-    match place:
-        case Place.OWN:
+    match scope:
+        case ScopeRule.OWN:
             return {own_domain}
-        case Place.DOMAIN | Place.LISTED | Place.NAME_AND_DOMAIN:
+        case ScopeRule.DOMAIN | ScopeRule.LISTED | ScopeRule.NAME_AND_DOMAIN:
             return {request.domain or own_domain}
-        case Place.NAME | Place.UPDATED:
-            kind, _, rest = (request if place is Place.NAME else updated(request)).name.partition(
-                "/"
-            )
+        case ScopeRule.NAME | ScopeRule.UPDATED:
+            kind, _, rest = (
+                request if scope is ScopeRule.NAME else updated(request)
+            ).name.partition("/")
             return {rest.partition("/")[0]} if kind == "domains" else set()
-        case Place.PARENT if "spec" in request.DESCRIPTOR.fields_by_name:
+        case ScopeRule.PARENT if "spec" in request.DESCRIPTOR.fields_by_name:
             return {request.spec.parent or own_domain}
-        case Place.ITEMS:
+        case ScopeRule.ITEMS:
             created = (item for item in request.items if "domain" in item.DESCRIPTOR.fields_by_name)
             return {item.domain or own_domain for item in created}
-        case Place.TARGETS:
+        case ScopeRule.TARGETS:
             return {request.targets.domain}
     return set()
 

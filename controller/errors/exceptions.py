@@ -44,7 +44,7 @@ class ServiceError(Exception):
         self.retry_after_ms = retry_after_ms
 
 
-class NoWay(ServiceError):
+class NoRoute(ServiceError):
     """No link leads towards the controller that must make the write. The write was not sent and not carried out."""
 
     def __init__(self, master: str, no_way_from: str) -> None:

@@ -39,11 +39,11 @@ class DiskSpace(NamedTuple):
 
 def space_at(path: Path) -> DiskSpace:
     """Return the space on the disk of a directory, as available to normal users. Raises OSError."""
-    held = os.statvfs(path)
+    stats = os.statvfs(path)
     return DiskSpace(
-        held.f_bavail * held.f_frsize,
-        held.f_blocks * held.f_frsize,
-        bool(held.f_flag & os.ST_RDONLY),
+        stats.f_bavail * stats.f_frsize,
+        stats.f_blocks * stats.f_frsize,
+        bool(stats.f_flag & os.ST_RDONLY),
     )
 
 

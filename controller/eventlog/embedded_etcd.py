@@ -135,7 +135,7 @@ class EmbeddedEtcd:
                 raise
         self._supervisor = asyncio.create_task(self._supervise(program), name="embedded etcd")
         _log.info(
-            "no etcd endpoints are configured: running our own etcd at 127.0.0.1:%d, data in %s",
+            "no etcd endpoints configured; started embedded etcd at 127.0.0.1:%d, data in %s",
             self._client_port,
             self._directory,
         )
@@ -167,16 +167,16 @@ class EmbeddedEtcd:
             if process is not None:
                 status = await process.wait()
                 self._process = None
-                _log.warning("etcd ended with status %d: %s", status, self._last_output())
+                _log.warning("embedded etcd exited with status %d: %s", status, self._last_output())
             if time.monotonic() - started_s > STEADY_S:
                 pauses.reset()
             await asyncio.sleep(pauses.next_s())
             try:
                 await self._launch(program)
             except OSError as error:
-                _log.warning("etcd cannot be started: %s", error)
+                _log.warning("failed to start embedded etcd: %s", error)
             else:
-                _log.info("etcd was started again")
+                _log.info("restarted embedded etcd")
 
     async def _launch(self, program: str) -> asyncio.subprocess.Process:
         if self._output_path.exists() and self._output_path.stat().st_size > OUTPUT_BYTES:

@@ -180,31 +180,32 @@ class EtcdLog:
         self._check_room()
         end_s = time.monotonic() + RESOLVE_TIMEOUT_S
         pauses = Pauses()
-        doubt: EtcdError | None = None
+        last_error: EtcdError | None = None
         while True:
             try:
                 return await self._etcd.txn(compare, success, failure)
             except AnswerLost as error:
-                doubt = error
+                last_error = error
             except SpaceExceeded as error:
                 if (
-                    doubt is None
-                    and (stands := await self._stands(success[0].request_put)) is not None
+                    last_error is None
+                    and (is_committed := await self._is_committed(success[0].request_put))
+                    is not None
                 ):
-                    if stands:
+                    if is_committed:
                         return pb.TxnResponse(succeeded=True)
                     raise LogUnavailable(str(error)) from error
-                doubt = error
+                last_error = error
             except EtcdError as error:
-                if doubt is None:
+                if last_error is None:
                     refused = isinstance(error, EtcdRefused)
                     raise (LogRefused if refused else LogUnavailable)(str(error)) from error
-                doubt = error
+                last_error = error
             pause_s = pauses.next_s()
             if time.monotonic() + pause_s >= end_s:
                 raise OutcomeUnknown(
-                    f"no answer for {RESOLVE_TIMEOUT_S:.0f} s, last: {doubt}"
-                ) from doubt
+                    f"no answer for {RESOLVE_TIMEOUT_S:.0f} s, last: {last_error}"
+                ) from last_error
             await asyncio.sleep(pause_s)
 
     def _check_room(self) -> None:
@@ -212,7 +213,7 @@ class EtcdLog:
         if directory is not None and (refusal := refusal_at(directory, OWN_ROOM_BYTES)):
             raise LogUnavailable(f"{directory}: {refusal}")
 
-    async def _stands(self, written: pb.PutRequest) -> bool | None:
+    async def _is_committed(self, written: pb.PutRequest) -> bool | None:
         """Return whether a write that etcd answered with an error is stored all the same; None if unknown."""
         try:
             found = (await self._etcd.range(written.key)).kvs
@@ -264,11 +265,11 @@ class EtcdLog:
         reply = await self._propose_until_answered(compare, [put(key, fresh), dropped], failure)
         if reply.succeeded:
             return
-        standing, master = (response.response_range.kvs for response in reply.responses)
-        if standing and standing[0].value == fresh:
+        heads, master = (response.response_range.kvs for response in reply.responses)
+        if heads and heads[0].value == fresh:
             return
         _check_mastership(master, mastership)
-        found = decode_head(standing[0].value).next_offset if standing else 0
+        found = decode_head(heads[0].value).next_offset if heads else 0
         raise HeadMoved(f"the log starts at {found}, not at {expected.next_offset}")
 
     async def reclaim(self) -> Reclaimed:
@@ -304,7 +305,7 @@ class EtcdLog:
         """Implements StoredLog.space, for the member that answers."""
         with as_log_errors():
             status = await self._etcd.status()
-        full = any("alarm:NOSPACE" in trouble for trouble in status.errors)
+        full = any("alarm:NOSPACE" in problem for problem in status.errors)
         free_bytes = max(0, status.dbSize - status.dbSizeInUse)
         return Space(
             status.dbSize, free_bytes, f"its etcd has no room: {MAKE_ROOM}" if full else ""
@@ -362,8 +363,8 @@ def _check_refusal(
     reply: pb.TxnResponse, mastership: Mastership, expected: Head, stored: bytes
 ) -> None:
     """Return if the commit is stored because an earlier attempt succeeded. Otherwise raise the reason."""
-    standing, master, head = (response.response_range.kvs for response in reply.responses)
-    if standing and standing[0].value == stored:
+    heads, master, head = (response.response_range.kvs for response in reply.responses)
+    if heads and heads[0].value == stored:
         return
     _check_mastership(master, mastership)
     if not head:

@@ -41,7 +41,7 @@ class EtcdMastershipLease:
 
     async def release(self) -> None:
         """Give up the mastership at once. If etcd cannot be reached, the lease expires by itself."""
-        await _give_back(self._lease)
+        await _revoke(self._lease)
 
 
 async def campaign(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> EtcdMastershipLease:
@@ -60,7 +60,7 @@ async def campaign(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> Etcd
         except EtcdRefused:
             raise
         except EtcdError as error:
-            _log.info("campaigning for %s goes on after: %s", key.decode(), error)
+            _log.info("campaign for %s failed: %s; retrying", key.decode(), error)
             await asyncio.sleep(pauses.next_s())
 
 
@@ -72,7 +72,7 @@ async def _try(etcd: Etcd, key: bytes, candidate: str, ttl_s: float) -> EtcdMast
         await lease.let_go()
         raise
     if token is None:
-        await _give_back(lease)
+        await _revoke(lease)
         return None
     lease.keep_alive()
     return EtcdMastershipLease(lease, Mastership(token))
@@ -113,8 +113,8 @@ async def _wait_until_vacant(etcd: Etcd, key: bytes, revision: int, limit_s: flo
                     return
 
 
-async def _give_back(lease: Lease) -> None:
+async def _revoke(lease: Lease) -> None:
     try:
         await lease.revoke()
     except EtcdError as error:
-        _log.info("lease %x is left to run out: %s", lease.lease_id, error)
+        _log.info("failed to revoke lease %x: %s; it will expire", lease.lease_id, error)

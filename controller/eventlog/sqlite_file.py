@@ -125,8 +125,8 @@ def space(connection: sqlite3.Connection) -> Space:
 def make_shrinkable(connection: sqlite3.Connection) -> float:
     """Rewrite an earlier release's file so that it can shrink, unless it is too large. Return the duration in s."""
     (mode,) = connection.execute("PRAGMA auto_vacuum").fetchone()
-    held = space(connection)
-    if mode == _INCREMENTAL or held.file_bytes - held.free_bytes > MAX_REWRITTEN_BYTES:
+    usage = space(connection)
+    if mode == _INCREMENTAL or usage.file_bytes - usage.free_bytes > MAX_REWRITTEN_BYTES:
         return 0.0
     began_s = time.monotonic()
     connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")

@@ -241,7 +241,9 @@ class SqliteLog:
                     raise
                 if str(error) != logged_error:
                     logged_error = str(error)
-                    _log.warning("no mastership until the disk takes writes: %s", logged_error)
+                    _log.warning(
+                        "cannot acquire mastership until the disk is writable: %s", logged_error
+                    )
                 await asyncio.sleep(POLL_S)
 
     async def _campaign(self, candidate: str) -> SqliteMastershipLease:
@@ -252,7 +254,7 @@ class SqliteLog:
             os.close(lock)
             raise
         lease = SqliteMastershipLease(lock, Mastership(token))
-        self._leases = [held for held in self._leases if held.valid] + [lease]
+        self._leases = [opened for opened in self._leases if opened.valid] + [lease]
         return lease
 
     async def current_master(self) -> str | None:
@@ -265,7 +267,7 @@ class SqliteLog:
         def answer() -> T:
             try:
                 if self._reads_only:
-                    self._look_for_room()
+                    self._check_disk_space()
                 return work()
             except sqlite3.Error as error:
                 if self._reads_only:
@@ -322,13 +324,13 @@ class SqliteLog:
             raise refusal from None
         self._opened, self._reads_only = connection, True
 
-    def _look_for_room(self) -> None:
+    def _check_disk_space(self) -> None:
         """Reopen the file normally once its disk takes writes: another process may write to it from then on."""
-        held = self._opened
-        if held is not None and not refusal_at(self._path.parent):
+        opened = self._opened
+        if opened is not None and not refusal_at(self._path.parent):
             with suppress(sqlite3.OperationalError):
                 self._connect(self._head())
-                held.close()
+                opened.close()
 
     def _head(self) -> Head:
         return decode_head(self._connection.execute("SELECT head FROM log").fetchone()[0])
@@ -345,8 +347,8 @@ class SqliteLog:
                 refused = attempt == 1 and is_surely_not_written(error)
                 if refused or primary_code(error) in DAMAGED:
                     raise
-                doubt = error
-        raise OutcomeUnknown(f"{self._path}: the disk does not confirm a commit: {doubt}")
+                last_error = error
+        raise OutcomeUnknown(f"{self._path}: the disk does not confirm a commit: {last_error}")
 
     def _propose(
         self, mastership: Mastership, expected: Head, appended: Head, stored: bytes

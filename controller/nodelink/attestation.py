@@ -14,7 +14,6 @@ from collections import deque
 from typing import NamedTuple
 
 import numpy as np
-from federation.events.aspects import ATTESTATION_DEMAND, ATTESTATION_POLICY
 
 from controller.fleet.attestation.challenges import Challenge, Challenges
 from controller.fleet.attestation.policy import expected_in
@@ -36,6 +35,7 @@ from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.deadline_queue import DeadlineQueue
+from federation.events.aspects import ATTESTATION_DEMAND, ATTESTATION_POLICY
 from federation.events.chain import Verifier
 from federation.state.applied import Applied
 from federation.writes.proposal import Proposal
@@ -226,7 +226,7 @@ class AttestationScheduler:
 
     def _expired(self) -> list[Given]:
         """Returns nodes whose verification has expired, according to the columns of the read model."""
-        if not self._replica.steady_clock.knows_past():
+        if not self._replica.steady_clock.has_recovered():
             return []
         columns, state = self._replica.nodes.columns, self._replica.state
         own_domains = delivered_domains(state.authority, self._replica.config.controller.id)

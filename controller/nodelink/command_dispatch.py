@@ -14,8 +14,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
-
 from controller.fleet.command.deliverer import (
     AcknowledgeAnswer,
     Answered,
@@ -57,6 +55,7 @@ from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit, submissions
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
+from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
 from federation.events.clock import MAX_AHEAD_MS, wall_ms_of
 from federation.events.codec import Write
 from federation.events.identifiers import Key
@@ -125,7 +124,7 @@ class Dispatcher:
             deliverer = await self._new_deliverer(journal)
             while True:
                 self._desired = DesiredStates(self._replica.state)
-                if self._start_over or self._knows_past != self._clock.knows_past():
+                if self._start_over or self._knows_past != self._clock.has_recovered():
                     deliverer = await self._new_deliverer(journal)
                 effects = deliverer.tick(self._clock.now_ms())
                 for item in self._next_inputs(journal):
@@ -139,7 +138,7 @@ class Dispatcher:
         state = self._replica.state
         self._desired = DesiredStates(state)
         self._start_over = False
-        self._knows_past = self._clock.knows_past()
+        self._knows_past = self._clock.has_recovered()
         answers = [item for item in self._inbox if isinstance(item, Answered)]
         self._inbox = deque(answers if len(answers) < MAX_INBOX // 2 else ())
         self._changed_commands.clear()
@@ -151,7 +150,7 @@ class Dispatcher:
             self._accepts_action,
             self._is_returning,
             self._may_change,
-            knows_past=self._knows_past,
+            has_recovered=self._knows_past,
             admits=lambda command, node: self._desired.admits(command.domain, node, command.action),
         )
         effects: list[Effect] = []

@@ -10,6 +10,16 @@ import asyncio
 import hashlib
 from collections.abc import Iterator
 
+from controller.fleet.command.desired_state import DesiredStates
+from controller.nodelink.link import Link
+from controller.nodelink.links import Links
+from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
+from controller.nodelink.session_states import SessionState
+from controller.replica.journal import Journal
+from controller.replica.recovery import LOOK_S
+from controller.replica.replica import Replica
+from controller.scheduling.work_queue import WorkQueue
+from controller.telemetry import catalogue
 from federation.events.aspects import (
     ACTUAL_STATE,
     ADMISSION,
@@ -27,17 +37,6 @@ from federation.events.aspects import (
     ROLLOUT_ORDER,
     SUPPLY_POLICY,
 )
-
-from controller.fleet.command.desired_state import DesiredStates
-from controller.nodelink.link import Link
-from controller.nodelink.links import Links
-from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
-from controller.nodelink.session_states import SessionState
-from controller.replica.journal import Journal
-from controller.replica.recovery import LOOK_S
-from controller.replica.replica import Replica
-from controller.scheduling.work_queue import WorkQueue
-from controller.telemetry import catalogue
 from federation.state.applied import Applied
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
@@ -80,7 +79,7 @@ class DriftCorrector:
         """Sends desired states until cancelled."""
         self._nodes.clear()
         # A controller whose log was set back would send what was desired then. The links do not tell when this is over.
-        while not self._replica.steady_clock.knows_past():  # noqa: ASYNC110
+        while not self._replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
         with self._replica.changes.listen(self._on_commit):
             self._desired = DesiredStates(self._replica.state)

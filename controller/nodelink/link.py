@@ -19,7 +19,7 @@ MAX_OUTBOX_FRAMES = 256
 #: Time allowed for the goodbye frame before the stream is cut.
 GOODBYE_GRACE_S = 2.0
 
-NOT_MASTER_MESSAGE = "this replica ceased to be the master; try the controller's other addresses"
+NOT_MASTER_MESSAGE = "this replica is no longer the master; try the controller's other addresses"
 
 
 @dataclass(frozen=True, slots=True)

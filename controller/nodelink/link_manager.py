@@ -10,7 +10,7 @@ import time
 from collections.abc import Coroutine
 from typing import Any
 
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.eventlog.errors import LogError
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import home_of
@@ -35,7 +35,7 @@ from controller.nodelink.staging import SuspendedReplays
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.scheduling.time_slices import Turns
+from controller.scheduling.time_slices import JobLimiter
 from controller.scheduling.token_bucket import TokenBucket
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.identity import Identity, Kind
@@ -58,7 +58,7 @@ class LinkManager:
         self,
         replica: Replica,
         blobs: BlobStore,
-        authenticator: CertificateAuthentication | None = None,
+        authenticator: CertificateAuthenticator | None = None,
     ) -> None:
         agents = replica.config.agents
         self.replica = replica
@@ -78,7 +78,7 @@ class LinkManager:
             agents.reconnect_limit_per_s, agents.arrivals_per_s, agents.max_links, random.random
         )
         #: Replay slots, given in the order of requests.
-        self.replay_slots = Turns(agents.max_replays)
+        self.replay_slots = JobLimiter(agents.max_replays)
         self.suspended_replays = SuspendedReplays()
         self.replays = Replays()
         self.incidents = Incidents(time.monotonic())
@@ -93,7 +93,7 @@ class LinkManager:
 
     @property
     def is_serving(self) -> bool:
-        """Returns whether agents are accepted: this replica is the master and `duty` of the service runs."""
+        """Returns whether agents are accepted: this replica is the master and the service's `run` runs."""
         return self.journal is not None and self.replica.is_master
 
     @property

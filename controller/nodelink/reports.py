@@ -28,7 +28,7 @@ from controller.nodelink.report_events import (
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, StoreFull
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
-from controller.replica.retrying_commits import commit, room_for_reports
+from controller.replica.retrying_commits import commit, wait_for_log_space
 from federation.writes.proposal import MAX_EVENT_BYTES
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import observation_pb2
@@ -151,7 +151,7 @@ class ReportIntake:
             self._wake.clear()
             await self._look_up_chunks()
             while batch := self._ready():
-                await room_for_reports(self._storage)
+                await wait_for_log_space(self._storage)
                 newest = newest_values(waiting.checked for waiting in self._waiting)
                 drafted = await commit(journal, partial(draft, reports=batch, newest=newest))
                 if drafted.reports:

@@ -7,9 +7,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Any
 
-from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT
-
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import exists, home_of
@@ -21,6 +19,7 @@ from controller.nodelink.session_states import SessionState, Step
 from controller.replica.blobs import BlobStore
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
+from federation.events.aspects import EXISTENCE, LIFECYCLE, PLACEMENT
 from federation.state.state import Applied
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 
@@ -35,7 +34,7 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self,
         replica: Replica,
         blobs: BlobStore,
-        authenticator: CertificateAuthentication | None = None,
+        authenticator: CertificateAuthenticator | None = None,
     ) -> None:
         """With `authenticator`, an agent's key must be bound to the node's certificate."""
         self._replica = replica

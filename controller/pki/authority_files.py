@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from cryptography import x509
 
-from controller.auth.client_identity import stated_authorities
+from controller.auth.client_identity import published_authorities
 from controller.config.sections import ConfigError, ControllerConfig
 from federation.state.state import State
 from souverix.trust.bounded_files import read_bounded
@@ -61,12 +61,12 @@ def authority_files(config: ControllerConfig) -> Iterator[AuthorityFile]:
             yield AuthorityFile(child.domain, Path(child.certificate_authority))
 
 
-def place_of(domain: str, own: str, held: ReloadedCredentials, state: State) -> Place:
+def place_of(domain: str, own: str, reloaded: ReloadedCredentials, state: State) -> Place:
     """Returns the required position of a domain's authority, for the controller of the domain `own`."""
-    credentials = held.current
+    credentials = reloaded.current
     known = [*credentials.roots, *credentials.authorities]
     for above in state.authority.path_of(own) or ():
-        known += stated_authorities(state, above)
+        known += published_authorities(state, above)
     path = credentials.path if domain == own else (*credentials.path, domain)
     return Place(path, credentials.roots, known)
 

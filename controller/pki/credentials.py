@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from controller.auth.oidc import OidcAuthentication
+from controller.auth.oidc import OidcAuthenticator
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.pki.signing_keys import SigningKeys
 from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable
@@ -19,8 +19,8 @@ def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
     if config.tls is None:
         return None
     try:
-        held = ReloadedCredentials(config.tls.files)
-        identity = held.current.identity
+        credentials = ReloadedCredentials(config.tls.files)
+        identity = credentials.current.identity
     except (FilesUnusable, CertificateRefused) as error:
         raise ConfigError(f"tls: {error}") from error
     who = config.controller
@@ -28,10 +28,10 @@ def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
         raise ConfigError(
             f"tls: the certificate is of {identity}, and this is controller {who.id} of domain {who.domain}"
         )
-    return held
+    return credentials
 
 
-def read_oidc(config: ControllerConfig) -> OidcAuthentication | None:
+def read_oidc(config: ControllerConfig) -> OidcAuthenticator | None:
     """Returns the authentication by OIDC tokens, or None if tokens are not accepted. Raises `ConfigError`."""
     oidc = config.access.oidc
     if oidc is None:
@@ -40,7 +40,7 @@ def read_oidc(config: ControllerConfig) -> OidcAuthentication | None:
         keys = ReloadedTokenKeys(oidc.jwks)
     except FilesUnusable as error:
         raise ConfigError(f"access.oidc.jwks: {error}") from error
-    return OidcAuthentication(keys, oidc.rules, config.controller.domain)
+    return OidcAuthenticator(keys, oidc.rules, config.controller.domain)
 
 
 def load_signer(path: Path) -> SigningKeys:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from cryptography import x509
 
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
 from controller.config.sections import ControllerConfig
 from controller.fleet.attention.signals import HeldCertificate
@@ -34,27 +34,27 @@ class HeldCertificates:
     def __init__(
         self,
         config: ControllerConfig,
-        authenticator: CertificateAuthentication | None,
+        authenticator: CertificateAuthenticator | None,
         renewal: OwnRenewal | None,
     ) -> None:
         self._config = config
         self._authenticator = authenticator
         self._renewal = renewal
 
-    def look(self) -> list[HeldCertificate]:
+    def current(self) -> list[HeldCertificate]:
         """Returns the present certificates; of one that is being replaced, only the one that is valid for longer."""
         if self._authenticator is None:
             return []
         return [
-            *self._own(self._authenticator.held),
+            *self._own(self._authenticator.credentials),
             *self._authorities_below(self._authenticator),
             *_linked(self._authenticator),
         ]
 
-    def _own(self, held: ReloadedCredentials) -> Iterator[HeldCertificate]:
+    def _own(self, credentials: ReloadedCredentials) -> Iterator[HeldCertificate]:
         own = self._config.controller
-        inspect = f"souverixctl pki inspect {shlex.quote(str(held.files.certificate))}"
-        leaf = held.current.leaf
+        inspect = f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
+        leaf = credentials.current.leaf
         yield HeldCertificate(
             own.domain,
             f"controllers/{own.id}",
@@ -63,7 +63,7 @@ class HeldCertificates:
             inspect,
             self._problem(),
         )
-        for certificate in held.current.authorities:
+        for certificate in credentials.current.authorities:
             yield _authority(certificate, inspect)
 
     def _problem(self) -> str:
@@ -76,30 +76,32 @@ class HeldCertificates:
         return self._renewal.problem
 
     def _authorities_below(
-        self, authenticator: CertificateAuthentication
+        self, authenticator: CertificateAuthenticator
     ) -> Iterator[HeldCertificate]:
         for child in self._config.children:
             if child.certificate_authority:
                 step = f"souverixctl pki inspect {shlex.quote(child.certificate_authority)}"
-                stated = authenticator.stated_authorities(child.domain)
-                for certificate in sorted(stated, key=lambda each: each.not_valid_after_utc)[-1:]:
+                published = authenticator.published_authorities(child.domain)
+                for certificate in sorted(published, key=lambda each: each.not_valid_after_utc)[
+                    -1:
+                ]:
                     yield _authority(certificate, step)
 
 
-def _linked(authenticator: CertificateAuthentication) -> Iterator[HeldCertificate]:
+def _linked(authenticator: CertificateAuthenticator) -> Iterator[HeldCertificate]:
     newest: dict[tuple[Kind, str], ClientIdentity] = {}
-    for bearer in authenticator.linked():
-        identity = bearer.identity
-        held = newest.get((identity.kind, identity.name))
-        if identity.kind in MACHINES and (held is None or held.not_after < bearer.not_after):
-            newest[identity.kind, identity.name] = bearer
-    for bearer in heapq.nsmallest(MAX_LINKED, newest.values(), key=lambda each: each.not_after):
+    for client in authenticator.linked():
+        identity = client.identity
+        known = newest.get((identity.kind, identity.name))
+        if identity.kind in MACHINES and (known is None or known.not_after < client.not_after):
+            newest[identity.kind, identity.name] = client
+    for client in heapq.nsmallest(MAX_LINKED, newest.values(), key=lambda each: each.not_after):
         yield HeldCertificate(
-            bearer.domain,
-            f"{MACHINES[bearer.identity.kind]}/{bearer.identity.name}",
-            bearer.not_before,
-            bearer.not_after,
-            _next_step(bearer),
+            client.domain,
+            f"{MACHINES[client.identity.kind]}/{client.identity.name}",
+            client.not_before,
+            client.not_after,
+            _next_step(client),
         )
 
 
@@ -114,7 +116,7 @@ def _authority(certificate: x509.Certificate, next_step: str) -> HeldCertificate
     )
 
 
-def _next_step(bearer: ClientIdentity) -> str:
-    if bearer.identity.kind is Kind.CONTROLLER:
+def _next_step(client: ClientIdentity) -> str:
+    if client.identity.kind is Kind.CONTROLLER:
         return "souverixctl federation peers"
-    return f"souverixctl describe node {bearer.identity.name}"
+    return f"souverixctl describe node {client.identity.name}"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import AuthoritySection, ConfigError, ControllerConfig
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from souverix.agent.v1 import join_pb2
@@ -33,7 +33,7 @@ class Issuer:
         self,
         section: AuthoritySection,
         own_domain: str,
-        authenticator: CertificateAuthentication,
+        authenticator: CertificateAuthenticator,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         passphrase = Path(section.passphrase_file) if section.passphrase_file else None
@@ -95,10 +95,10 @@ class Issuer:
 
         Returns it with its intermediates.
 
-        Does not check whether others know the authority: see `check_stated`. Raises `AuthorityNotHeld`,
+        Does not check whether others know the authority: see `check_published`. Raises `AuthorityNotHeld`,
         `CertificateRefused`, `NameInvalid`.
         """
-        present, authority = self._authenticator.held.current.leaf, self.authority()
+        present, authority = self._authenticator.credentials.current.leaf, self.authority()
         made = dns_name_of(authority.path, authority.identity.trust_domain)
         dns = [name for name in dns_names_of(present) if name not in (made, nodes_name_of(made))]
         leaf = authority.issue(
@@ -119,13 +119,13 @@ class Issuer:
             return True
         return False
 
-    def check_stated(self) -> None:
+    def check_published(self) -> None:
         """Raises `AuthorityNotHeld` if the log declares other authorities for the own domain, but not the present one.
 
         Other controllers would refuse the certificates it issues. If the log declares none at all, there is nothing to
         wait for.
         """
-        stated = self._authenticator.stated_authorities(self.own_domain)
+        stated = self._authenticator.published_authorities(self.own_domain)
         own_key = self.authority().certificate.public_key()
         if stated and own_key not in [each.public_key() for each in stated]:
             raise AuthorityNotHeld(
@@ -156,7 +156,7 @@ class Issuer:
 
 
 def load_issuer(
-    config: ControllerConfig, authenticator: CertificateAuthentication | None
+    config: ControllerConfig, authenticator: CertificateAuthenticator | None
 ) -> Issuer | None:
     """Returns the configured issuer; None without TLS or an authority. Raises `ConfigError` if it is unusable."""
     if config.authority is None or authenticator is None:

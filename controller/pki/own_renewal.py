@@ -26,9 +26,9 @@ LOOK_S = 10.0
 class OwnRenewal:
     """Renews the controller's certificate in its directory. Runs on every replica, because each has its own files."""
 
-    def __init__(self, issuer: Issuer, held: ReloadedCredentials, directory: Path) -> None:
+    def __init__(self, issuer: Issuer, credentials: ReloadedCredentials, directory: Path) -> None:
         self._issuer = issuer
-        self._held = held
+        self._credentials = credentials
         self.directory = directory
         #: Why the last attempt failed. Empty: it did not fail.
         self.problem = ""
@@ -43,11 +43,13 @@ class OwnRenewal:
             except (AuthorityNotHeld, TrustError) as error:
                 if str(error) != self.problem:
                     self.problem = str(error)
-                    _log.error("the own certificate cannot be renewed", extra={"error": str(error)})
+                    _log.error(
+                        "failed to renew the controller's certificate", extra={"error": str(error)}
+                    )
             await asyncio.sleep(LOOK_S)
 
     def _is_due(self) -> bool:
-        leaf, now = self._held.current.leaf, self._issuer.now()
+        leaf, now = self._credentials.current.leaf, self._issuer.now()
         return (
             now >= renewal_time(leaf)
             or is_from_future(leaf, now)  # The certificate was renewed while the clock ran ahead.
@@ -55,11 +57,11 @@ class OwnRenewal:
         )
 
     def _renew(self) -> None:
-        self._issuer.check_stated()
+        self._issuer.check_published()
         key = new_tls_key()
         certificates = self._issuer.issue_own(key.public_key())
         write_identity(self.directory, to_pem(key), certificates)
         _log.info(
-            "the own certificate was renewed",
+            "renewed the controller's certificate",
             extra={"fingerprint": fingerprint(certificates[0])},
         )

@@ -27,8 +27,8 @@ _log = logging.getLogger(__name__)
 class SigningKeys:
     """A `Signer` that changes its key when the log says so."""
 
-    def __init__(self, present: Ed25519Signer, path: Path | None = None) -> None:
-        self._present = present
+    def __init__(self, current: Ed25519Signer, path: Path | None = None) -> None:
+        self._current = current
         self._path = path
         #: Keys in the files that are not in force here, each with its file. The next key is first.
         self._others: list[tuple[Ed25519Signer, Path]] = []
@@ -37,18 +37,18 @@ class SigningKeys:
     def load(cls, path: Path) -> SigningKeys:
         """Reads the present key, and the next one if it exists. Raises `OSError`, `KeyUnreadable`."""
         keys = cls(Ed25519Signer.load(path), path)
-        keys.look()
+        keys.reload()
         return keys
 
     @property
     def key_id(self) -> str:
         """Id of the key in force."""
-        return self._present.key_id
+        return self._current.key_id
 
     @property
     def public_key(self) -> bytes:
         """The public key in force, raw."""
-        return self._present.public_key
+        return self._current.public_key
 
     @property
     def next(self) -> Ed25519Signer | None:
@@ -57,48 +57,48 @@ class SigningKeys:
 
     def sign(self, message: bytes) -> bytes:
         """Signs with the key in force."""
-        return self._present.sign(message)
+        return self._current.sign(message)
 
-    def look(self) -> None:
+    def reload(self) -> None:
         """Reads the key files again. Raises `OSError`, `KeyUnreadable`."""
         if self._path is None:
             return
         found = [
             (Ed25519Signer.load(path), path)
-            for path in (_next_to(self._path), self._path)
+            for path in (_next_key_path(self._path), self._path)
             if path.exists()
         ]
-        self._others = [(key, path) for key, path in found if key.key_id != self._present.key_id]
+        self._others = [(key, path) for key, path in found if key.key_id != self._current.key_id]
 
     def prepare(self) -> Ed25519Signer:
         """Returns the next key, and creates it if there is none. Raises `OSError`, `KeyUnreadable`, `WrongState`."""
-        self.look()
+        self.reload()
         if self._path is None:
             raise WrongState("this replica's signing key is in no file; it cannot be exchanged")
         if not self._others:
-            path = _next_to(self._path)
-            fresh = Ed25519Signer.generate()
+            path = _next_key_path(self._path)
+            new_key = Ed25519Signer.generate()
             path.unlink(missing_ok=True)
-            fresh.save(path)
-            self._others = [(fresh, path)]
+            new_key.save(path)
+            self._others = [(new_key, path)]
         return self._others[0][0]
 
     def follow(self, state: State, origin: Origin, domain: str) -> None:
         """Changes to another available key if the log says that this one is in force, and the present one is not."""
-        if not blocked_reason(state, origin, domain, self._present.key_id):
+        if not blocked_reason(state, origin, domain, self._current.key_id):
             return
         for key, path in self._others:
             known = state.keys.knows(origin.controller, key.key_id)
             if known and not blocked_reason(state, origin, domain, key.key_id):
-                self._take(key, path)
+                self._switch_to(key, path)
                 return
 
-    def _take(self, key: Ed25519Signer, path: Path) -> None:
-        before, self._present = self._present, key
+    def _switch_to(self, key: Ed25519Signer, path: Path) -> None:
+        previous, self._current = self._current, key
         self._others = [(k, p) for k, p in self._others if k is not key and p != self._path]
         _log.info(
-            "the signing key has changed",
-            extra={"old_key_id": before.key_id, "key_id": key.key_id},
+            "switched to a new signing key",
+            extra={"old_key_id": previous.key_id, "key_id": key.key_id},
         )
         if self._path is None or path == self._path:
             return
@@ -107,10 +107,10 @@ class SigningKeys:
             sync_directory(path.parent)
         except OSError as error:
             _log.error(
-                "the file of the new signing key could not be put in its place",
+                "failed to move the new signing key file into place",
                 extra={"error": str(error)},
             )
 
 
-def _next_to(path: Path) -> Path:
+def _next_key_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.next")

@@ -114,7 +114,7 @@ def read_place(encoded: str, order: tuple[OrderField, ...]) -> Place:
         or not all(map(_is_value, keys, place))
     ):
         raise InvalidWrite(
-            "page_token is not one this service made; begin again without it", field="page_token"
+            "page_token was not issued by this service; begin again without it", field="page_token"
         )
     return place
 

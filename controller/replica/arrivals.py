@@ -25,7 +25,9 @@ class Arrivals:
         self._state = state
         self._changes = changes
 
-    async def awaited(self, method: str, response: bytes, remaining_s: float | None) -> bytes:
+    async def wait_for_write(
+        self, method: str, response: bytes, remaining_s: float | None
+    ) -> bytes:
         """Returns the response of a write made elsewhere, once its events are in effect here. If they do not arrive in
         time, its receipts say so. `remaining_s` is the time until the caller's deadline.
         """

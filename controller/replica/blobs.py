@@ -151,7 +151,7 @@ class BlobStore:
         if sha256_digest(data) != digest:
             with contextlib.suppress(OSError):
                 path.unlink()
-            raise ChunkMissing(f"chunk {digest} was damaged on disk, and is given up")
+            raise ChunkMissing(f"chunk {digest} was corrupt on disk, and is deleted")
         return data
 
     def _write(self, path: Path, data: bytes) -> None:

@@ -49,10 +49,10 @@ class Compaction:
         self._log = log
         self._budget_bytes = budget_bytes
         self._late_bytes = MAX_LATE_BUDGETS * budget_bytes
-        self._pace = TimeSlices()
+        self._time_slices = TimeSlices()
         #: Value of `applied_bytes` up to which all full segments are archived.
-        self._level_bytes = -SEGMENT_BYTES
-        self._noted_to = -1
+        self._archived_bytes = -SEGMENT_BYTES
+        self._published_to = -1
         self._left_behind: frozenset[str] = frozenset()
         #: Trimmed space may not have been returned to the system yet, for example by an earlier process.
         self._to_reclaim = True
@@ -63,15 +63,15 @@ class Compaction:
         while True:
             pause_s = LOOK_S
             try:
-                await self.look()
+                await self.run_once()
             except (Fenced, HeadMoved, JournalClosed) as error:
-                _log.info("another replica compacts the log", extra={"reason": str(error)})
+                _log.info("compaction aborted: mastership lost", extra={"reason": str(error)})
             except (LogError, OSError) as error:
-                _log.error("the log was not compacted", extra={"error": str(error)})
+                _log.error("failed to compact the event log", extra={"error": str(error)})
                 pause_s = RETRY_S
             await asyncio.sleep(pause_s)
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Archives and trims what is due now. After an error, the next call continues from there."""
         try:
             await self._archive()
@@ -84,19 +84,19 @@ class Compaction:
         replica, log = self._replica, self._log
         applied_bytes = replica.applied_bytes
         if (
-            applied_bytes - self._level_bytes >= SEGMENT_BYTES
+            applied_bytes - self._archived_bytes >= SEGMENT_BYTES
             or replica.state.next_offset - log.archived_to >= SEGMENT_COMMITS
         ):
             began_s = time.monotonic()
             while (segment := await log.archive_next()) is not None:
-                self._level_bytes += segment.commit_bytes
-                if replica.applied_bytes - self._level_bytes <= self._late_bytes:
-                    await self._pace.rest(time.monotonic() - began_s)
+                self._archived_bytes += segment.commit_bytes
+                if replica.applied_bytes - self._archived_bytes <= self._late_bytes:
+                    await self._time_slices.rest(time.monotonic() - began_s)
                 began_s = time.monotonic()
-            self._level_bytes = applied_bytes
-        if log.archived_to != self._noted_to and log.segments:
+            self._archived_bytes = applied_bytes
+        if log.archived_to != self._published_to and log.segments:
             await log.note_archived(replica.config.controller.replica)
-            self._noted_to = log.archived_to
+            self._published_to = log.archived_to
 
     async def _trim(self) -> None:
         log = self._log
@@ -114,13 +114,13 @@ class Compaction:
                 self._to_reclaim = True
                 size -= segment.commit_bytes
                 trimmed += segment.commit_bytes
-                await self._pace.rest(time.monotonic() - began_s)
+                await self._time_slices.rest(time.monotonic() - began_s)
         if self._to_reclaim:
             reclaimed = await log.store.reclaim()
             self._to_reclaim = False
             if trimmed or reclaimed.freed_bytes:
                 _log.info(
-                    "the log was compacted",
+                    "compacted the event log",
                     extra={
                         "start": log.start,
                         "moved_bytes": trimmed,
@@ -139,7 +139,8 @@ class Compaction:
             return min([safe, *behind.values()])
         if behind.keys() - self._left_behind:
             _log.warning(
-                "replicas are left behind by compaction", extra={"replicas": sorted(behind)}
+                "compacting past replicas that have not archived the log",
+                extra={"replicas": sorted(behind)},
             )
         self._left_behind = frozenset(behind)
         return safe

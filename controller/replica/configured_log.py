@@ -55,7 +55,7 @@ def _make_private(directory: Path) -> None:
             raise
         # A volume of a container can belong to root. The umask keeps the files in it private.
         facts = {"directory": str(directory), "error": error.strerror}
-        _log.warning("other users can list the data directory", extra=facts)
+        _log.warning("data directory is readable by other users", extra=facts)
 
 
 def _access(config: ControllerConfig) -> Access:

@@ -31,7 +31,7 @@ def witness_in(directory: Path) -> WitnessFile:
     return WitnessFile(directory / "witness.json")
 
 
-async def open_witnessed(
+async def open_and_check(
     file: WitnessFile, log: Log, config: ControllerConfig
 ) -> tuple[Head, Continuity]:
     """Opens the log, and compares it with the witness. Raises `LogError`.
@@ -56,7 +56,7 @@ async def open_witnessed(
     return head, Continuity.SAME if witness is None else await check_continuity(witness, log)
 
 
-async def keep_witness(
+async def persist_witness(
     file: WitnessFile, log: Log, state: State, known_head: Callable[[], Awaitable[Head]]
 ) -> None:
     """Stores the head of the log that this replica knows, until cancelled. Logs each new reason why it cannot."""
@@ -71,7 +71,7 @@ async def keep_witness(
             stored = head.next_offset
         except (OSError, LogError, IndexError) as error:
             if str(error) != logged_error:
-                _log.error("the witness of the log was not stored", extra={"error": str(error)})
+                _log.error("failed to persist the log witness", extra={"error": str(error)})
             logged_error = str(error)
 
 
@@ -99,4 +99,4 @@ class IncarnationFile:
         except OSError as error:
             if must:
                 raise
-            _log.warning("the incarnation was not stored", extra={"error": str(error)})
+            _log.warning("failed to persist the incarnation", extra={"error": str(error)})

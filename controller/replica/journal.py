@@ -52,7 +52,7 @@ T = TypeVar("T")
 MAX_WAITING = 4096
 
 #: Maximum number of requests in one commit, so that its work takes far less time than the lease's renewal interval.
-MAX_REQUESTS_A_COMMIT = 1024
+MAX_REQUESTS_PER_COMMIT = 1024
 
 #: A request that would make the commit larger than this waits for the next one. The last sixteenth is a reserve,
 #: because sizes are estimates.
@@ -62,8 +62,8 @@ MAX_PROPOSED_BYTES = MAX_COMMIT_BYTES - MAX_COMMIT_BYTES // 16
 #: Number of event-loop iterations without a new request after which no more requests are expected. The server accepts a
 #: call every few iterations, which take some ten microseconds each. After a commit of a single request, the second
 #: value applies: the journal then waits only for calls that have already arrived.
-QUIET_TURNS = 24
-QUIET_TURNS_ALONE = 2
+IDLE_ITERATIONS = 24
+IDLE_ITERATIONS_ALONE = 2
 
 #: Maximum time in seconds that a commit is delayed while calls keep arriving. This is the time of a few appends, and
 #: enough for some dozens of clients to get their answer and call again. The delay pays off because signatures and the
@@ -85,7 +85,7 @@ class RebuildRequired(Exception):
     def __init__(
         self, known_invalidations: KnownInvalidations | None, *, own: bool = False
     ) -> None:
-        super().__init__("what is in effect rests on something that was voided")
+        super().__init__("applied events became invalid")
         self.known_invalidations = known_invalidations
         self.own = own
 
@@ -98,15 +98,15 @@ class Committed(NamedTuple, Generic[T]):
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _Request:
     decide: Callable[[Proposal], Any]
     done: asyncio.Future[Committed[Any]]
     trace: str = ""
 
 
 @dataclass(slots=True)
-class _Gathered:
-    waiting: _Waiting
+class _Result:
+    waiting: _Request
     value: Any = None
     drafted: bool = False
     #: The request was refused, for reasons that may rest on drafts of the same commit.
@@ -148,10 +148,10 @@ class Journal:
         self._telemetry = CommitTelemetry(telemetry)
         self._parent_ms = parent_ms
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[_Waiting] = deque()
+        self._waiting: deque[_Request] = deque()
         self._wake = asyncio.Event()
-        self._in_flight: list[_Gathered] = []
-        self._gathered_last = 0
+        self._in_flight: list[_Result] = []
+        self._last_batch_size = 0
         self._closed: JournalError | None = None
         #: Done when the journal can no longer write; holds the reason. An exception means a fault of this process,
         #: whose state is then unreliable.
@@ -178,23 +178,23 @@ class Journal:
         if self._closed is not None:
             raise self._closed
         if len(self._waiting) >= MAX_WAITING:
-            raise JournalOverloaded(f"{MAX_WAITING} writes wait already; retry later")
+            raise JournalOverloaded(f"{MAX_WAITING} writes are queued already; retry later")
         done: asyncio.Future[Committed[T]] = self._loop.create_future()
-        self._waiting.append(_Waiting(decide, done, trace))
+        self._waiting.append(_Request(decide, done, trace))
         self._wake.set()
         return await done
 
-    def give_up(self, outdated: RebuildRequired) -> JournalClosed:
+    def give_up(self, rebuild: RebuildRequired) -> JournalClosed:
         """Stops writing, because a new replica replaces this one in the process. Returns the error for callers."""
         if not self.failed.done():
-            self.failed.set_exception(outdated)
-        closed = JournalClosed("the state of this replica is made anew from the log")
+            self.failed.set_exception(rebuild)
+        closed = JournalClosed("this replica is rebuilding its state from the log")
         self._fail(closed)
         return closed
 
     async def close(self) -> None:
         """Stops writing. Refuses the requests that still wait."""
-        self._fail(JournalClosed("this replica ceased to be the master"))
+        self._fail(JournalClosed("this replica is no longer the master"))
         await end(self._task)
 
     async def _run(self) -> None:
@@ -203,38 +203,38 @@ class Journal:
                 await self._wake.wait()
                 self._wake.clear()
                 while self._waiting and self._closed is None:
-                    await self._arrivals()
+                    await self._wait_for_arrivals()
                     await self._commit_next()
         except RebuildRequired as error:
             self.give_up(error)
         except Exception as error:  # noqa: BLE001 the replica must learn of any error
-            _log.exception("the journal failed")
+            _log.exception("journal failed")
             if not self.failed.done():
                 self.failed.set_exception(error)
             self._fail(JournalClosed(f"this replica failed ({type(error).__name__})"))
         finally:
             self._refuse_in_flight(
                 WriteOutcomeUnknown(
-                    "this replica ceased to be the master before the log answered; repeat the write with the same "
+                    "this replica is no longer the master before the log answered; repeat the write with the same "
                     "request_id"
                 )
             )
 
-    async def _arrivals(self) -> None:
+    async def _wait_for_arrivals(self) -> None:
         """Waits until calls that are already on the sockets have joined the next commit. There is no timer, so a single
         writer is not delayed.
 
         Without this, a busy event loop comes back to the journal after every second call. The journal would then
         commit, sign and wait for the disk for two writes at a time.
         """
-        enough = QUIET_TURNS if self._gathered_last > 1 else QUIET_TURNS_ALONE
+        enough = IDLE_ITERATIONS if self._last_batch_size > 1 else IDLE_ITERATIONS_ALONE
         quiet = 0
         end_s = self._loop.time() + MAX_ARRIVALS_S
         while self._loop.time() < end_s:
             waiting = len(self._waiting)
             await asyncio.sleep(0)
             quiet = quiet + 1 if len(self._waiting) == waiting else 0
-            if quiet == enough or len(self._waiting) >= MAX_REQUESTS_A_COMMIT:
+            if quiet == enough or len(self._waiting) >= MAX_REQUESTS_PER_COMMIT:
                 return
 
     async def _commit_next(self) -> None:
@@ -247,7 +247,7 @@ class Journal:
             self._parent_ms(),
         )
         await self._gather(proposal)
-        self._gathered_last = len(self._in_flight)
+        self._last_batch_size = len(self._in_flight)
         if self._closed is not None:
             self._refuse_in_flight(self._closed)
             return
@@ -270,17 +270,17 @@ class Journal:
         except LogError as error:
             self._refuse_in_flight(
                 WriteOutcomeUnknown(
-                    f"the log did not say whether the write stands ({error}); repeat it with the same request_id"
+                    f"the log did not confirm the write ({error}); repeat it with the same request_id"
                 )
             )
             self._fail(JournalClosed(f"the mastership is given up: {error}"))
             return
         applied = self._state.apply(built.commit.offset, built.commit, built.prepared)
-        outdated = self._on_applied(applied, built.commit, len(built.data))
-        if outdated is None or not outdated.own:
+        rebuild = self._on_applied(applied, built.commit, len(built.data))
+        if rebuild is None or not rebuild.own:
             self._answer_in_flight(built.commit.offset)
-        if outdated is not None:
-            raise outdated
+        if rebuild is not None:
+            raise rebuild
 
     async def _gather(self, proposal: Proposal) -> None:
         """Runs waiting requests on the proposal until it is full. Requests that need no commit are answered at once.
@@ -289,7 +289,7 @@ class Journal:
         """
         gathered = self._in_flight
         slice_end_s = self._loop.time() + SLICE_S
-        for _ in range(min(len(self._waiting), MAX_REQUESTS_A_COMMIT)):
+        for _ in range(min(len(self._waiting), MAX_REQUESTS_PER_COMMIT)):
             if self._loop.time() > slice_end_s:
                 await asyncio.sleep(0)
                 slice_end_s = self._loop.time() + SLICE_S
@@ -307,7 +307,7 @@ class Journal:
                 if alone:
                     _refuse(waiting, error)
                 else:
-                    gathered.append(_Gathered(waiting, refusal=error))
+                    gathered.append(_Result(waiting, refusal=error))
                 continue
             drafted = proposal.mark() != mark
             if drafted and proposal.size > MAX_PROPOSED_BYTES:
@@ -322,7 +322,7 @@ class Journal:
             elif alone and not drafted:
                 _answer(waiting, Committed(value, None))
             else:
-                gathered.append(_Gathered(waiting, value, drafted))
+                gathered.append(_Result(waiting, value, drafted))
 
     def _answer_in_flight(self, offset: int | None) -> None:
         for gathered in self._in_flight:
@@ -349,11 +349,11 @@ class Journal:
             self.failed.set_result(error)
 
 
-def _answer(waiting: _Waiting, committed: Committed[Any]) -> None:
+def _answer(waiting: _Request, committed: Committed[Any]) -> None:
     if not waiting.done.done():
         waiting.done.set_result(committed)
 
 
-def _refuse(waiting: _Waiting, error: Exception) -> None:
+def _refuse(waiting: _Request, error: Exception) -> None:
     if not waiting.done.done():
         waiting.done.set_exception(error)

@@ -51,37 +51,38 @@ class LogFreshness:
         return 0.0 if self._is_master() else time.monotonic() - self._in_sync_s
 
     @property
-    def is_old(self) -> bool:
+    def is_stale(self) -> bool:
         """Whether the copy is so old that answers must say so."""
         return self.age_s > OLD_AFTER_S
 
     async def confirm(self) -> None:
         """Returns once this replica holds everything that was in the log at the time of the call. Raises `LogError`."""
-        asked_s = time.monotonic()
+        requested_s = time.monotonic()
         head = await self._log.head()
         read = asyncio.Event()
         with self._changes.listen(lambda _: read.set()):
             while self._state.next_offset < head.next_offset:
                 read.clear()
                 await read.wait()
-        self._in_sync_s = max(self._in_sync_s, asked_s)
+        self._in_sync_s = max(self._in_sync_s, requested_s)
 
     async def run(self) -> None:
         """Asks the log for its end regularly, until cancelled."""
-        was_old = False
+        was_stale = False
         while True:
             with contextlib.suppress(LogError, TimeoutError):
                 async with asyncio.timeout(OLD_AFTER_S):
                     await self.confirm()
-            if self.is_old != was_old:
-                was_old = self.is_old
-                if was_old:
+            if self.is_stale != was_stale:
+                was_stale = self.is_stale
+                if was_stale:
                     _log.warning(
-                        "the log is out of reach; answers are old", extra={"age_s": int(self.age_s)}
+                        "event log unreachable; serving stale reads",
+                        extra={"age_s": int(self.age_s)},
                     )
                     self._end_scopes()
                 else:
-                    _log.info("the log is in reach again")
+                    _log.info("event log reachable again")
             await asyncio.sleep(ASK_INTERVAL_S)
 
     @contextlib.asynccontextmanager

@@ -54,7 +54,7 @@ def freshness_of(replica: Replica) -> Freshness:
         time.time_ns() // 1_000_000,
         live_view,
         log_age_ms=int(log_freshness.age_s * 1000),
-        is_old=log_freshness.is_old,
+        is_old=log_freshness.is_stale,
     )
 
 
@@ -97,14 +97,14 @@ def node_in(facts: Facts, subject: str, domain: str) -> NodeAt:
     return at
 
 
-def check_etag(expected: str, present: str, subject: str) -> None:
+def check_etag(expected: str, current: str, subject: str) -> None:
     """Raises `EtagMismatch` if an etag is given and it is not the present one."""
-    if expected and expected != present:
+    if expected and expected != current:
         raise EtagMismatch(
-            f"{subject} has changed since it was read: its etag is {present}, not {expected[:80]}; read it again, "
+            f"{subject} has changed since it was read: its etag is {current}, not {expected[:80]}; read it again, "
             "then decide",
             subject=subject,
-            etag=present,
+            etag=current,
         )
 
 
@@ -145,10 +145,10 @@ def declare_desired(
     draft: WriteContext, domain: str, subject: str, change: node_pb2.DesiredState, mask: FieldMask
 ) -> None:
     """Drafts a change of a node's desired state. Raises `InvalidWrite`."""
-    held = DESIRED_STATE.read(draft.proposal, domain, subject) or node_pb2.DesiredState()
-    desired = apply_update_mask(mask, held, change)
+    current = DESIRED_STATE.read(draft.proposal, domain, subject) or node_pb2.DesiredState()
+    desired = apply_update_mask(mask, current, change)
     # The hash always belongs to its configuration, whatever the mask says.
-    hashed = change if changes_field(mask, change, "configuration") else held
+    hashed = change if changes_field(mask, change, "configuration") else current
     desired.config_hash = hashed.config_hash
     check_size(desired, "desired_state")
     draft.write(domain, subject, DESIRED_STATE, desired)

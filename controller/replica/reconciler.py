@@ -1,8 +1,9 @@
 """The loop that all reconcilers of a master share.
 
 A reconciler writes the facts that follow from other facts, each for one kind of key. Its keys wait in a queue: at first
-all that may need a look, then those that a commit touched, and those whose time has come. For each key, `reconcile`
-says what to write, or when to look again. So if a look or a mastership is cut short, the next one finds what is left.
+all that may need work, then those that a commit touched, and those whose time has come. For each key, `reconcile`
+says what to write, or when to requeue the key. So if a reconcile or a mastership is cut short, the next one finds what
+is left.
 
 What is to be written about many keys shares a commit. It is decided again within that commit, because others may have
 written meanwhile.
@@ -32,11 +33,11 @@ K = TypeVar("K")
 #: Drafts what is due for one key. May run several times. Returns the draft of the rest, for another commit, or None.
 Draft = Callable[[Proposal], "Draft | None"]
 
-#: What to write; or in how many seconds to look again; or None: once a commit touches the key.
+#: What to write; or in how many seconds to requeue the key; or None: once a commit touches the key.
 Outcome = Draft | float | None
 
 #: Keys written in one commit. All its events take effect at once, and calls are not answered meanwhile.
-KEYS_A_COMMIT = 16
+KEYS_PER_COMMIT = 16
 
 
 class Reconciler(ABC, Generic[K]):
@@ -47,7 +48,7 @@ class Reconciler(ABC, Generic[K]):
 
     #: Whether to wait until the controller has back what it wrote before its log was lost (`replica/recovery.py`).
     #: Before that, it must not end anything by itself, because it may have decided otherwise.
-    needs_past = False
+    needs_recovery = False
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
@@ -59,14 +60,14 @@ class Reconciler(ABC, Generic[K]):
 
     @abstractmethod
     def begin(self) -> None:
-        """Adds the keys to look at when a mastership begins."""
+        """Adds the keys to reconcile when a mastership begins."""
 
     def note(self, applied: Applied) -> None:
         """Adds the keys that a commit touched. Runs within the handling of the commit, so it must be quick."""
 
     @abstractmethod
     async def reconcile(self, key: K) -> Outcome:
-        """Looks at a key. Any exception is logged, and the key is looked at again."""
+        """Reconciles a key. Any exception is logged, and the key is requeued."""
 
     def decides(self, domain: str) -> bool:
         """Returns whether this controller is master-of-record of a domain, and is not handing it over."""
@@ -80,7 +81,7 @@ class Reconciler(ABC, Generic[K]):
     async def run(self, journal: Journal) -> None:
         """Reconciles until cancelled, which is when the mastership ends."""
         # The links do not tell when the past is known, so this polls.
-        while self.needs_past and not self.replica.steady_clock.knows_past():  # noqa: ASYNC110
+        while self.needs_recovery and not self.replica.steady_clock.has_recovered():  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
         drafts: dict[K, Draft] = {}
         next_commit_s = 0.0
@@ -97,7 +98,7 @@ class Reconciler(ABC, Generic[K]):
                         else:
                             self.queue.done(key, outcome)
                 is_time = not self.queue.has_due and time.monotonic() >= next_commit_s
-                if drafts and (is_time or len(drafts) >= KEYS_A_COMMIT):
+                if drafts and (is_time or len(drafts) >= KEYS_PER_COMMIT):
                     await self._commit(journal, drafts)
                     next_commit_s = time.monotonic() + self.pause_s
                 elif self.queue.has_due:
@@ -109,7 +110,7 @@ class Reconciler(ABC, Generic[K]):
         """Commits some of the drafts, and removes them. The journal writes them together. Each is a request of its own,
         so that calls are answered in between.
         """
-        some = {key: drafts.pop(key) for key in list(drafts)[:KEYS_A_COMMIT]}
+        some = {key: drafts.pop(key) for key in list(drafts)[:KEYS_PER_COMMIT]}
         await asyncio.gather(*(self._commit_one(journal, *each) for each in some.items()))
 
     async def _commit_one(self, journal: Journal, key: K, draft: Draft) -> None:

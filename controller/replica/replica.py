@@ -38,8 +38,8 @@ from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability
 from controller.replica.files_beside_log import (
     IncarnationFile,
-    keep_witness,
-    open_witnessed,
+    open_and_check,
+    persist_witness,
     witness_in,
 )
 from controller.replica.journal import Journal, RebuildRequired
@@ -101,7 +101,7 @@ class Replica:
             known_invalidations,
             read_root_chain(config.trust),
         )
-        self._folds_anew = known_invalidations is not None
+        self._replays_from_start = known_invalidations is not None
         self.changes = Changes()
         #: The clock that decides when something has expired for good.
         self.steady_clock = SteadyClock()
@@ -217,13 +217,13 @@ class Replica:
         With `control_only`, commits without events of the control lane may be left out. Runs that were truncated are
         always left out.
         """
-        standing = self.state.validity.truncations.standing
+        without_truncated = self.state.validity.truncations.standing
         if self._recent and first_offset >= self._recent[0][0].offset:
             found, size = [], 0
             for commit, bytes_ in islice(
                 self._recent, first_offset - self._recent[0][0].offset, None
             ):
-                found.append(standing(commit))
+                found.append(without_truncated(commit))
                 size += bytes_
                 if size >= max_bytes:
                     break
@@ -234,7 +234,7 @@ class Replica:
         if control_only and commits:
             control = self.state.control_offsets_within(commits[0][0], commits[-1][0])
             commits = [each for each in commits if each[0] in control]
-        return [standing(event_pb2.Commit.FromString(data)) for _, data in commits]
+        return [without_truncated(event_pb2.Commit.FromString(data)) for _, data in commits]
 
     # The replica's life.
 
@@ -246,21 +246,21 @@ class Replica:
         """
         try:
             await self._open()
-            await self._live()
+            await self._run_elections()
         finally:
             await finish(self.store.close())
 
-    async def _live(self) -> None:
+    async def _run_elections(self) -> None:
         witness = asyncio.create_task(
-            keep_witness(self._witness, self.log, self.state, self._known_head), name="witness"
+            persist_witness(self._witness, self.log, self.state, self._known_head), name="witness"
         )
         nodes = asyncio.create_task(self.nodes.run(), name="nodes")
         freshness = asyncio.create_task(self.freshness.run(), name="freshness")
         try:
             while True:
-                lease = await self._stand_by()
+                lease = await self._run_as_standby()
                 try:
-                    await self._be_master(lease)
+                    await self._run_as_master(lease)
                 finally:
                     with contextlib.suppress(LogError):
                         await lease.release()
@@ -269,11 +269,13 @@ class Replica:
 
     async def _open(self) -> None:
         self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
-        head, continuity = await open_witnessed(self._witness, self.log, self.config)
+        head, continuity = await open_and_check(self._witness, self.log, self.config)
         self.log_nonce = head.nonce
-        cut = await self.store.open(self.log_nonce, self.log.hash_before, anew=self._folds_anew)
-        if cut is not None:
-            self._log_hash = cut.log_hash
+        snapshot = await self.store.open(
+            self.log_nonce, self.log.hash_before, anew=self._replays_from_start
+        )
+        if snapshot is not None:
+            self._log_hash = snapshot.log_hash
             await self.nodes.restore(self.store.summaries())
         await self._replay()
         if not self.state.validity.is_final:
@@ -283,7 +285,7 @@ class Replica:
         self.follow_keys()
         self._replayed.set()
         _log.info(
-            "log is open",
+            "opened the event log",
             extra={
                 "commits": self.state.next_offset,
                 "incarnation": self.incarnation,
@@ -312,9 +314,9 @@ class Replica:
     def _apply(self, offset: int, data: bytes) -> None:
         commit = event_pb2.Commit.FromString(data)
         applied = self.state.apply(offset, commit)
-        outdated = self._applied(applied, commit, len(data), hash_after(self._log_hash, data))
-        if outdated is not None:
-            raise outdated
+        rebuild = self._applied(applied, commit, len(data), hash_after(self._log_hash, data))
+        if rebuild is not None:
+            raise rebuild
 
     def _applied(
         self, applied: Applied, commit: event_pb2.Commit, size: int, log_hash: bytes
@@ -337,17 +339,17 @@ class Replica:
         self.store.take_note(applied, log_hash)
         self.changes.publish(applied)
         if applied.authority_changed and self._replayed.is_set():
-            return self._follow_bounds()
+            return self._on_control_change()
         return None
 
-    def _follow_bounds(self) -> RebuildRequired | None:
+    def _on_control_change(self) -> RebuildRequired | None:
         """Handles changed control facts: they may change the signing key, or invalidate something that is in effect
         here. Returns `RebuildRequired` if the log must be replayed, else None.
         """
         own = self.state.ended_incarnation() >= self.incarnation
         if self.state.validity.needs_rebuild or own:
             _log.warning(
-                "what is in effect here counts no more; the log is folded anew",
+                "applied events became invalid; replaying the log",
                 extra={"outdated": self.state.validity.needs_rebuild},
             )
             preload = None if self.state.validity.is_final else self.state.validity.to_preload()
@@ -366,7 +368,7 @@ class Replica:
         if (await self.log.head()).next_offset != self.state.next_offset:
             raise JournalClosed("this replica is behind its log")
         _log.error(
-            "the log was set back: a peer holds more of it; this controller goes on under the next incarnation",
+            "event log rollback detected: a peer is ahead; starting a new incarnation",
             extra={"peer": peer, "forgotten_incarnation": incarnation},
         )
         await asyncio.sleep(pause_s(self.state, key_of(identity.domain, identity.id)))
@@ -381,7 +383,7 @@ class Replica:
         if not self.signing_blocked:
             self._signing_allowed.set()
 
-    async def _stand_by(self) -> MastershipLease:
+    async def _run_as_standby(self) -> MastershipLease:
         """Follows the log and campaigns until this replica is elected. Returns the lease."""
         address = self.config.listen.address
         follower = asyncio.create_task(self._follow(), name="follow")
@@ -396,14 +398,14 @@ class Replica:
             if not follower.done():
                 return campaign.result()
             follower.result()
-            raise RuntimeError("following the log ended by itself")
+            raise RuntimeError("the log follower exited unexpectedly")
         except BaseException:
-            await self._withdraw(campaign)
+            await self._cancel_campaign(campaign)
             raise
         finally:
             await end(follower)
 
-    async def _withdraw(self, campaign: asyncio.Task[MastershipLease]) -> None:
+    async def _cancel_campaign(self, campaign: asyncio.Task[MastershipLease]) -> None:
         """Ends a campaign that is no longer needed. Releases the mastership if the campaign won it meanwhile."""
         await end(campaign)
         if not campaign.cancelled() and campaign.exception() is None:
@@ -417,14 +419,16 @@ class Replica:
                     self._apply(offset, data)
                 await self.store.relieve()
 
-    async def _be_master(self, lease: MastershipLease) -> None:
+    async def _run_as_master(self, lease: MastershipLease) -> None:
         """Writes until the lease is lost or the journal fails."""
         try:
             head = await self.log.head()
             while self.state.next_offset < head.next_offset:
                 await self._replay()
         except LogUnavailable as error:
-            _log.warning("cannot read the log after the election", extra={"error": str(error)})
+            _log.warning(
+                "failed to read the event log after the election", extra={"error": str(error)}
+            )
             await asyncio.sleep(RETRY_S)
             return
         # Another replica may have begun a new incarnation since this one opened the log.
@@ -451,11 +455,11 @@ class Replica:
             await journal.close()
             return
         self._journal = journal
-        _log.info("mastership is held", extra={"fencing_token": journal.fencing_token})
+        _log.info("acquired mastership", extra={"fencing_token": journal.fencing_token})
         if blocked:
             self._signing_allowed.clear()
             _log.error(
-                "nothing can be written: the signing key is not in force",
+                "writes blocked: the signing key is not in force",
                 extra={"reason": blocked},
             )
         tasks: list[asyncio.Future[Any]] = [
@@ -469,7 +473,7 @@ class Replica:
         try:
             await asyncio.wait([*tasks, *ends], return_when=asyncio.FIRST_COMPLETED)
             if journal.failed.done():
-                _log.warning("the journal ended", extra={"reason": str(journal.failed.result())})
+                _log.warning("journal closed", extra={"reason": str(journal.failed.result())})
             elif not (lost.done() or unblocked.done()):
                 for task in tasks:
                     if task.done():
@@ -483,7 +487,7 @@ class Replica:
                 await journal.close()
             finally:  # A replica that is stopped can be cancelled again meanwhile.
                 await end(*tasks, lost, unblocked)
-            _log.log(level, "mastership has ended")
+            _log.log(level, "mastership ended")
 
     async def _known_head(self) -> Head:
         """Returns the head of the log as far as this replica has read it."""

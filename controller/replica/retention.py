@@ -75,19 +75,19 @@ class Retention:
         await self._replica.replayed()
         while True:
             try:
-                await self.look(self._replica.steady_clock.now_ms(), boot_clock_ms())
+                await self.run_once(self._replica.steady_clock.now_ms(), boot_clock_ms())
             except (LogError, OSError) as error:
-                _log.error("old events were not removed", extra={"error": str(error)})
+                _log.error("failed to remove old events", extra={"error": str(error)})
             await asyncio.sleep(LOOK_S)
 
-    async def look(self, now_ms: int, boot_ms: int) -> None:
+    async def run_once(self, now_ms: int, boot_ms: int) -> None:
         """Does all that is due at a time in milliseconds since the epoch and since the machine started, unless another
         replica with the same archive is doing it. Raises `OSError` and `LogError`.
         """
-        for each in self._unknown():
+        for each in self._unknown_domains():
             _log.log(
                 logging.ERROR if each.hold else logging.WARNING,
-                "history.domains names an unknown domain; if it has a hold, no history is removed at all",
+                "unknown domain in history.domains; a hold on it stops all removal of history",
                 extra={"named": each.domain, "hold": each.hold},
             )
         await self._log.drop_drafts()
@@ -121,7 +121,7 @@ class Retention:
         for segment in list(self._log.segments):
             copied += not segment.level and await self._copies.add(self._log.directory, segment)
         if copied:
-            _log.info("the archive was copied", extra={"files": copied, "to": self._copies.place})
+            _log.info("copied the archive", extra={"files": copied, "to": self._copies.place})
 
     async def shorten_next(self, now_ms: int) -> bool:
         """Shortens the next segments that are old enough at a time in milliseconds since the epoch.
@@ -143,7 +143,7 @@ class Retention:
         ):
             return False
         await self._shorten(parts, cutoffs)
-        await self._note(replace(await self._progress(), finished_to=parts[-1].end))
+        await self._save_progress(replace(await self._progress(), finished_to=parts[-1].end))
         return True
 
     async def _remove_released(self, now_ms: int) -> None:
@@ -157,14 +157,14 @@ class Retention:
             if any(part.level for part in parts):
                 await self._shorten(parts, cutoffs)
         # Nothing counts as finished: the domain may keep its history for longer than the others.
-        await self._note(Progress(held=[each for each in held if each not in cutoffs]))
+        await self._save_progress(Progress(held=[each for each in held if each not in cutoffs]))
 
     async def _progress(self) -> Progress:
         return await asyncio.to_thread(
             Progress.read, self._log.directory.path, self._replica.log_nonce
         )
 
-    async def _note(self, progress: Progress) -> None:
+    async def _save_progress(self, progress: Progress) -> None:
         await asyncio.to_thread(progress.write, self._log.directory.path, self._replica.log_nonce)
 
     async def make_room(self, now_ms: int) -> None:
@@ -190,7 +190,7 @@ class Retention:
         self, now_ms: int, share_of_reports: float = 1, share_of_state: float = 1
     ) -> dict[str, Cutoff]:
         """Returns the cutoffs by domain, without those on hold. The shares are of the configured times."""
-        if any(each.hold for each in self._unknown()):
+        if any(each.hold for each in self._unknown_domains()):
             return {}  # Any domain may be the one that was meant.
         state = self._replica.state
         return {
@@ -202,7 +202,7 @@ class Retention:
             if not (kept := history_of(self._history, state, domain)).hold
         }
 
-    def _unknown(self) -> list[DomainHistorySection]:
+    def _unknown_domains(self) -> list[DomainHistorySection]:
         """Returns the settings for domains that are not known here."""
         authority = self._replica.state.authority
         return [each for each in self._history.domains if authority.path_of(each.domain) is None]
@@ -219,7 +219,7 @@ class Retention:
         progress = await self._progress()
         held = {stream.domain for stream in state.streams}.difference(cutoffs, progress.held)
         if held:
-            await self._note(replace(progress, held=[*progress.held, *held]))
+            await self._save_progress(replace(progress, held=[*progress.held, *held]))
         job = Job(
             str(directory.path),
             [directory.file_of(part).name for part in parts],
@@ -233,7 +233,7 @@ class Retention:
         removed = int(await run_module("controller.replica.shortening", stdin=job.to_json()))
         await self._log.drop_replaced(only=parts)
         _log.info(
-            "old events were removed",
+            "removed old events",
             extra={"removed": removed, "first": parts[0].first, "end": parts[-1].end},
         )
 

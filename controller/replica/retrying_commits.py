@@ -1,6 +1,6 @@
 """Work for which no client waits with a deadline. It waits while the log is slow or unavailable.
 
-This includes the commits of reports, deliveries and transitions, the duties of a master, and the repair of its log.
+This includes the commits of reports, deliveries and transitions, the tasks of a master, and the repair of its log.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ RETRY_S = 0.5
 #: Share of the log's disk limit from which on reports wait. Nodes keep them.
 REPORTS_SHARE = 0.95
 
-#: Pause in seconds before the next look for room. Only the removal of old events makes some.
+#: Pause in seconds before the next check for space. Only the removal of old events makes some.
 NO_ROOM_RETRY_S = 10.0
 
 #: Maximum size in bytes of the bodies in one submission, so that other requests fit into the same commit (at most 1
@@ -63,27 +63,29 @@ async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
         try:
             return (await journal.submit(decide)).value
         except (JournalOverloaded, LogUnavailable) as error:
-            _log.warning("facts of nodes wait for the log", extra={"error": str(error)})
+            _log.warning("commit delayed: event log unavailable", extra={"error": str(error)})
             await asyncio.sleep(RETRY_S)
         except (JournalClosed, WriteOutcomeUnknown):
             await asyncio.Event().wait()
 
 
-async def room_for_reports(storage: Callable[[], LogStorage | None]) -> None:
+async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
     """Waits while the log has no room for reports, because the rest of its disk space is kept for other writes."""
     while (used := storage()) is not None and used.used_share >= REPORTS_SHARE:
-        _log.warning("reports wait for room in the log", extra={"used": round(used.used_share, 2)})
+        _log.warning(
+            "node reports paused: event log nearly full", extra={"used": round(used.used_share, 2)}
+        )
         await asyncio.sleep(NO_ROOM_RETRY_S)
 
 
-async def run_with_retries(duty: MasterTask, journal: Journal) -> None:
-    """Runs a duty. If the log is unavailable, starts it again: it finds its remaining work in the log."""
+async def run_with_retries(task: MasterTask, journal: Journal) -> None:
+    """Runs a master task. If the log is unavailable, starts it again: it finds its remaining work in the log."""
     while True:
         try:
-            await duty(journal)
+            await task(journal)
             return
         except LogUnavailable as error:
-            _log.warning("a duty waits for the log", extra={"error": str(error)})
+            _log.warning("master task paused: event log unavailable", extra={"error": str(error)})
             await asyncio.sleep(RETRY_S)
 
 
@@ -100,12 +102,12 @@ async def reappend_all(state: State, log: Log, journal: Journal) -> bool:
             ]
             await journal.submit(partial(reappend, commits=commits))
         except (JournalError, LogError) as error:
-            _log.warning("events are still to be appended again", extra={"error": str(error)})
+            _log.warning("failed to re-append events", extra={"error": str(error)})
             if not isinstance(error, LogUnavailable):
                 return False
             await asyncio.sleep(RETRY_S)
         else:
-            _log.info("events are appended again", extra={"before_offset": offsets[-1] + 1})
+            _log.info("re-appended events", extra={"before_offset": offsets[-1] + 1})
     return True
 
 

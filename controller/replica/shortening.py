@@ -64,7 +64,7 @@ class Job:
         return cls(**fields, cutoffs=cutoffs)
 
 
-def carry_out(job: Job) -> int:
+def run_job(job: Job) -> int:
     """Writes the shortened segments, and returns how many events they lack that were there before.
 
     Raises `OSError` and `LogCorrupt`.
@@ -116,4 +116,4 @@ def _joined(
 if __name__ == "__main__":
     os.nice(NICENESS)
     gc.disable()  # Events have no cycles, and the process ends soon.
-    sys.stdout.write(str(carry_out(Job.from_json(sys.stdin.buffer.read()))))
+    sys.stdout.write(str(run_job(Job.from_json(sys.stdin.buffer.read()))))

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
-from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoWay, ServiceError
+from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRoute, ServiceError
 from controller.fleet.twin.freshness import Reach
 from controller.replica.arrivals import Arrivals
 from controller.replica.durability import Durability, Position
@@ -65,7 +65,7 @@ class Forwarder(Reach, Protocol):
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
         """Returns the serialised response of the other controller.
 
-        Raises `ForwardedStatus`, `ServiceError`, and `NoWay` when the write did not arrive there.
+        Raises `ForwardedStatus`, `ServiceError`, and `NoRoute` when the write did not arrive there.
         """
 
 
@@ -114,7 +114,7 @@ class WriteCall(NamedTuple):
     validate_only: bool = False
     durable_at: str = ""
     #: Masters-of-record that this write could not reach, because a link further on is down.
-    beyond_reach: tuple[str, ...] = ()
+    unreachable_masters: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +131,7 @@ class Forwarded:
     response: bytes
 
 
-class _Decided(NamedTuple):
+class _Decision(NamedTuple):
     forward_to: str = ""
     repeated: bool = False
     unconfirmed: bool = False
@@ -160,7 +160,7 @@ class Writer:
         self._durability = durability
         self._forwarder = forwarder
         self._own_domain = own_domain
-        self._passed_on = ForwardedRequests()
+        self._forwarded = ForwardedRequests()
 
     async def execute(self, call: WriteCall) -> Executed | Forwarded:
         """Makes the write, or forwards it to the master-of-record.
@@ -188,27 +188,27 @@ class Writer:
         decided = committed.value
         if decided.forward_to:
             try:
-                return Forwarded(await self._made_elsewhere(call, decided.forward_to))
-            except NoWay:
+                return Forwarded(await self._forward_and_wait(call, decided.forward_to))
+            except NoRoute:
                 # No controller made the write. Decide again, as if the link to the next controller were down.
-                beyond = (*call.beyond_reach, decided.forward_to)
-                return await self.execute(call._replace(beyond_reach=beyond))
+                beyond = (*call.unreachable_masters, decided.forward_to)
+                return await self.execute(call._replace(unreachable_masters=beyond))
         offset = committed.offset
         if decided.repeated:
-            decided, offset = self._earlier(call)
+            decided, offset = self._original_outcome(call)
         await self._wait_durable(call, decided.positions)
         return Executed(self._receipt(call, journal, decided, offset, levels))
 
     def _decide_in(
         self, trace: str, call: WriteCall, journal: Journal, proposal: Proposal
-    ) -> _Decided:
+    ) -> _Decision:
         """Runs the decision in the trace of its write, because the journal's task has no trace."""
         if not trace:
             return self._decide(call, journal, proposal)
         with self._telemetry.span("write.decide", parent=trace):
             return self._decide(call, journal, proposal)
 
-    async def _made_elsewhere(self, call: WriteCall, master: str) -> bytes:
+    async def _forward_and_wait(self, call: WriteCall, master: str) -> bytes:
         """Forwards the write and returns the response. If the client called this controller directly, waits first until
         the written events are in effect here.
         """
@@ -220,12 +220,12 @@ class Writer:
         if remaining_s is not None:
             remaining_s = max(0.0, remaining_s - (time.monotonic() - began_s))
         with self._telemetry.span("write.arrival", attributes={"souverix.master": master}):
-            return await self._arrivals.awaited(call.method, response, remaining_s)
+            return await self._arrivals.wait_for_write(call.method, response, remaining_s)
 
     async def _forward(self, call: WriteCall, master: str) -> bytes:
         """Forwards the write to the master-of-record. As long as it may have been made there, it is not made here."""
         request = (call.caller.principal, call.request_id)
-        self._passed_on.sending(request, master)
+        self._forwarded.sending(request, master)
         try:
             with self._telemetry.span(
                 "write.forward", kind="CLIENT", attributes={"souverix.master": master}
@@ -235,11 +235,11 @@ class Writer:
                 )
         except ServiceError as error:
             if error.reason != OUTCOME_UNKNOWN:
-                self._passed_on.went_nowhere(request)
+                self._forwarded.went_nowhere(request)
             raise
         except ForwardedStatus as error:
             if error.code in _REFUSALS:
-                self._passed_on.went_nowhere(request)
+                self._forwarded.went_nowhere(request)
             raise
 
     def _check_forwarder(self, call: WriteCall) -> None:
@@ -248,16 +248,16 @@ class Writer:
         """
         if not call.caller.via:
             return
-        taker = call.caller.via[0]
-        domain = self._state.authority.domain_served_by(taker)
+        first_hop = call.caller.via[0]
+        domain = self._state.authority.domain_served_by(first_hop)
         if domain is None or not self._state.authority.is_within(call.domain, domain):
             raise OutOfReach(
-                f"{taker} forwarded a write of domain {call.domain}, which is not in its subtree; ask "
+                f"{first_hop} forwarded a write of domain {call.domain}, which is not in its subtree; ask "
                 f"{self._own_domain}'s controller directly",
                 domain=call.domain,
             )
 
-    def _decide(self, call: WriteCall, journal: Journal, proposal: Proposal) -> _Decided:
+    def _decide(self, call: WriteCall, journal: Journal, proposal: Proposal) -> _Decision:
         self._check_forwarder(call)
         if self._authorizer is not None:
             self._authorizer.check_domain(call.method, call.caller, call.domain)
@@ -265,15 +265,15 @@ class Writer:
         digest = request_digest(call.method, call.request) if call.request_id else b""
         if earlier is not None:
             check_repeat(earlier, call.request_id, digest)
-            return _Decided(repeated=True)
+            return _Decision(repeated=True)
         unconfirmed = False
         if call.permission is not None:
-            decision = self._place(call, call.permission, journal)
+            decision = self._route(call, call.permission, journal)
             if decision.place is Placement.FORWARD:
-                return _Decided(forward_to=decision.master)
+                return _Decision(forward_to=decision.master)
             unconfirmed = decision.place is Placement.LOCAL_UNCONFIRMED
             if unconfirmed:
-                self._check_not_passed_on(call)
+                self._check_not_forwarded(call)
         mark = proposal.mark()
         draft = WriteContext(proposal, call.caller.principal, unconfirmed, call.request_id, digest)
         call.decide(draft)
@@ -281,22 +281,24 @@ class Writer:
         positions = tuple({s: write.sequence for s, write in proposal.drafts_since(mark)}.items())
         if call.validate_only:
             proposal.revert(mark)
-            return _Decided(unconfirmed=unconfirmed)
+            return _Decision(unconfirmed=unconfirmed)
         if positions:
             self._audit(call, proposal, unconfirmed)
-        return _Decided(unconfirmed=unconfirmed, positions=positions)
+        return _Decision(unconfirmed=unconfirmed, positions=positions)
 
-    def _place(self, call: WriteCall, permission: Permission, journal: Journal) -> WriteDecision:
+    def _route(self, call: WriteCall, permission: Permission, journal: Journal) -> WriteDecision:
         table = self._state.authority
         record = table.records.get(call.domain)
         me = journal.identity.controller
         master = record.master_of_record if record is not None else ""
-        link_up = master not in ("", me, *call.beyond_reach) and self._forwarder.link_up(master)
+        link_up = master not in ("", me, *call.unreachable_masters) and self._forwarder.link_up(
+            master
+        )
         return table.decide_write(me, self._own_domain, call.domain, permission, link_up=link_up)
 
-    def _check_not_passed_on(self, call: WriteCall) -> None:
+    def _check_not_forwarded(self, call: WriteCall) -> None:
         """Raises `AuthorityError` if the write was forwarded and its outcome is unknown: it could be executed twice."""
-        master = self._passed_on.master_of((call.caller.principal, call.request_id))
+        master = self._forwarded.master_of((call.caller.principal, call.request_id))
         if master is not None:
             raise AuthorityError(
                 f"request_id {call.request_id!r} was passed on to {master} before the link went down, and may have "
@@ -306,15 +308,15 @@ class Writer:
                 request_id=call.request_id,
             )
 
-    def _earlier(self, call: WriteCall) -> tuple[_Decided, int | None]:
+    def _original_outcome(self, call: WriteCall) -> tuple[_Decision, int | None]:
         """Returns what a repeated request did the first time, and the offset of its commit. That may be the commit of
         the repeat itself.
         """
         outcome = self._state.requests.get((call.caller.principal, call.request_id))
         if outcome is None:
-            return _Decided(repeated=True), None
+            return _Decision(repeated=True), None
         positions = self._state.positions_at(outcome.stream, outcome.offset)
-        return _Decided(repeated=True, positions=positions), outcome.offset
+        return _Decision(repeated=True, positions=positions), outcome.offset
 
     def _audit(self, call: WriteCall, proposal: Proposal, unconfirmed: bool) -> None:
         write_audit(
@@ -347,7 +349,7 @@ class Writer:
         self,
         call: WriteCall,
         journal: Journal,
-        decided: _Decided,
+        decided: _Decision,
         offset: int | None,
         levels: Sequence[str],
     ) -> receipt_pb2.WriteReceipt:

@@ -18,12 +18,12 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.client_identity import (
     AUTHORIZATION,
-    current_proof,
+    current_identity,
     is_secured,
-    now_serving,
     serving,
+    set_current_identity,
 )
-from controller.auth.identities import Proof
+from controller.auth.identities import VerifiedIdentity
 from controller.auth.scope import updated
 from controller.errors.exceptions import AccessDenied, JournalError, ServiceError
 from controller.errors.status import abort, status_of
@@ -60,7 +60,7 @@ MAX_TEXT = 1024
 
 #: Prefixes of methods that only read. Their refusals are not audited, unless the caller
 #: itself was refused or lacks the permission.
-READING = (
+READ_PREFIXES = (
     "Get",
     "List",
     "Watch",
@@ -75,34 +75,34 @@ READING = (
 
 def caller_of(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
     """Returns the caller. Raises `ServiceError` if the principal is malformed."""
-    shown = context.invocation_metadata() or ()
-    metadata, proof = dict(shown), current_proof()
+    headers = context.invocation_metadata() or ()
+    metadata, identity = dict(headers), current_identity()
     principal, issued_by = ANONYMOUS, ""
     groups: tuple[str, ...] = ()
-    if proof is not None:
-        principal, issued_by, groups = proof.principal, proof.domain, proof.groups
+    if identity is not None:
+        principal, issued_by, groups = identity.principal, identity.domain, identity.groups
     # On a secured connection only a certificate or token names the caller.
     elif not is_secured(context):
         if AUTHORIZATION in metadata:
             raise ServiceError(
                 grpc.StatusCode.UNAUTHENTICATED,
                 "TOKEN_NOT_TAKEN",
-                "a token was sent in clear; whoever saw it can use it: get a new one, and show tokens over TLS only",
+                "a token was sent without TLS and may be compromised; get a new one, and send tokens only over TLS",
             )
-        principal = _stated_principal(metadata.get(PRINCIPAL_METADATA, ANONYMOUS))
+        principal = _claimed_principal(metadata.get(PRINCIPAL_METADATA, ANONYMOUS))
     return Caller(
         principal,
         context.peer(),
         context.time_remaining(),
         issued_by=issued_by,
         groups=groups,
-        traceparent=current() or of_metadata(shown),
+        traceparent=current() or of_metadata(headers),
     )
 
 
-def _stated_principal(stated: str | bytes) -> str:
+def _claimed_principal(claimed: str | bytes) -> str:
     """Returns the principal that a caller states on a connection without TLS. Raises `ServiceError`."""
-    text = stated.decode(errors="replace") if isinstance(stated, bytes) else stated
+    text = claimed.decode(errors="replace") if isinstance(claimed, bytes) else claimed
     if not is_principal(text):
         raise ServiceError(
             grpc.StatusCode.UNAUTHENTICATED,
@@ -116,7 +116,7 @@ def _stated_principal(stated: str | bytes) -> str:
 #: its links, its log.
 Refusal = FederationError | ServiceError | BundleRefused
 
-_REFUSING = (
+_REFUSAL_CODES = (
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.PERMISSION_DENIED,
     grpc.StatusCode.FAILED_PRECONDITION,
@@ -128,17 +128,17 @@ def refusal_in(error: Exception) -> Refusal | None:
     """Returns the error if it is a decision against the caller, otherwise None."""
     if isinstance(error, (FederationError, BundleRefused)):
         return error
-    return error if isinstance(error, ServiceError) and error.code in _REFUSING else None
+    return error if isinstance(error, ServiceError) and error.code in _REFUSAL_CODES else None
 
 
-_DENIALS = (code_pb2.PERMISSION_DENIED, code_pb2.FAILED_PRECONDITION, code_pb2.UNAUTHENTICATED)
+_DENIAL_CODES = (code_pb2.PERMISSION_DENIED, code_pb2.FAILED_PRECONDITION, code_pb2.UNAUTHENTICATED)
 
 
 class _Malformed:
     """Replaces a request that could not be parsed, so that it is refused in the same place as other requests."""
 
 
-def _tolerant(deserialize: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+def _lenient(deserialize: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
     def parse(data: bytes) -> Any:
         try:
             return deserialize(data)
@@ -184,11 +184,11 @@ class Authenticator(Protocol):
     def of_call(self, context: Any) -> Any:
         """Returns the verified identity of the caller. Raises `ClientRefused`."""
 
-    def standing(self, proof: Any, /) -> AbstractAsyncContextManager[None]:
+    def track(self, identity: Any, /) -> AbstractAsyncContextManager[None]:
         """Keeps the call active during the block. Raises `ClientRefused` once the certificate or token is invalid."""
 
 
-def _asked_about(request: Any) -> str:
+def _resource_of(request: Any) -> str:
     """Returns the resource that a request names, or an empty string."""
     if not isinstance(request, Message):
         return ""
@@ -221,13 +221,13 @@ class RefusalAudit:
             self._suppressed += 1
             return
         status = status_of(error)
-        denied = status.code in _DENIALS
+        denied = status.code in _DENIAL_CODES
         metadata: Mapping[str, str] = getattr(error, "metadata", {})
         record = audit_pb2.AuditRecord(
             principal=caller.principal,
             action=method.lstrip("/"),
             resource=(
-                metadata.get("subject") or _asked_about(request) or metadata.get("domain", "")
+                metadata.get("subject") or _resource_of(request) or metadata.get("domain", "")
             )[:MAX_TEXT],
             source=caller.source,
             issued_by=caller.issued_by,
@@ -336,7 +336,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         call = wrap(method, getattr(handler, kind))
         return getattr(grpc, f"{kind}_rpc_method_handler")(
             self._telemetry.recorded(method, call, spanned=kind != "stream_stream"),
-            request_deserializer=_tolerant(handler.request_deserializer),
+            request_deserializer=_lenient(handler.request_deserializer),
             response_serializer=handler.response_serializer,
         )
 
@@ -345,14 +345,14 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             CALLS.count += 1
             with serving():
                 try:
-                    proof = self._authenticate(context)
+                    identity = self._authenticate(context)
                     _check_parsed(request)
                     PermissionCheck(self._authorizer, method, request, context).renew()
                     if self._reads is not None:
                         await self._reads.begin(method, request, context)
                     if not isinstance(request, AsyncIterator):
                         return await inner(request, context)
-                    async with self._standing(proof):
+                    async with self._track(identity):
                         return await inner(_parsed(request), context)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
                     await self._refuse(method, request, context, error)
@@ -363,12 +363,12 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             with serving():
                 try:
-                    async with self._standing(self._authenticate(context)):
+                    async with self._track(self._authenticate(context)):
                         permission = PermissionCheck(self._authorizer, method, request, context)
                         if self._reads is None:
                             await _answer(inner, request, context, permission)
                             return
-                        async with self._reads.going_on(method):
+                        async with self._reads.while_fresh(method):
                             await self._reads.begin(method, request, context)
                             await _answer(inner, request, context, permission)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
@@ -376,23 +376,23 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
 
         return call
 
-    def _authenticate(self, context: Any) -> Proof | None:
+    def _authenticate(self, context: Any) -> VerifiedIdentity | None:
         """Identifies the caller, also for a refusal that may follow. Raises `ClientRefused`."""
         if self._authenticator is None:
             return None
         try:
-            proof: Proof = self._authenticator.of_call(context)
+            identity: VerifiedIdentity = self._authenticator.of_call(context)
         except ClientRefused as refusal:
-            if refusal.bearer is not None:
-                now_serving(refusal.bearer)
+            if refusal.client is not None:
+                set_current_identity(refusal.client)
             raise
-        now_serving(proof)
-        return proof
+        set_current_identity(identity)
+        return identity
 
-    def _standing(self, proof: Proof | None) -> AbstractAsyncContextManager[None]:
-        if self._authenticator is None or proof is None:
+    def _track(self, identity: VerifiedIdentity | None) -> AbstractAsyncContextManager[None]:
+        if self._authenticator is None or identity is None:
             return contextlib.nullcontext()
-        return self._authenticator.standing(proof)
+        return self._authenticator.track(identity)
 
     async def _refuse(
         self,
@@ -413,8 +413,8 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             )
         self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
         if status_of(error).code == code_pb2.INTERNAL:
-            _log.exception("a call failed", extra={"method": method}, exc_info=error)
-        reading = method.rpartition("/")[2].startswith(READING)
+            _log.exception("RPC failed", extra={"method": method}, exc_info=error)
+        reading = method.rpartition("/")[2].startswith(READ_PREFIXES)
         refusal = refusal_in(error)
         if refusal is not None and (
             not reading or isinstance(refusal, (ClientRefused, AccessDenied))

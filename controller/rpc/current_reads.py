@@ -19,7 +19,7 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
 
 from controller.auth.methods import METHODS, OPEN_SERVICES
-from controller.auth.scope import Place, domains_of
+from controller.auth.scope import ScopeRule, domains_of
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
 from controller.readmodel.fields import BY_NAME
@@ -87,7 +87,7 @@ EVALUATING_METHODS: Final = frozenset(
 )
 
 #: Reads that find or count nodes by a table that can be behind the log (`controller/readmodel/live_columns.py`).
-COUNTING: Final = frozenset(
+COUNTING_METHODS: Final = frozenset(
     {
         "CountNodes",
         "FindAffectedNodes",
@@ -116,19 +116,19 @@ class CurrentReads:
     async def begin(self, method: str, request: Any, context: Any) -> None:
         """Tells the caller how old the answer is. Raises `ServiceError` if the caller demanded a current one."""
         rule = METHODS.get(method)
-        if rule is None or not _reads(request):
+        if rule is None or not _is_read(request):
             return
-        demanded = dict(context.invocation_metadata() or ()).get(DEMAND_METADATA)
-        if demanded is not None:
-            await self._check(method, request, rule.place, demanded)
-        age = self._age(method, request, rule.place)
+        consistency = dict(context.invocation_metadata() or ()).get(DEMAND_METADATA)
+        if consistency is not None:
+            await self._check(method, request, rule.scope, consistency)
+        age = self._age(method, request, rule.scope)
         if age is not None:
             known_ms, cause = age
-            metadata = ((AS_OF_METADATA, _text(known_ms)), (CAUSE_METADATA, cause.value))
+            metadata = ((AS_OF_METADATA, _format_time(known_ms)), (CAUSE_METADATA, cause.value))
             await context.send_initial_metadata(metadata)
 
     @contextlib.asynccontextmanager
-    async def going_on(self, method: str) -> AsyncIterator[None]:
+    async def while_fresh(self, method: str) -> AsyncIterator[None]:
         """Ends a watch when its replica loses contact with the log, as silence would mislead. Raises `ServiceError`."""
         name = method.rpartition("/")[2]
         if not name.startswith("Watch") or method.startswith(OPEN_SERVICES):
@@ -140,25 +140,25 @@ class CurrentReads:
         except ReplicaStale as error:
             raise self._refusal() from error
 
-    def _age(self, method: str, request: Any, place: Place) -> tuple[int, Cause] | None:
+    def _age(self, method: str, request: Any, scope: ScopeRule) -> tuple[int, Cause] | None:
         """Returns the time up to which the requested domains are known here, in ms, and why it is not now. Returns None
         if they are current.
         """
         freshness, replica = freshness_of(self._replica), self._replica
-        if self._freshness.is_old:
+        if self._freshness.is_stale:
             return freshness.known_ms, Cause.LOG
         own_domain = replica.config.controller.domain
         # Responses about many domains give the age of each, if they have a field for it.
-        find = domains_of if _has_as_of_time(method) else domains_asked
-        domains = find(place, request, replica.state, own_domain)
+        find_domains = domains_of if _has_as_of_time(method) else domains_asked
+        domains = find_domains(scope, request, replica.state, own_domain)
         cut_off = freshness.cut_off(sorted(domains))
         if not cut_off:
             return None
         is_planned = all(freshness.is_between_syncs(domain) for domain in cut_off)
         return min(cut_off.values()), Cause.SCHEDULE if is_planned else Cause.LINK
 
-    async def _check(self, method: str, request: Any, place: Place, demanded: str) -> None:
-        if demanded != CURRENT:
+    async def _check(self, method: str, request: Any, scope: ScopeRule, consistency: str) -> None:
+        if consistency != CURRENT:
             raise ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
                 "READ_DEMAND_UNKNOWN",
@@ -169,8 +169,8 @@ class CurrentReads:
                 await self._freshness.confirm()
         except (LogError, TimeoutError) as error:
             raise self._refusal() from error
-        self._check_domains(method, request, place)
-        if _counts(method, request):
+        self._check_domains(method, request, scope)
+        if _counts_nodes(method, request):
             await self._check_pending()
 
     async def _check_pending(self) -> None:
@@ -182,38 +182,38 @@ class CurrentReads:
                     grpc.StatusCode.UNAVAILABLE,
                     "NOT_CURRENT",
                     f"lists and counts do not include the newest changes yet; nodes that wait: {pending}",
-                    {"next_step": "repeat in a moment, or take old answers"},
+                    {"next_step": "repeat in a moment, or accept stale reads"},
                 )
 
-    def _check_domains(self, method: str, request: Any, place: Place) -> None:
+    def _check_domains(self, method: str, request: Any, scope: ScopeRule) -> None:
         """Refuses the read if a requested domain, or one that governs it, may have changes that are not known here."""
         state, freshness = self._replica.state, freshness_of(self._replica)
-        asked = domains_asked(place, request, state, self._replica.config.controller.domain)
-        cut_off = sorted(freshness.cut_off(sorted(asked)))
+        requested = domains_asked(scope, request, state, self._replica.config.controller.domain)
+        cut_off = sorted(freshness.cut_off(sorted(requested)))
         if cut_off:
             raise _not_current(
                 "NOT_CURRENT",
                 cut_off,
-                f"what happens in {_some(cut_off)} is not known here now: a link on the way is down; ask that domain's "
-                "own controller, or take old answers",
+                f"the current state of {_abbreviate(cut_off)} is not known here: a link on the way is down; ask that "
+                "domain's own controller, or accept stale reads",
             )
-        above = sorted(freshness.cut_off(sorted(domains_above(method, request, asked, state))))
+        above = sorted(freshness.cut_off(sorted(domains_above(method, request, requested, state))))
         if above:
             raise _not_current(
                 "POLICIES_NOT_CURRENT",
                 above,
-                f"policies of {_some(above)} count in this answer, and may have changed: a link on the way is down; "
-                "ask for fields that do not rest on them (read_mask, view), or take old answers",
+                f"policies of {_abbreviate(above)} count in this answer, and may have changed: a link on the way is "
+                "down; ask for fields that do not rest on them (read_mask, view), or accept stale reads",
             )
 
     def _refusal(self) -> ServiceError:
         replica = self._replica.config.controller.replica
-        as_of = _text(freshness_of(self._replica).known_ms)
+        as_of = _format_time(freshness_of(self._replica).known_ms)
         return ServiceError(
             grpc.StatusCode.UNAVAILABLE,
             "NOT_CURRENT",
             f"replica {replica} cannot reach its log, and knows it up to {as_of}; ask the other addresses of this "
-            "controller, or take old answers",
+            "controller, or accept stale reads",
             {"as_of_time": as_of},
         )
 
@@ -222,7 +222,7 @@ def _not_current(reason: str, domains: list[str], message: str) -> ServiceError:
     return ServiceError(grpc.StatusCode.UNAVAILABLE, reason, message, {"domain": domains[0]})
 
 
-def _some(domains: list[str]) -> str:
+def _abbreviate(domains: list[str]) -> str:
     more = len(domains) - DOMAINS_NAMED
     return ", ".join(domains[:DOMAINS_NAMED]) + (f" and {more} more" if more > 0 else "")
 
@@ -233,41 +233,43 @@ def _has_as_of_time(method: str) -> bool:
     return "as_of_time" in found.output_type.fields_by_name
 
 
-def _text(time_ms: int) -> str:
+def _format_time(time_ms: int) -> str:
     """Formats a time in ms as RFC 3339."""
     text = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
     return text.replace("+00:00", "Z")
 
 
-def _reads(request: Any) -> bool:
+def _is_read(request: Any) -> bool:
     """Tells whether a request may be a read. Writes and uploads are made at the end of the log or not at all."""
     return isinstance(request, Message) and "request_id" not in request.DESCRIPTOR.fields_by_name
 
 
-def domains_asked(place: Place, request: Any, state: State, own_domain: str) -> set[str]:
+def domains_asked(scope: ScopeRule, request: Any, state: State, own_domain: str) -> set[str]:
     """Returns the domains that a read covers. Empty if the answer is not about domains."""
-    found = domains_of(place, request, state, own_domain)
-    if not found and place is Place.LISTED:
+    found = domains_of(scope, request, state, own_domain)
+    if not found and scope is ScopeRule.LISTED:
         found = set(state.authority.records)
     if getattr(request, "include_subtree", False):
         found = {below for domain in found for below in state.authority.subtree_of(domain)}
     return found
 
 
-def domains_above(method: str, request: Any, asked: set[str], state: State) -> set[str]:
+def domains_above(method: str, request: Any, requested: set[str], state: State) -> set[str]:
     """Returns the domains above the covered ones whose policies affect the answer."""
     if not _evaluates(method, request):
         return set()
-    return {above for domain in asked for above in state.authority.path_of(domain) or ()} - asked
+    return {
+        above for domain in requested for above in state.authority.path_of(domain) or ()
+    } - requested
 
 
-def _counts(method: str, request: Any) -> bool:
+def _counts_nodes(method: str, request: Any) -> bool:
     """Tells whether a read of the present finds or counts nodes."""
     fields = request.DESCRIPTOR.fields_by_name
     if "as_of_time" in fields and request.HasField("as_of_time"):
         return False
     is_summary = "view" not in fields or request.view == domain_pb2.DOMAIN_VIEW_SUMMARY
-    return is_summary and method.rpartition("/")[2] in COUNTING
+    return is_summary and method.rpartition("/")[2] in COUNTING_METHODS
 
 
 def _evaluates(method: str, request: Any) -> bool:
@@ -278,6 +280,6 @@ def _evaluates(method: str, request: Any) -> bool:
     mask = getattr(request, "read_mask", None)
     if mask is None or not mask.paths:
         return True
-    chosen_by = f"{getattr(request, 'filter', '')} {getattr(request, 'order_by', '')}"
-    paths = [*mask.paths, *(BY_NAME[n].path for n in _NAMES.findall(chosen_by) if n in BY_NAME)]
+    selectors = f"{getattr(request, 'filter', '')} {getattr(request, 'order_by', '')}"
+    paths = [*mask.paths, *(BY_NAME[n].path for n in _NAMES.findall(selectors) if n in BY_NAME)]
     return any(path.partition(".")[0] in EVALUATED_FIELDS for path in paths)

@@ -13,8 +13,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Protocol, TypeVar
 
-from controller.auth.client_identity import CertificateAuthentication
-from controller.auth.oidc import OidcAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
+from controller.auth.oidc import OidcAuthenticator
 from controller.auth.revocation_check import RevocationCheck
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import Signals
@@ -68,7 +68,7 @@ class Host:
         self,
         replica: Replica,
         links: Links,
-        oidc: OidcAuthentication | None,
+        oidc: OidcAuthenticator | None,
         config_file: Path | None,
     ) -> None:
         self.replica = replica
@@ -212,10 +212,10 @@ class Host:
             self.failure.set_result(error)
 
 
-def _authenticator_of(replica: Replica) -> CertificateAuthentication | None:
+def _authenticator_of(replica: Replica) -> CertificateAuthenticator | None:
     if replica.credentials is None:
         return None
-    authenticator = CertificateAuthentication(replica.credentials, replica.state)
+    authenticator = CertificateAuthenticator(replica.credentials, replica.state)
     authenticator.checks.append(RevocationCheck(replica.revocations).check)
     return authenticator
 

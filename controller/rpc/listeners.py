@@ -12,9 +12,9 @@ from grpc_channelz.v1 import channelz
 from grpc_health.v1 import health
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
-from controller.auth.client_identity import CertificateAuthentication
-from controller.auth.oidc import OidcAuthentication
-from controller.auth.people import PeopleAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
+from controller.auth.oidc import OidcAuthenticator
+from controller.auth.people import PeopleAuthenticator
 from controller.replica.replica import Replica
 from controller.rpc.calls import Authenticator, CallInterceptor, RefusalAudit
 from controller.rpc.current_reads import CurrentReads
@@ -35,8 +35,8 @@ class Listeners:
         self,
         replica: Replica,
         refusals: RefusalAudit,
-        authenticator: CertificateAuthentication | None,
-        oidc: OidcAuthentication | None,
+        authenticator: CertificateAuthenticator | None,
+        oidc: OidcAuthenticator | None,
     ) -> None:
         self._addresses = replica.config.listen
         self._credentials = replica.credentials
@@ -58,7 +58,7 @@ class Listeners:
         self._people: grpc.aio.Server | None = None
         if authenticator is not None and self._addresses.people_address:
             domain = replica.config.controller.domain
-            self._people = server_for(PeopleAuthentication(authenticator, oidc, domain))
+            self._people = server_for(PeopleAuthenticator(authenticator, oidc, domain))
         #: The servers that people call. Machines call only the main one.
         self._servers = [each for each in (self._main, self._people) if each is not None]
         self._admin: grpc.aio.Server | None = None

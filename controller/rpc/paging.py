@@ -39,7 +39,7 @@ TOKEN_VERSION = 1
 MAX_TOKEN_BYTES = 4096
 
 #: Request fields that select the page. They are not part of the query.
-TURNING_FIELDS = ("page_size", "page_token", "resume_token")
+PAGING_FIELDS = ("page_size", "page_token", "resume_token")
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Page:
         return encode_token(self.query, last)
 
 
-class Room:
+class PageBudget:
     """Counts the bytes of one page."""
 
     __slots__ = ("_taken",)
@@ -91,8 +91,8 @@ def page_of(request: Any) -> Page:
     query = query_digest(request)
     if not request.page_token:
         return Page(size, "", query)
-    asked, after = read_token(request.page_token, "page_token", str)
-    if asked != query:
+    token_query, after = read_token(request.page_token, "page_token", str)
+    if token_query != query:
         raise InvalidField(
             "page_token", "belongs to a query with other fields; begin again without it"
         )
@@ -107,17 +107,17 @@ def listed(
     `items` must be in order, and are their own sort keys. `show` converts an item to a message, or returns None if the
     list leaves it out. It is called only until the page is full. Raises `InvalidWrite`.
     """
-    page, room, last = page_of(request), Room(), ""
+    page, budget, last = page_of(request), PageBudget(), ""
     reply = response_to(request, **fields)
-    shown = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
+    entries = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
     for item in items:
         message = show(item) if item > page.after else None
         if message is None:
             continue
-        if len(shown) == page.size or not room.takes(message):
+        if len(entries) == page.size or not budget.takes(message):
             reply.next_page_token = page.token(last)
             break
-        shown.append(message)
+        entries.append(message)
         last = item
     return reply
 
@@ -126,16 +126,16 @@ def query_digest(request: Message, *, scope: bytes = b"") -> str:
     """Returns a digest of the query without its page fields."""
     query = type(request)()
     query.CopyFrom(request)
-    for name in TURNING_FIELDS:
+    for name in PAGING_FIELDS:
         if name in query.DESCRIPTOR.fields_by_name:
             query.ClearField(name)
     preimage = f"{query.DESCRIPTOR.full_name}\0".encode() + scope
     return hashlib.sha256(preimage + query.SerializeToString(deterministic=True)).hexdigest()[:16]
 
 
-def encode_token(query: str, place: object) -> str:
+def encode_token(query: str, position: object) -> str:
     """Returns an opaque token for a place in the answer to a query."""
-    data = json.dumps([TOKEN_VERSION, query, place]).encode()
+    data = json.dumps([TOKEN_VERSION, query, position]).encode()
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
@@ -155,4 +155,4 @@ def read_token(token: str, field: str, kind: type[T]) -> tuple[str, T]:
 
 def bad_token(field: str = "page_token") -> InvalidField:
     """Returns the refusal of a token that was not made here."""
-    return InvalidField(field, "is not one this service made; begin again without it")
+    return InvalidField(field, "was not issued by this service; begin again without it")

@@ -43,7 +43,7 @@ from souverix.internal.v1 import event_pb2
 MAX_LOOKS = 4096
 
 #: Maximum bytes of commits read for one answer.
-MAX_LOOK_BYTES = 256 * 1024 * 1024
+MAX_READ_BYTES = 256 * 1024 * 1024
 
 #: Maximum bytes of log read ahead for an answer about many nodes. This is some hundred thousand events.
 #: They take one or two seconds to read and stay in memory for that time.
@@ -60,7 +60,7 @@ MAX_PAST_NODES = 2_000
 MAX_PAST_SUBJECTS = 20_000
 
 #: Number of keys followed back before other tasks may run.
-KEYS_A_SLICE = 64
+KEYS_PER_SLICE = 64
 
 #: Number of commits cached while an answer is made. Events that were written together are in the same
 #: commit.
@@ -92,20 +92,20 @@ class PastReader:
         self._ahead: dict[tuple[StreamId, int], bytes] = {}
         #: Where histories are followed back from. This need not be the newest state, so others may write meanwhile.
         self.present = Scan(replica.state)
-        self._looks = 0
+        self._commits_read = 0
         self._bytes = 0
         #: Number of events that other events refer to, but that are no longer in the log.
         self.missing = 0
 
     def time_ms(self, place: Place) -> int | None:
         """Returns when an event was committed here, in ms since the epoch, or None if it is not held here."""
-        held = self._state.streams.get(place.stream)
-        return held.index.time_ms_of(place.dot.sequence) if held is not None else None
+        stream = self._state.streams.get(place.stream)
+        return stream.index.time_ms_of(place.dot.sequence) if stream is not None else None
 
     def offset(self, place: Place) -> int | None:
         """Returns the offset of the commit that holds an event, or None if it is not held here."""
-        held = self._state.streams.get(place.stream)
-        return held.index.offset_of(place.dot.sequence) if held is not None else None
+        stream = self._state.streams.get(place.stream)
+        return stream.index.offset_of(place.dot.sequence) if stream is not None else None
 
     async def event(self, place: Place) -> PastEvent | None:
         """Returns one event, or None if the log does not reach back to it. Raises `OutOfReach` or `LogError`."""
@@ -165,12 +165,12 @@ class PastReader:
         if commit is not None:
             self._commits.move_to_end(offset)
             return commit
-        if self._is_limited and (self._looks >= MAX_LOOKS or self._bytes >= MAX_LOOK_BYTES):
+        if self._is_limited and (self._commits_read >= MAX_LOOKS or self._bytes >= MAX_READ_BYTES):
             raise OutOfReach
         found = await self._replica.read_commits(offset, 1)
         if not found or found[0].offset != offset:
             return None
-        self._looks += 1
+        self._commits_read += 1
         self._bytes += found[0].ByteSize()
         self._commits[offset] = found[0]
         if len(self._commits) > KEPT_COMMITS:
@@ -223,23 +223,23 @@ class PastFacts:
     def __init__(
         self,
         state: State,
-        held: dict[Key, Siblings],
+        siblings: dict[Key, Siblings],
         authority: AuthorityTable,
         conflicts: ConflictLedger,
     ) -> None:
         self.state = state
         self.authority = authority
         self.conflicts = conflicts
-        self._held = held
+        self._siblings = siblings
 
     def siblings(self, key: Key) -> Siblings:
         """Returns the concurrent values of a key at the past time, like `State.siblings`."""
-        return self._held.get(key, ())
+        return self._siblings.get(key, ())
 
     def winner(self, key: Key) -> Write | None:
         """Returns the winning value of a key at the past time, ranked by the current state."""
-        held = self.siblings(key)
-        return winner_of(key, held, self.state.rank) if held else None
+        siblings = self.siblings(key)
+        return winner_of(key, siblings, self.state.rank) if siblings else None
 
 
 async def facts_at(
@@ -316,38 +316,38 @@ async def _facts_of(
 ) -> PastFacts:
     """Returns some keys, and the authority over some domains, at a past time. `label` names them in an error."""
     reader, state = PastReader(replica), replica.state
-    held: dict[Key, Siblings] = {}
+    siblings: dict[Key, Siblings] = {}
     try:
         if ahead:
             await reader.read_ahead(time_ms, set(domains))
         for number, key in enumerate(keys, 1):
-            held[key] = await _siblings_at(reader, key, time_ms)
-            if number % KEYS_A_SLICE == 0:
+            siblings[key] = await _siblings_at(reader, key, time_ms)
+            if number % KEYS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         own_path = state.authority.path_of(replica.config.controller.domain) or ()
         for domain in {*domains, *own_path}:
             for peer in state.subjects_of(domain, "controllers"):
                 key = Key(domain, peer, PEER_LINK)
-                held[key] = await _siblings_at(reader, key, time_ms)
+                siblings[key] = await _siblings_at(reader, key, time_ms)
         authority = await _authority_at(reader, state, domains, time_ms)
     except OutOfReach as error:
         raise _too_far(f"{label} was written too often since then to be read back") from error
     if reader.missing:
         raise _too_far(f"the log no longer reaches back to what {label} was then")
-    return PastFacts(state, held, authority, _conflicts_at(reader, state, held, time_ms))
+    return PastFacts(state, siblings, authority, _conflicts_at(reader, state, siblings, time_ms))
 
 
 def _conflicts_at(
-    reader: PastReader, state: State, held: dict[Key, Siblings], time_ms: int
+    reader: PastReader, state: State, siblings: dict[Key, Siblings], time_ms: int
 ) -> ConflictLedger:
     """Returns the conflicts of some keys that had been recorded here by a given time, and which of them were open."""
     conflicts = ConflictLedger()
     for conflict_id, (key, write) in state.conflicts.recorded.items():
         record = Place(Key(key.domain, write.subject, write.aspect), write.dot)
-        recorded_ms = reader.time_ms(record) if key in held else None
+        recorded_ms = reader.time_ms(record) if key in siblings else None
         if recorded_ms is not None and recorded_ms <= time_ms:
             conflicts.recorded[conflict_id] = (key, write)
-            conflicts.saw_rivals(key, concurrent_writes(key, held[key], state.rank))
+            conflicts.saw_rivals(key, concurrent_writes(key, siblings[key], state.rank))
     return conflicts
 
 
@@ -371,9 +371,9 @@ async def _authority_at(
     for domain in domains:
         present = state.authority.records.get(domain)
         key = Key(domain, f"domains/{domain}", AUTHORITY)
-        held = await _siblings_at(reader, key, time_ms)
-        if held:
-            table.put(winner_of(key, held, state.rank).body())
+        siblings = await _siblings_at(reader, key, time_ms)
+        if siblings:
+            table.put(winner_of(key, siblings, state.rank).body())
         elif present is not None and not present.parent and not state.siblings(key):
             table.put(present)
     return table
@@ -422,7 +422,7 @@ def past_time_ms(request: Any) -> int:
     """Returns the `as_of_time` of a request, in ms since the epoch. Raises `InvalidWrite` if it is in the future."""
     time_ms: int = request.as_of_time.ToMilliseconds()
     if time_ms > wall_clock_ms():
-        raise InvalidField("as_of_time", "has not come yet; leave it out for now")
+        raise InvalidField("as_of_time", "is in the future; omit it for the current state")
     return time_ms
 
 

@@ -217,8 +217,8 @@ class ResourceMethods(Part, Generic[M]):
         if not self.kind.exists(facts, domain, subject):
             raise self.kind.missing(domain, subject)
         check_etag(etag, self.kind.etag(facts, domain, subject), self.kind.name(domain, subject))
-        held = self.kind.aspect.read(facts, domain, subject)
-        return self.kind.message().spec if held is None else held
+        current = self.kind.aspect.read(facts, domain, subject)
+        return self.kind.message().spec if current is None else current
 
     def _field_of(self, message: Message) -> str:
         """Returns the name of the field that holds resources of this kind, or an empty text."""

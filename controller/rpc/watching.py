@@ -35,7 +35,7 @@ MAX_WATCH_AGE_S = 3600.0
 #: Longest time between bookmarks, in seconds. A client that is disconnected repeats at most this much.
 BOOKMARK_INTERVAL_S = 10.0
 
-#: Time between two looks for changes that no commit tells, in seconds.
+#: Time between two polls for changes that no commit causes, in seconds.
 LOOK_INTERVAL_S = 1.0
 
 
@@ -80,7 +80,7 @@ class View(Protocol[Seen_co]):
 class Watch(Generic[R]):
     """One watch over the state of one replica. `log` is the nonce that identifies the log.
 
-    `look` is called every second. It returns items that may have changed without a commit that touched them.
+    `poll` is called every second. It returns items that may have changed without a commit that touched them.
     """
 
     def __init__(
@@ -90,9 +90,9 @@ class Watch(Generic[R]):
         view: View[R],
         request: Message,
         log: bytes,
-        look: Callable[[], Awaitable[Iterable[str]]] | None = None,
+        poll: Callable[[], Awaitable[Iterable[str]]] | None = None,
     ) -> None:
-        self._look = look
+        self._poll = poll
         self._state = state
         self._changes = changes
         self._view = view
@@ -130,10 +130,10 @@ class Watch(Generic[R]):
         now = asyncio.get_running_loop().time
         end = now() + max_age_s
         bookmark = now() + BOOKMARK_INTERVAL_S
-        look = now() if self._look is not None else end
+        poll = now() if self._poll is not None else end
         while now() < end:
             try:
-                applied = await subscription.next(max(0.0, min(bookmark, look, end) - now()))
+                applied = await subscription.next(max(0.0, min(bookmark, poll, end) - now()))
             except SlowWatcher:
                 yield Step(token)
                 raise
@@ -143,13 +143,13 @@ class Watch(Generic[R]):
                     if step is not None:
                         yield step
                 token = self._tokens.at(applied.offset + 1)
-            if self._look is not None and now() >= look:
-                for item in await self._look():
+            if self._poll is not None and now() >= poll:
+                for item in await self._poll():
                     step = self._step(item, token)
                     if step is not None:
                         yield step
                         bookmark = now()  # It tells that these changes are complete.
-                look = now() + LOOK_INTERVAL_S
+                poll = now() + LOOK_INTERVAL_S
             if now() >= bookmark:
                 bookmark = now() + BOOKMARK_INTERVAL_S
                 yield Step(token)
@@ -177,11 +177,11 @@ class Watch(Generic[R]):
 
     def _is_newer(self, key: Key, offset: int) -> bool:
         """Tells whether a key may have changed since a commit. A timestamp cap can decide between concurrent values."""
-        held = self._state.siblings(key)
-        if len(held) > 1:
+        siblings = self._state.siblings(key)
+        if len(siblings) > 1:
             return True
         lane = ASPECTS[key.aspect].lane
-        for write in held:
+        for write in siblings:
             stream = self._state.streams.get(StreamId(key.domain, write.origin, lane))
             written = stream.index.offset_of(write.sequence) if stream is not None else None
             if written is None or written >= offset:
@@ -219,23 +219,23 @@ def place_in(token: str, query: str, kind: type[T], known: Container[T] | None =
     `query` is the digest of the watch, `known` are the places that can be resumed from; None: any. Raises
     `InvalidWrite` or `ServiceError`.
     """
-    asked, place = read_token(token, "resume_token", kind)
-    if asked != query or (known is not None and place not in known):
+    token_query, position = read_token(token, "resume_token", kind)
+    if token_query != query or (known is not None and position not in known):
         raise ServiceError(
             grpc.StatusCode.OUT_OF_RANGE,
             "RESUME_TOKEN_EXPIRED",
-            "resume_token is too old, or belongs to another log or process or to a watch with other fields; begin anew "
-            "without it",
+            "resume_token is too old, or belongs to another log or process or to a watch with other fields; start "
+            "again without it",
         )
-    return place
+    return position
 
 
 def settled_offset(state: State, lanes: Collection[Lane] = tuple(Lane)) -> int:
     """Returns the offset before which everything in these lanes is in effect. Ignores quarantined streams."""
     settled = state.next_offset
-    for stream, held in state.streams.items():
-        if stream.lane in lanes and held.waiting and not held.quarantine_reason:
-            first = held.index.offset_of(held.applied + 1)
+    for stream, stream_state in state.streams.items():
+        if stream.lane in lanes and stream_state.waiting and not stream_state.quarantine_reason:
+            first = stream_state.index.offset_of(stream_state.applied + 1)
             if first is not None and first < settled:
                 settled = first
     return settled

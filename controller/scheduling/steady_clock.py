@@ -42,17 +42,17 @@ class SteadyClock:
         #: Returns the parent's clock, in milliseconds since the epoch, or None if the parent is not linked.
         self.parent_ms: Callable[[], int | None] = lambda: None
         #: Returns whether anything may expire yet (see `controller.replica.recovery`).
-        self.knows_past: Callable[[], bool] = lambda: True
+        self.has_recovered: Callable[[], bool] = lambda: True
         self._wall_ms = wall_ms
         self._steady_ms = steady_ms
         self._epoch_ms = self.shown_ms() - steady_ms()
         self._jumped_at_ms: int | None = None
 
     def follow_parent(
-        self, parent_ms: Callable[[], int | None], knows_past: Callable[[], bool]
+        self, parent_ms: Callable[[], int | None], has_recovered: Callable[[], bool]
     ) -> None:
         """Connects this clock to the link with the parent."""
-        self.parent_ms, self.knows_past = parent_ms, knows_past
+        self.parent_ms, self.has_recovered = parent_ms, has_recovered
 
     def now_ms(self) -> int:
         """Returns the time, in milliseconds since the epoch."""

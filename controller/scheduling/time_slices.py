@@ -27,7 +27,7 @@ BUSY_LOAD = 0.6
 BUSY_CALLS_PER_S = 20.0
 
 #: Seconds over which the load is measured before a job starts.
-LOOK_S = 0.02
+LOAD_WINDOW_S = 0.02
 
 #: Longest delay of a job, in seconds. So ten jobs a second start even if the loop is busy for minutes.
 LONGEST_WAIT_S = 0.1
@@ -56,42 +56,42 @@ class TimeSlices:
         began_s, began_cpu_s, began_calls = time.monotonic(), time.thread_time(), self._calls.count
         await asyncio.sleep(min(spent_s * (1 / self._share - 1), LONGEST_REST_S))
         passed_s, cpu_s = time.monotonic() - began_s, time.thread_time() - began_cpu_s
-        came = self._calls.count - began_calls
-        busy = cpu_s > BUSY_LOAD * passed_s or came > BUSY_CALLS_PER_S * passed_s
+        new_calls = self._calls.count - began_calls
+        busy = cpu_s > BUSY_LOAD * passed_s or new_calls > BUSY_CALLS_PER_S * passed_s
         self._share = BUSY_SHARE if busy else SHARE
 
 
-class Turns:
+class JobLimiter:
     """Limits how many jobs run at once; first come, first served. While the loop is busy, they start one by one."""
 
-    def __init__(self, at_once: int) -> None:
-        self._free = asyncio.Semaphore(at_once)
-        self._line = asyncio.Lock()
-        self._looked_s, self._looked_cpu_s = time.monotonic(), time.thread_time()
+    def __init__(self, max_concurrent: int) -> None:
+        self._slots = asyncio.Semaphore(max_concurrent)
+        self._queue = asyncio.Lock()
+        self._sampled_s, self._sampled_cpu_s = time.monotonic(), time.thread_time()
         self._busy = False
 
     async def __aenter__(self) -> None:
-        await self._free.acquire()
+        await self._slots.acquire()
         try:
-            async with self._line:
-                await self._time_for_it()
+            async with self._queue:
+                await self._wait_until_idle()
         except asyncio.CancelledError:
-            self._free.release()
+            self._slots.release()
             raise
 
     async def __aexit__(self, *_: object) -> None:
-        self._free.release()
+        self._slots.release()
 
-    async def _time_for_it(self) -> None:
+    async def _wait_until_idle(self) -> None:
         end_s = time.monotonic() + LONGEST_WAIT_S
         # asyncio has no event for an idle loop, so this polls.
         while self._is_busy() and time.monotonic() < end_s:  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(LOAD_WINDOW_S)
 
     def _is_busy(self) -> bool:
         now_s, cpu_s = time.monotonic(), time.thread_time()
-        passed_s = now_s - self._looked_s
-        if passed_s >= LOOK_S:
-            self._busy = cpu_s - self._looked_cpu_s > BUSY_LOAD * passed_s
-            self._looked_s, self._looked_cpu_s = now_s, cpu_s
+        passed_s = now_s - self._sampled_s
+        if passed_s >= LOAD_WINDOW_S:
+            self._busy = cpu_s - self._sampled_cpu_s > BUSY_LOAD * passed_s
+            self._sampled_s, self._sampled_cpu_s = now_s, cpu_s
         return self._busy

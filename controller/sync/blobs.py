@@ -46,10 +46,10 @@ ASKED_AT_ONCE = 64
 
 #: Maximum number of chunks to request later from one peer. Only a broken peer would name more, because its store cannot
 #: hold them.
-MAX_TO_ASK = 65_536
+MAX_QUEUED = 65_536
 
 #: Maximum number of chunks that parents wait for: as many as can be requested from children.
-MAX_OWED = 65_536
+MAX_AWAITED = 65_536
 
 #: Pause in seconds before a chunk that could not be stored is requested again. Each request transfers the chunk again.
 ASK_AGAIN_S = 5.0
@@ -59,11 +59,11 @@ NODES_COMPARED_AT_ONCE = 500
 
 
 @dataclass(slots=True)
-class _Asked:
+class _Requests:
     """The chunks that are requested from one session's peer. Dictionaries keep the order."""
 
-    under_way: set[Owned] = field(default_factory=set)
-    to_ask: dict[Owned, None] = field(default_factory=dict)
+    in_flight: set[Owned] = field(default_factory=set)
+    queued: dict[Owned, None] = field(default_factory=dict)
     #: All chunks that this peer may deliver: being looked up, to be requested, or requested.
     expected: set[Owned] = field(default_factory=set)
     #: True once all events received before this session were checked for missing chunks.
@@ -72,7 +72,7 @@ class _Asked:
     waits: bool = False
 
 
-class Blobs:
+class BlobExchange:
     """The exchange of chunks over all sessions of one replica."""
 
     def __init__(
@@ -86,20 +86,20 @@ class Blobs:
         self._blobs = blobs
         self._budgets = budgets
         self._note_refusal = note_refusal
-        self._asked: dict[SessionDriver, _Asked] = {}
-        self._owed: dict[Owned, set[SessionDriver]] = {}
+        self._requests: dict[SessionDriver, _Requests] = {}
+        self._waiters: dict[Owned, set[SessionDriver]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def live(self, driver: SessionDriver) -> None:
         """Starts the exchange on a session. Requests the missing chunks of events that were received earlier."""
-        self._asked[driver] = _Asked()
+        self._requests[driver] = _Requests()
         self._spawn(self._compare(driver))
 
     def ended(self, driver: SessionDriver) -> None:
         """Ends the exchange on a session. Chunks that are still missing are requested in the next one."""
-        self._asked.pop(driver, None)
-        for owned in list(self._owed):
-            self._settle(driver, owned)
+        self._requests.pop(driver, None)
+        for owned in list(self._waiters):
+            self._remove_waiter(driver, owned)
 
     def arriving(self, driver: SessionDriver, runs: Iterable[event_pb2.Run]) -> None:
         """Delays the acknowledgement of arriving events until the chunks that they name are here."""
@@ -110,27 +110,27 @@ class Blobs:
                 self._kept_from_here(domain) or self._is_foreign(driver, domain)
             ):
                 named.update(named_by(run))
-        asked = self._asked.get(driver)
-        if not named or asked is None:
+        requests = self._requests.get(driver)
+        if not named or requests is None:
             return
         for (stream, sequence), chunks in named.items():
             driver.session.hold(stream, sequence, chunks)
-            asked.expected.update(chunks)
-        self._spawn(self._look_up(driver, asked, [c for each in named.values() for c in each]))
+            requests.expected.update(chunks)
+        self._spawn(self._look_up(driver, requests, [c for each in named.values() for c in each]))
 
-    def take_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
+    def on_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
         """Answers a peer's request for chunks."""
         wanted = [Owned(want.domain, digest) for digest in want.digests[:ASKED_AT_ONCE]]
         self._spawn(self._answer(driver, want.domain, wanted))
 
-    def take_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
+    def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
         """Handles a chunk from a peer, or the peer's message that it has lost the chunk."""
-        asked = self._asked.get(driver)
-        if asked is not None and Owned(chunk.domain, chunk.digest) in asked.under_way:
-            self._spawn(self._keep(driver, asked, chunk))
+        requests = self._requests.get(driver)
+        if requests is not None and Owned(chunk.domain, chunk.digest) in requests.in_flight:
+            self._spawn(self._receive_chunk(driver, requests, chunk))
 
     async def _compare(self, driver: SessionDriver) -> None:
-        state, asked = self._replica.state, self._asked[driver]
+        state, requests = self._replica.state, self._requests[driver]
         below = driver.session.peer_domain
         domains = state.authority.subtree_of(below) if driver.is_child else ()
         for domain in domains:
@@ -150,38 +150,42 @@ class Blobs:
                 lacking = set(missing)
                 for (stream, sequence), chunks in named.items():
                     driver.session.hold(stream, sequence, [c for c in chunks if c in lacking])
-                asked.expected.update(missing)
-                self._ask(driver, asked, missing)
+                requests.expected.update(missing)
+                self._request(driver, requests, missing)
                 await asyncio.sleep(0)
-        asked.compared = True
+        requests.compared = True
         driver.values_compared()
-        for owned in [each for each in self._owed if not self._may_still_come(each)]:
-            self._pay(sync_pb2.Chunk(**owned._asdict(), missing=True))
+        for owned in [each for each in self._waiters if not self._may_still_come(each)]:
+            self._notify_waiters(sync_pb2.Chunk(**owned._asdict(), missing=True))
 
-    async def _look_up(self, driver: SessionDriver, asked: _Asked, chunks: Sequence[Owned]) -> None:
+    async def _look_up(
+        self, driver: SessionDriver, requests: _Requests, chunks: Sequence[Owned]
+    ) -> None:
         missing = await self._blobs.lacking(chunks)
         for owned in set(chunks).difference(missing):
-            asked.expected.discard(owned)
+            requests.expected.discard(owned)
             driver.value_settled(owned)
-        self._ask(driver, asked, missing)
+        self._request(driver, requests, missing)
 
-    def _ask(self, driver: SessionDriver, asked: _Asked, chunks: Iterable[Owned] = ()) -> None:
+    def _request(
+        self, driver: SessionDriver, requests: _Requests, chunks: Iterable[Owned] = ()
+    ) -> None:
         """Requests these chunks too, as far as the limit on requested chunks allows."""
         for owned in chunks:
-            if owned not in asked.under_way and len(asked.to_ask) < MAX_TO_ASK:
-                asked.to_ask[owned] = None
-        if asked.waits or not asked.to_ask:
+            if owned not in requests.in_flight and len(requests.queued) < MAX_QUEUED:
+                requests.queued[owned] = None
+        if requests.waits or not requests.queued:
             return
-        if driver in self._asked and driver.is_child and self._has_used_limit(driver):
-            asked.waits = True
-            self._spawn(self._ask_later(driver, asked))
+        if driver in self._requests and driver.is_child and self._has_used_limit(driver):
+            requests.waits = True
+            self._spawn(self._request_later(driver, requests))
             return
-        fresh = list(islice(asked.to_ask, ASKED_AT_ONCE - len(asked.under_way)))
-        for owned in fresh:
-            del asked.to_ask[owned]
-        asked.under_way.update(fresh)
-        if driver in self._asked:
-            for domain, same in groupby(fresh, attrgetter("domain")):
+        batch = list(islice(requests.queued, ASKED_AT_ONCE - len(requests.in_flight)))
+        for owned in batch:
+            del requests.queued[owned]
+        requests.in_flight.update(batch)
+        if driver in self._requests:
+            for domain, same in groupby(batch, attrgetter("domain")):
                 want = sync_pb2.WantChunks(domain=domain, digests=[each.digest for each in same])
                 driver.send(sync_pb2.Frame(want_chunks=want))
 
@@ -189,41 +193,43 @@ class Blobs:
         waits = self._budgets.of(driver.session.peer).waits(monotonic_ms())
         return any(wait.data is Limited.BLOBS for wait in waits)
 
-    async def _ask_later(self, driver: SessionDriver, asked: _Asked) -> None:
+    async def _request_later(self, driver: SessionDriver, requests: _Requests) -> None:
         await asyncio.sleep(ASK_AGAIN_S)
-        asked.waits = False
-        self._ask(driver, asked)
+        requests.waits = False
+        self._request(driver, requests)
 
-    async def _keep(self, driver: SessionDriver, asked: _Asked, chunk: sync_pb2.Chunk) -> None:
+    async def _receive_chunk(
+        self, driver: SessionDriver, requests: _Requests, chunk: sync_pb2.Chunk
+    ) -> None:
         owned = Owned(chunk.domain, chunk.digest)
         stored = await self._store(driver, chunk)
-        asked.under_way.discard(owned)
-        self._ask(driver, asked)
+        requests.in_flight.discard(owned)
+        self._request(driver, requests)
         if not stored and not chunk.missing:
             await asyncio.sleep(ASK_AGAIN_S)
-            self._ask(driver, asked, [owned])
+            self._request(driver, requests, [owned])
             return
-        asked.expected.discard(owned)
-        for waiting in list(self._asked):
+        requests.expected.discard(owned)
+        for waiting in list(self._requests):
             waiting.value_settled(owned)
         if stored or not self._may_still_come(owned):
-            self._pay(chunk)
+            self._notify_waiters(chunk)
 
     async def _store(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> bool:
         """Stores a chunk and returns whether this worked. If not, events that name it stay unacknowledged."""
-        facts = {"digest": chunk.digest, "peer": driver.session.peer}
+        fields = {"digest": chunk.digest, "peer": driver.session.peer}
         if chunk.kept_by:
-            _log.info("a blob is kept by a data policy", extra={**facts, "domain": chunk.kept_by})
+            _log.info("blob withheld by a data policy", extra={**fields, "domain": chunk.kept_by})
             return False
         if chunk.missing:
-            _log.warning("a peer has lost a blob", extra=facts)
+            _log.warning("blob missing at the peer", extra=fields)
             return False
         if driver.is_child:
             self._budgets.of(driver.session.peer).take(Limited.BLOBS, 0, len(chunk.data))
         try:
             await self._blobs.put(chunk.digest, chunk.data, chunk.domain)
         except BlobStoreError as error:
-            _log.warning("a chunk was not stored", extra={**facts, "error": str(error)})
+            _log.warning("failed to store a blob chunk", extra={**fields, "error": str(error)})
             return False
         return True
 
@@ -234,12 +240,12 @@ class Blobs:
         is_foreign = self._is_foreign(driver, domain)
         for owned in chunks:
             # Do this before reading the store: a chunk that arrives meanwhile is then sent to the waiting parent.
-            waits = not driver.is_child and self._owe(driver, owned)
+            waits = not driver.is_child and self._add_waiter(driver, owned)
             chunk = sync_pb2.Chunk(**owned._asdict(), missing=True)
             if not is_foreign:
                 with contextlib.suppress(BlobStoreError, OSError):
                     chunk.data, chunk.missing = await self._blobs.get_owned(owned), False
-            if not waits or (not chunk.missing and self._settle(driver, owned)):
+            if not waits or (not chunk.missing and self._remove_waiter(driver, owned)):
                 driver.send(sync_pb2.Frame(chunk=chunk))
 
     def _is_foreign(self, driver: SessionDriver, domain: str) -> bool:
@@ -268,27 +274,27 @@ class Blobs:
         detail = f"blobs are kept in {keeper} by its data policy: {len(chunks)} requested chunks"
         await self._note_refusal(driver, "WantChunks", DataKept(detail, domain=keeper))
 
-    def _owe(self, driver: SessionDriver, owned: Owned) -> bool:
+    def _add_waiter(self, driver: SessionDriver, owned: Owned) -> bool:
         """Records that a parent waits for a chunk, unless it will not come, or too many are waited for."""
-        room = owned in self._owed or len(self._owed) < MAX_OWED
-        if driver not in self._asked or not room or not self._may_still_come(owned):
+        has_capacity = owned in self._waiters or len(self._waiters) < MAX_AWAITED
+        if driver not in self._requests or not has_capacity or not self._may_still_come(owned):
             return False
-        self._owed.setdefault(owned, set()).add(driver)
+        self._waiters.setdefault(owned, set()).add(driver)
         return True
 
-    def _settle(self, driver: SessionDriver, owned: Owned) -> bool:
+    def _remove_waiter(self, driver: SessionDriver, owned: Owned) -> bool:
         """Removes this record. Returns False if it is already gone."""
-        waiting = self._owed.get(owned, set())
+        waiting = self._waiters.get(owned, set())
         if driver not in waiting:
             return False
         waiting.discard(driver)
         if not waiting:
-            del self._owed[owned]
+            del self._waiters[owned]
         return True
 
-    def _pay(self, chunk: sync_pb2.Chunk) -> None:
+    def _notify_waiters(self, chunk: sync_pb2.Chunk) -> None:
         owned = Owned(chunk.domain, chunk.digest)
-        for waiting in self._owed.pop(owned, ()):
+        for waiting in self._waiters.pop(owned, ()):
             if keeper := self._keeper_from(waiting, chunk.domain):
                 self._spawn(self._refuse(waiting, [owned], keeper))
             else:
@@ -296,9 +302,11 @@ class Blobs:
 
     def _may_still_come(self, owned: Owned) -> bool:
         """Returns whether a child may still deliver a chunk, now or after it has reconnected."""
-        if any(owned in asked.expected for asked in self._asked.values()):
+        if any(owned in requests.expected for requests in self._requests.values()):
             return True
-        compared = {driver.session.peer for driver, asked in self._asked.items() if asked.compared}
+        compared = {
+            driver.session.peer for driver, requests in self._requests.items() if requests.compared
+        }
         return any(child.controller not in compared for child in self._replica.config.children)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:

@@ -59,8 +59,8 @@ class ChildBudgets:
             write_durably(self._file, b'{"time_ms": %d, "children": %s}' % (wall_ms(), children))
             self._stored = children
         except OSError as error:
-            facts = {"path": str(self._file), "error": str(error)}
-            _log.warning("what children have used of their limits was not stored", extra=facts)
+            fields = {"path": str(self._file), "error": str(error)}
+            _log.warning("failed to persist the quota usage of children", extra=fields)
 
     def _budget(self, controller: str, used: Mapping[Measure, float], since_ms: int) -> ChildBudget:
         config = self._replica.config
@@ -80,13 +80,13 @@ class ChildBudgets:
     def _restore(self) -> None:
         """Continues with what the last process noted. Its limits have been refilled in the time since."""
         try:
-            noted = json.loads(self._file.read_bytes())
-            since_ms = monotonic_ms() - max(0, wall_ms() - noted["time_ms"])
-            for controller, uses in noted["children"].items():
+            stored = json.loads(self._file.read_bytes())
+            since_ms = monotonic_ms() - max(0, wall_ms() - stored["time_ms"])
+            for controller, uses in stored["children"].items():
                 used = {Measure(Limited(data), in_bytes): float(n) for data, in_bytes, n in uses}
                 self._budgets[controller] = self._budget(controller, used, since_ms)
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-            facts = {"path": str(self._file), "error": str(error)}
-            _log.warning("what children have used of their limits is unknown", extra=facts)
+            fields = {"path": str(self._file), "error": str(error)}
+            _log.warning("failed to load the quota usage of children", extra=fields)

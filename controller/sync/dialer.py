@@ -102,9 +102,9 @@ class Dialer:
         self._links = links
         self._parent = parent
         self._backoff = Backoff()
-        self._now = asyncio.Event()
-        self._address_at = 0
-        links.dial_now = self._now.set
+        self._dial_now = asyncio.Event()
+        self._address_index = 0
+        links.dial_now = self._dial_now.set
         #: Set when a newer certificate than the one in use is available.
         self._renewed = asyncio.Event()
         if replica.credentials is not None:
@@ -116,30 +116,30 @@ class Dialer:
         while True:
             strategy = strategy_of(self._replica)
             if strategy.mode == authority_pb2.SYNC_MODE_MANUAL:
-                await self._now.wait()
-            self._now.clear()
-            end = await self._one_session(journal, strategy)
-            if end.reason == sync_pb2.GOODBYE_REASON_LEVEL:
+                await self._dial_now.wait()
+            self._dial_now.clear()
+            ended = await self._one_session(journal, strategy)
+            if ended.reason == sync_pb2.GOODBYE_REASON_LEVEL:
                 attempt = 0
                 if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
                     await self._pause(strategy.frequency_s)
                 continue
             if strategy_of(self._replica) != strategy:
                 continue
-            self._address_at += 1
-            if end.lasted_s > STEADY_S:
+            self._address_index += 1
+            if ended.lasted_s > STEADY_S:
                 attempt = 0
-            delay_ms = end.retry_after_ms or self._backoff.delay_ms(attempt, random.random())  # noqa: S311 jitter
+            delay_ms = ended.retry_after_ms or self._backoff.delay_ms(attempt, random.random())  # noqa: S311 jitter
             attempt += 1
             if strategy.mode in (
                 authority_pb2.SYNC_MODE_OPPORTUNISTIC,
                 authority_pb2.SYNC_MODE_PERIODIC,
             ):
                 delay_ms = min(delay_ms, int(PROBE_S * 1000))
-            self._links.attempt_failed(self._parent.controller, end.message, wall_ms() + delay_ms)
+            self._links.attempt_failed(self._parent.controller, ended.message, wall_ms() + delay_ms)
             await self._pause(delay_ms / 1000)
 
-    async def _one_session(self, journal: Journal, strategy: Strategy) -> _End:
+    async def _one_session(self, journal: Journal, strategy: Strategy) -> _SessionEnd:
         """Runs a session until it ends. When the certificate is renewed, a new session first takes over from the old
         one.
         """
@@ -151,20 +151,20 @@ class Dialer:
                 renewed.cancel()
                 if current.task.done():
                     return current.task.result()
-                current = await self._change_over(current, journal, strategy)
+                current = await self._switch_certificate(current, journal, strategy)
         finally:
             await end(current.task)
 
     def _begin(self, journal: Journal, strategy: Strategy) -> _Attempt:
-        held = self._replica.credentials
-        credentials = held.current if held is not None else None
+        reloaded = self._replica.credentials
+        credentials = reloaded.current if reloaded is not None else None
         self._renewed.clear()
         driver = self._driver(journal, strategy)
         return _Attempt(
             driver, asyncio.create_task(self._run_session(driver, strategy, credentials))
         )
 
-    async def _change_over(
+    async def _switch_certificate(
         self, current: _Attempt, journal: Journal, strategy: Strategy
     ) -> _Attempt:
         """Opens a session with the renewed certificate, and only then ends the current one. Returns the session that
@@ -178,7 +178,9 @@ class Dialer:
                     {live, successor.task, current.task}, return_when=asyncio.FIRST_COMPLETED
                 )
         except TimeoutError:
-            _log.warning("the parent does not take the renewed certificate yet")
+            _log.warning(
+                "timed out connecting to the parent with the renewed certificate; will retry"
+            )
         finally:
             live.cancel()
         if not successor.driver.live.is_set():
@@ -186,14 +188,14 @@ class Dialer:
             await asyncio.wait({current.task}, timeout=CHANGE_OVER_TIMEOUT_S)
             self._renewed.set()
             return current
-        await self._links.changed_over(current.driver)
-        _log.info("changed over to the renewed certificate")
+        await self._links.wait_until_drained(current.driver)
+        _log.info("switched the parent link to the renewed certificate")
         current.driver.close(sync_pb2.GOODBYE_REASON_REPLACED, "the certificate was renewed")
         await end(current.task)
         return successor
 
     def _driver(self, journal: Journal, strategy: Strategy) -> SessionDriver:
-        address = self._parent.addresses[self._address_at % len(self._parent.addresses)]
+        address = self._parent.addresses[self._address_index % len(self._parent.addresses)]
         config = self._replica.config
         session = Session(
             self._replica.state,
@@ -215,7 +217,7 @@ class Dialer:
 
     async def _run_session(
         self, driver: SessionDriver, strategy: Strategy, credentials: Credentials | None
-    ) -> _End:
+    ) -> _SessionEnd:
         address = driver.address
         # The parent's certificate names the domain one level above that of our own certificate.
         tls = None
@@ -228,7 +230,7 @@ class Dialer:
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")
 
         self._links.opened(driver, PeerRole.PARENT)
-        close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the link was given up")
+        close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the link was closed")
         began_s = time.monotonic()
         try:
             async with open_channel(address, CHANNEL_OPTIONS, tls) as channel:
@@ -243,8 +245,12 @@ class Dialer:
         finally:
             self._links.ended(driver, close.message)
         if close.reason != sync_pb2.GOODBYE_REASON_LEVEL:
-            _log.info("no link to the parent", extra={"address": address, "reason": close.message})
-        return _End(close.reason, close.message, close.retry_after_ms, time.monotonic() - began_s)
+            _log.info(
+                "not connected to the parent", extra={"address": address, "reason": close.message}
+            )
+        return _SessionEnd(
+            close.reason, close.message, close.retry_after_ms, time.monotonic() - began_s
+        )
 
     def _backlog_events(self) -> int:
         """Returns an upper estimate of the events of the own subtree that are not yet durable at the parent."""
@@ -253,8 +259,8 @@ class Dialer:
         path = state.authority.path_of(own)
         parent = path[-2] if path and len(path) > 1 else ""
         return sum(
-            max(0, held.received - durability.reached(parent, stream))
-            for stream, held in state.streams.items()
+            max(0, stream_state.received - durability.reached(parent, stream))
+            for stream, stream_state in state.streams.items()
             if state.authority.is_within(stream.domain, own)
             and not is_declined(state, own, stream.domain)
         )
@@ -262,7 +268,7 @@ class Dialer:
     async def _pause(self, pause_s: float) -> None:
         """Waits, but returns early if an operator requests a session."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._now.wait(), pause_s)
+            await asyncio.wait_for(self._dial_now.wait(), pause_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,11 +276,11 @@ class _Attempt:
     """One session with the parent. The result of `task` tells how it ended."""
 
     driver: SessionDriver
-    task: asyncio.Task[_End]
+    task: asyncio.Task[_SessionEnd]
 
 
 @dataclass(frozen=True, slots=True)
-class _End:
+class _SessionEnd:
     reason: int
     message: str
     retry_after_ms: int

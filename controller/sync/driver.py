@@ -58,7 +58,7 @@ RETRY_S = 0.5
 
 #: Time in seconds for the goodbye to arrive, and for the peer to end its side. Callers that wait for the end are
 #: delayed by this time.
-FAREWELL_S = 1.0
+GOODBYE_TIMEOUT_S = 1.0
 
 #: Maximum number of waiting frames: all forwarded writes that may be in progress, and as many acknowledgements.
 MAX_FRAMES = 8192
@@ -67,7 +67,7 @@ MAX_FRAMES = 8192
 MAX_BYTES = 64 * 1024 * 1024
 
 
-class TooSlow(Exception):
+class PeerTooSlow(Exception):
     """The queue is full: the peer does not read, or reads too slowly."""
 
 
@@ -87,12 +87,12 @@ class Outgoing:
     def put(self, frame: sync_pb2.Frame, size_bytes: int = 0) -> None:
         """Adds a frame. Give `size_bytes` if nothing else limits such frames. Frames after `close` are dropped.
 
-        Raises `TooSlow`.
+        Raises `PeerTooSlow`.
         """
         if self._closed:
             return
         if self._frames.qsize() >= MAX_FRAMES or self._bytes + size_bytes > MAX_BYTES:
-            raise TooSlow(
+            raise PeerTooSlow(
                 f"the peer reads too slowly: {self._frames.qsize()} frames wait to be sent"
             )
         self._bytes += size_bytes
@@ -179,13 +179,13 @@ class SessionDriver:
     async def run(self, incoming: AsyncIterator[sync_pb2.Frame]) -> Close:
         """Runs the session until either side ends it."""
         with self._replica.changes.listen(self._on_applied):
-            self._carry_out(self.session.opened(monotonic_ms(), self._clock()))
+            self._execute(self.session.opened(monotonic_ms(), self._clock()))
             receiving = self._spawn(self._receive(incoming))
             self._spawn(self._tick())
             try:
                 await self._ended.wait()
                 # Cancelling a read cancels the whole call, and with it the frames that were written last.
-                await asyncio.wait({receiving}, timeout=FAREWELL_S)
+                await asyncio.wait({receiving}, timeout=GOODBYE_TIMEOUT_S)
             finally:
                 self._trace.over()
                 await end(*self._tasks)
@@ -213,22 +213,22 @@ class SessionDriver:
 
     def durable_above(self, domain: str, positions: Mapping[StreamId, int]) -> None:
         """Passes on an acknowledgement from a higher level."""
-        self._carry_out(self.session.durable_above(domain, positions, monotonic_ms()))
+        self._execute(self.session.durable_above(domain, positions, monotonic_ms()))
 
     def value_settled(self, chunk: Owned) -> None:
         """Tells the session that a chunk has arrived, or is lost. Events that name it may now be acknowledged."""
-        self._carry_out(self.session.value_settled(chunk, monotonic_ms()))
+        self._execute(self.session.value_settled(chunk, monotonic_ms()))
 
     def values_compared(self) -> None:
         """Tells the session that all telemetry received earlier was checked for missing chunks."""
-        self._carry_out(self.session.values_compared(monotonic_ms()))
+        self._execute(self.session.values_compared(monotonic_ms()))
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> None:
         """Ends the session from this side."""
-        self._carry_out(self.session.close(reason, message, retry_after_ms))
+        self._execute(self.session.close(reason, message, retry_after_ms))
         self._end()
 
-    def _carry_out(self, effects: Iterable[Effect]) -> None:
+    def _execute(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Send):
                 self._put(effect.frame)
@@ -243,7 +243,7 @@ class SessionDriver:
                 self._spawn(self._compare(effect))
             elif isinstance(effect, Passed):
                 if effect.frame.WhichOneof("kind") in COMPARING_FRAMES:
-                    self._spawn(self._take_comparing(effect.frame))
+                    self._spawn(self._on_compare_frame(effect.frame))
                 else:
                     self._links.passed(self, effect.frame)
             elif isinstance(effect, Live):
@@ -258,7 +258,7 @@ class SessionDriver:
     def _put(self, frame: sync_pb2.Frame, size_bytes: int = 0) -> None:
         try:
             self.outgoing.put(frame, size_bytes)
-        except TooSlow as error:
+        except PeerTooSlow as error:
             # Send no goodbye: it would wait behind all other frames.
             self.session.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, str(error))
             self.closed = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, str(error))
@@ -271,12 +271,12 @@ class SessionDriver:
             async for frame in incoming:
                 self.last_seen_ms = wall_ms()
                 self.heard_s = time.monotonic()
-                self._carry_out(self.session.received(frame, monotonic_ms(), self._clock()))
+                self._execute(self.session.received(frame, monotonic_ms(), self._clock()))
                 self._note_in_sync(self.heard_s)
         except OSError as error:
             message = str(error)
         except DecodeError as error:
-            self.close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, f"what came is no frame: {error}")
+            self.close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, f"malformed frame: {error}")
         self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
 
     def _note_in_sync(self, now_s: float) -> None:
@@ -293,7 +293,7 @@ class SessionDriver:
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
-            self._carry_out(self.session.tick(monotonic_ms(), self._clock()))
+            self._execute(self.session.tick(monotonic_ms(), self._clock()))
             self._announce_in_sync()
 
     async def _read(self, reading: LogReading) -> None:
@@ -305,9 +305,9 @@ class SessionDriver:
             self._fail(f"the log cannot be read: {error}")
             return
         if not commits:
-            self._fail(f"the log does not give commit {reading.first_offset}")
+            self._fail(f"the log is missing commit {reading.first_offset}")
             return
-        self._carry_out(self.session.read(commits, monotonic_ms()))
+        self._execute(self.session.read(commits, monotonic_ms()))
         self._announce_in_sync()
 
     async def _ingest(self, effect: Ingest) -> None:
@@ -325,7 +325,7 @@ class SessionDriver:
             with self._trace.ingest(effect.runs, effect.size) as span:
                 committed = await self._commit(receive, span.context)
         except (JournalError, LogError, InvalidWrite) as error:
-            self._fail(f"runs were not taken: {error}")
+            self._fail(f"failed to commit runs: {error}")
             return
         streams = [stream_from_message(run.stream) for run in effect.runs]
         for stream, run, receipt in zip(streams, effect.runs, committed.value, strict=True):
@@ -338,10 +338,10 @@ class SessionDriver:
                     self._schedule_wake()
             elif receipt is Receipt.GAP and stream not in self._quarantined:
                 self._fail(
-                    "a run does not follow the events held here; positions are compared anew"
+                    "a run does not follow the events held here; reconnecting to compare positions"
                 )
                 return
-        self._carry_out(self.session.ingested(streams, effect.size, monotonic_ms()))
+        self._execute(self.session.ingested(streams, effect.size, monotonic_ms()))
 
     async def _commit(
         self, receive: Callable[[Proposal], list[Receipt]], trace: str
@@ -353,8 +353,8 @@ class SessionDriver:
             try:
                 return await self._journal.submit(receive, trace)
             except LogUnavailable as error:
-                facts = {"peer": self.session.peer, "error": str(error)}
-                _log.warning("what a peer sends waits for the log", extra=facts)
+                fields = {"peer": self.session.peer, "error": str(error)}
+                _log.warning("sync paused: event log unavailable", extra=fields)
                 await asyncio.sleep(RETRY_S)
 
     async def _compare(self, effect: Compare) -> None:
@@ -362,20 +362,20 @@ class SessionDriver:
         try:
             in_order = await self._comparison.compare(effect)
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
-            self._fail(f"the streams are to be compared again: {error}", COMPARE_AGAIN_MS)
+            self._fail(f"failed to compare streams: {error}", COMPARE_AGAIN_MS)
             return
         if in_order:
-            self._carry_out(self.session.compared(monotonic_ms(), self._clock()))
+            self._execute(self.session.compared(monotonic_ms(), self._clock()))
             self._announce_in_sync()
 
-    async def _take_comparing(self, frame: sync_pb2.Frame) -> None:
+    async def _on_compare_frame(self, frame: sync_pb2.Frame) -> None:
         try:
             await self._comparison.take(frame)
         except DataKept as error:
             await self._links.note_refusal(self, "ShowRun", error)
             self._fail(str(error))
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
-            self._fail(f"the streams are to be compared again: {error}", COMPARE_AGAIN_MS)
+            self._fail(f"failed to compare streams: {error}", COMPARE_AGAIN_MS)
 
     def _on_applied(self, applied: Applied) -> None:
         # The description of a domain can keep its observations, or no longer.
@@ -393,16 +393,16 @@ class SessionDriver:
         self._wake_scheduled = False
         tree_changed, self._tree_changed = self._tree_changed, False
         if self._no_room and not self._no_room <= self._replica.state.blocked:
-            self._fail("there is room again for what was held; positions are compared anew")
+            self._fail("blocked streams can continue; reconnecting to compare positions")
             return
-        self._carry_out(self.session.advanced(monotonic_ms(), tree_changed=tree_changed))
+        self._execute(self.session.advanced(monotonic_ms(), tree_changed=tree_changed))
         self._announce_in_sync()
 
     def _announce_in_sync(self) -> None:
-        self._carry_out(self.session.announce_in_sync(monotonic_ms(), self._clock()))
+        self._execute(self.session.announce_in_sync(monotonic_ms(), self._clock()))
 
     def _fail(self, message: str, retry_after_ms: int = 0) -> None:
-        _log.info("sync session ends", extra={"peer": self.session.peer, "reason": message})
+        _log.info("closing sync session", extra={"peer": self.session.peer, "reason": message})
         self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message, retry_after_ms)
 
     def _end(self) -> None:

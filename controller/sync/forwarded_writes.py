@@ -13,7 +13,7 @@ from typing import Protocol
 import grpc
 
 from controller.auth.caller import Caller
-from controller.errors.exceptions import AccessDenied, ForwardedStatus, NoWay, ServiceError
+from controller.errors.exceptions import AccessDenied, ForwardedStatus, NoRoute, ServiceError
 from controller.errors.status import status_of
 from controller.replica.replica import Replica
 from controller.sync.driver import SessionDriver
@@ -40,7 +40,7 @@ MAX_ID = 63
 FORWARD_TIMEOUT_S = 10.0
 
 
-class Local(Protocol):
+class LocalExecutor(Protocol):
     """Executes a forwarded write on this controller."""
 
     async def execute(self, method: str, request: bytes, caller: Caller) -> bytes:
@@ -59,7 +59,10 @@ class Forwards:
     """
 
     def __init__(
-        self, replica: Replica, local: Local, next_hop: Callable[[str], SessionDriver | None]
+        self,
+        replica: Replica,
+        local: LocalExecutor,
+        next_hop: Callable[[str], SessionDriver | None],
     ) -> None:
         self._replica = replica
         self._local = local
@@ -71,26 +74,28 @@ class Forwards:
 
     def is_busy(self, driver: SessionDriver) -> bool:
         """Returns whether writes of either side are in progress on a session."""
-        return self._serving[driver] > 0 or any(on is driver for on, _ in self._waiting.values())
+        return self._serving[driver] > 0 or any(
+            session is driver for session, _ in self._waiting.values()
+        )
 
     def ended(self, driver: SessionDriver) -> None:
         """Handles the end of a session: writes that wait for an answer on it have an unknown outcome."""
-        for number, (over, future) in list(self._waiting.items()):
-            if over is driver and not future.done():
+        for number, (session, future) in list(self._waiting.items()):
+            if session is driver and not future.done():
                 future.set_exception(_outcome_unknown(driver.session.peer))
                 del self._waiting[number]
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
         """Forwards a write to another controller, and returns the serialised response.
 
-        Raises `ForwardedStatus` with the other controller's status, `NoWay` if any link on the path is down, and
+        Raises `ForwardedStatus` with the other controller's status, `NoRoute` if any link on the path is down, and
         `ServiceError` if the write could not be sent or its outcome is unknown. The write is never executed here
         instead.
         """
         own = self._replica.config.controller.id
         driver = self._next_hop(controller)
         if driver is None:
-            raise NoWay(controller, own)
+            raise NoRoute(controller, own)
         if len(self._waiting) >= MAX_FORWARDS:
             raise _overloaded()
         if len(caller.via) >= MAX_HOPS or own in caller.via:
@@ -136,7 +141,7 @@ class Forwards:
         finally:
             self._waiting.pop(number, None)
         if reply.no_way_from:
-            raise NoWay(controller, reply.no_way_from)
+            raise NoRoute(controller, reply.no_way_from)
         if reply.status_code != 0:
             raise ForwardedStatus(reply.status_code, reply.status_message, reply.status_details)
         return reply.response
@@ -174,7 +179,7 @@ class Forwards:
                     )
                 reply.response = response
             else:
-                reply.response = await self._pass_on(forward, caller, reply)
+                reply.response = await self._forward_further(forward, caller, reply)
         except Exception as error:  # noqa: BLE001 every failure must reach the first controller as a status
             status = status_of(error)
             reply.status_code = status.code
@@ -186,7 +191,7 @@ class Forwards:
                 del self._serving[driver]
         return reply
 
-    async def _pass_on(
+    async def _forward_further(
         self, forward: sync_pb2.Forward, caller: Caller, reply: sync_pb2.ForwardReply
     ) -> bytes:
         """Forwards a peer's write to the next controller. The reply has a separate field for a missing path, because a
@@ -196,7 +201,7 @@ class Forwards:
             return await self.forward(
                 forward.to_controller, forward.method, forward.request, caller
             )
-        except NoWay as error:
+        except NoRoute as error:
             reply.no_way_from = error.no_way_from
             raise
 
@@ -208,14 +213,16 @@ class Forwards:
         """
         if self._serving.total() > MAX_FORWARDS:
             raise _overloaded()
-        untrue = self._untruth(driver, forward)
-        if untrue is not None:
+        refusal = self._invalid_claim(driver, forward)
+        if refusal is not None:
             # Name no user in the audit log only because an untrusted peer names one.
-            doubted = Caller(caller.source, caller.source)
-            await self._local.note_refusal(forward.method[:MAX_METHOD], doubted, untrue)
-            raise untrue
+            peer = Caller(caller.source, caller.source)
+            await self._local.note_refusal(forward.method[:MAX_METHOD], peer, refusal)
+            raise refusal
 
-    def _untruth(self, driver: SessionDriver, forward: sync_pb2.Forward) -> ServiceError | None:
+    def _invalid_claim(
+        self, driver: SessionDriver, forward: sync_pb2.Forward
+    ) -> ServiceError | None:
         """Returns the error for an unacceptable claim of a peer about a write, or None. These claims decide what may be
         written.
 
@@ -223,34 +230,38 @@ class Forwards:
         the domain of the first controller on the path, or by a domain below that one.
         """
         table = self._replica.state.authority
-        peer, below = driver.session.peer, driver.session.peer_domain
-        if not _is_named(forward):
+        peer, peer_domain = driver.session.peer, driver.session.peer_domain
+        if not _has_valid_names(forward):
             return ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
                 "PRINCIPAL_MALFORMED",
                 f"{peer} passed on a write of somebody whose name, or whose groups, are none",
             )
         served = [table.domain_served_by(controller) for controller in forward.via]
-        truthful = bool(forward.via) and forward.via[-1] == peer
+        is_valid = bool(forward.via) and forward.via[-1] == peer
         if driver.is_child:
-            truthful = truthful and all(d is not None and table.is_within(d, below) for d in served)
-        if not truthful:
+            is_valid = is_valid and all(
+                d is not None and table.is_within(d, peer_domain) for d in served
+            )
+        if not is_valid:
             return ServiceError(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "FORWARD_UNTRUE",
                 f"{peer} passed on a write as coming by way of {', '.join(forward.via) or 'nobody'}; it may speak for "
                 "itself and the controllers below it",
             )
-        vouching, taker = forward.issued_by, served[0] or ""
-        unproved = not vouching and self._replica.config.tls is not None
-        if driver.is_child and (unproved or (vouching and not table.is_within(vouching, taker))):
-            who = f"domain {vouching[:MAX_ID]}" if vouching else "nobody"
+        issuer, first_hop = forward.issued_by, served[0] or ""
+        is_unauthenticated = not issuer and self._replica.config.tls is not None
+        if driver.is_child and (
+            is_unauthenticated or (issuer and not table.is_within(issuer, first_hop))
+        ):
+            who = f"domain {issuer[:MAX_ID]}" if issuer else "nobody"
             return ServiceError(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "FORWARD_UNTRUE",
                 f"{forward.via[0]} passed on a write of {forward.principal}, for whom {who} "
-                f"vouches; upwards it may speak for people of {taker} and below: call the controller that is above it "
-                "itself",
+                f"vouches; upwards it may speak for people of {first_hop} and below: call the controller that is "
+                "above it itself",
             )
         return None
 
@@ -261,7 +272,7 @@ class Forwards:
             waiting[1].set_result(reply)
 
 
-def _is_named(forward: sync_pb2.Forward) -> bool:
+def _has_valid_names(forward: sync_pb2.Forward) -> bool:
     """Returns whether the names of the principal and its groups are well-formed. They go into the audit log."""
     return (
         is_principal(forward.principal)
@@ -274,7 +285,7 @@ def _overloaded() -> ServiceError:
     return ServiceError(
         grpc.StatusCode.RESOURCE_EXHAUSTED,
         "OVERLOADED",
-        f"{MAX_FORWARDS} forwarded writes are under way here already; nothing was changed, retry later",
+        f"{MAX_FORWARDS} forwarded writes are in progress already; nothing was changed, retry later",
         retry_after_ms=1000,
     )
 

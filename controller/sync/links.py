@@ -15,10 +15,10 @@ from controller.errors.exceptions import AccessDenied
 from controller.fleet.connectivity.peer_links import InSyncPeriod, known_until_s, with_latest
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
-from controller.sync.blobs import Blobs
+from controller.sync.blobs import BlobExchange
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms, wall_ms
-from controller.sync.forwarded_writes import Forwards, Local
+from controller.sync.forwarded_writes import Forwards, LocalExecutor
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import Use, Wait
 from federation.sync.lag import SyncDebt
@@ -66,7 +66,7 @@ class PeerView:
 
 
 @dataclass(frozen=True, slots=True)
-class _Past:
+class _PeerHistory:
     last_seen_ms: int | None = None
     last_error: str = ""
     last_in_sync_ms: int | None = None
@@ -79,16 +79,16 @@ class Links:
     # Set by `attach`.
     budgets: ChildBudgets
     _replica: Replica
-    _local: Local
-    _blob_exchange: Blobs
+    _local: LocalExecutor
+    _blob_exchange: BlobExchange
     _forwards: Forwards
 
     def __init__(self) -> None:
         self.parent: SessionDriver | None = None
         self.children: dict[str, SessionDriver] = {}
-        self._past: dict[str, _Past] = {}
+        self._history: dict[str, _PeerHistory] = {}
         #: By peer, the last session that exchanged events. Even after its end, it knows what the peer acknowledged.
-        self._exchanged: dict[str, Session] = {}
+        self._last_session: dict[str, Session] = {}
         #: By peer, when such a session received its last frame before it ended, in monotonic seconds.
         self._heard_s: dict[str, float] = {}
         #: By peer, the periods in which earlier sessions had delivered everything.
@@ -97,22 +97,22 @@ class Links:
         #: Asks the dialer to open a session now. The dialer sets this function.
         self.dial_now: Callable[[], None] = lambda: None
 
-    def attach(self, replica: Replica, blobs: BlobStore, local: Local) -> None:
+    def attach(self, replica: Replica, blobs: BlobStore, local: LocalExecutor) -> None:
         """Connects the links to their replica. This is a separate step, because the replica's write path needs the
         links, and the links need the replica.
         """
         self._replica = replica
         self.budgets = ChildBudgets(replica)
         self._local = local
-        self._blob_exchange = Blobs(replica, blobs, self.budgets, self.note_refusal)
+        self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.note_refusal)
         self._forwards = Forwards(replica, local, self._next_hop)
 
     # Sessions.
 
     def opened(self, driver: SessionDriver, role: PeerRole) -> None:
         """Registers a session. An earlier one with the parent stays in use until this one exchanges events."""
-        stands = self.parent is not None and self.parent.session.phase is Phase.SYNCING
-        if role is PeerRole.PARENT and not stands:
+        has_parent_session = self.parent is not None and self.parent.session.phase is Phase.SYNCING
+        if role is PeerRole.PARENT and not has_parent_session:
             self.parent = driver
 
     def ended(
@@ -121,19 +121,19 @@ class Links:
         """Removes a session. Writes that wait for an answer on it have an unknown outcome."""
         if self.parent is driver:
             self.parent = None
-        for controller, held in list(self.children.items()):
-            if held is driver:
+        for controller, child in list(self.children.items()):
+            if child is driver:
                 del self.children[controller]
         peer = driver.session.peer
-        if self._exchanged.get(peer) is driver.session and driver.heard_s is not None:
+        if self._last_session.get(peer) is driver.session and driver.heard_s is not None:
             self._heard_s[peer] = driver.heard_s
         if driver.in_sync_period is not None:
             self._in_sync_periods[peer] = with_latest(
                 self._in_sync_periods.get(peer, ()), driver.in_sync_period
             )
         if peer:
-            earlier = self._past.get(peer, _Past())
-            self._past[peer] = _Past(
+            earlier = self._history.get(peer, _PeerHistory())
+            self._history[peer] = _PeerHistory(
                 driver.last_seen_ms or earlier.last_seen_ms,
                 message,
                 driver.last_in_sync_wall_ms or earlier.last_in_sync_ms,
@@ -144,8 +144,8 @@ class Links:
 
     def attempt_failed(self, controller: str, message: str, next_attempt_ms: int) -> None:
         """Records that the parent could not be reached."""
-        earlier = self._past.get(controller, _Past())
-        self._past[controller] = _Past(
+        earlier = self._history.get(controller, _PeerHistory())
+        self._history[controller] = _PeerHistory(
             earlier.last_seen_ms, message, earlier.last_in_sync_ms, next_attempt_ms
         )
 
@@ -153,11 +153,11 @@ class Links:
 
     def live(self, driver: SessionDriver) -> None:
         """Registers a session that now exchanges events. Tells a child what is durable at higher levels."""
-        self._exchanged[driver.session.peer] = driver.session
+        self._last_session[driver.session.peer] = driver.session
         self._blob_exchange.live(driver)
         if not driver.is_child:
             if self.parent is not None and self.parent is not driver:
-                _go_on(self.parent, driver)
+                _inherit_in_sync_period(self.parent, driver)
             self.parent = driver
             return
         earlier = self.children.get(driver.session.peer)
@@ -175,11 +175,11 @@ class Links:
         if earlier.certificate == driver.certificate:
             earlier.close(reason, message)
         else:
-            _go_on(earlier, driver)
+            _inherit_in_sync_period(earlier, driver)
             loop = asyncio.get_running_loop()
             loop.call_later(CHANGE_OVER_S, earlier.close, reason, message)
 
-    async def changed_over(self, driver: SessionDriver) -> None:
+    async def wait_until_drained(self, driver: SessionDriver) -> None:
         """Returns when a replaced session is no longer in use, or after CHANGE_OVER_S seconds."""
         for _ in range(int(CHANGE_OVER_S / QUIET_S)):
             # Frames that the other side sent before it learned of the new session may still arrive.
@@ -193,9 +193,11 @@ class Links:
         """Records an acknowledgement from the parent, and passes it on to the children."""
         if driver is not self.parent:
             return
-        self._spawn(self._take_acknowledgement(domain, positions))
+        self._spawn(self._propagate_acknowledgement(domain, positions))
 
-    async def _take_acknowledgement(self, domain: str, positions: Mapping[StreamId, int]) -> None:
+    async def _propagate_acknowledgement(
+        self, domain: str, positions: Mapping[StreamId, int]
+    ) -> None:
         """Records and passes on an acknowledgement. A child that connects meanwhile gets all of them from `live`."""
         await self._replica.durability.advance(domain, positions)
         for child in list(self.children.values()):
@@ -209,9 +211,9 @@ class Links:
         elif kind == "forward_reply":
             self._forwards.answered(driver, frame.forward_reply)
         elif kind == "want_chunks":
-            self._blob_exchange.take_want(driver, frame.want_chunks)
+            self._blob_exchange.on_want(driver, frame.want_chunks)
         elif kind == "chunk":
-            self._blob_exchange.take_chunk(driver, frame.chunk)
+            self._blob_exchange.on_chunk(driver, frame.chunk)
 
     async def note_refusal(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
         """Records in the audit log that a peer did not get what it requested with a frame, such as "WantChunks"."""
@@ -234,7 +236,7 @@ class Links:
         """Returns the parent's time in milliseconds since the epoch; None if it is not linked."""
         return self.parent.peer_clock_ms if self.parent is not None else None
 
-    def parent_has_given_back(self) -> bool | None:
+    def parent_has_returned_streams(self) -> bool | None:
         """Returns whether the parent has returned this controller's streams; None if it is not linked."""
         if self._replica.config.parent is None:
             return True
@@ -256,8 +258,8 @@ class Links:
 
     def acknowledged_by(self, controller: str) -> Mapping[StreamId, int]:
         """Returns how far a peer acknowledged each stream in its last session with this process, if any."""
-        exchanged = self._exchanged.get(controller)
-        return exchanged.acked if exchanged is not None else {}
+        session = self._last_session.get(controller)
+        return session.acked if session is not None else {}
 
     def peers(self) -> list[PeerView]:
         """Returns the parent, then the children sorted by id."""
@@ -290,10 +292,10 @@ class Links:
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         start_in_sync_ms = self._in_sync_ms(replica.config.parent.controller)
-        ask_at = loop.time()
+        dial_at_s = loop.time()
         while (now := loop.time()) < end:
-            if self.parent is None and now >= ask_at:
-                ask_at = now + ASK_AGAIN_S
+            if self.parent is None and now >= dial_at_s:
+                dial_at_s = now + ASK_AGAIN_S
                 self.dial_now()
             view = self.peers()[0]
             yield view
@@ -305,7 +307,7 @@ class Links:
             await asyncio.sleep(PROGRESS_S)
 
     def _in_sync_ms(self, controller: str) -> int | None:
-        return self._past.get(controller, _Past()).last_in_sync_ms
+        return self._history.get(controller, _PeerHistory()).last_in_sync_ms
 
     def _view(
         self,
@@ -315,27 +317,27 @@ class Links:
         driver: SessionDriver | None,
         address: str,
     ) -> PeerView:
-        past = self._past.get(controller, _Past())
-        exchanged = self._exchanged.get(controller)
+        history = self._history.get(controller, _PeerHistory())
+        session = self._last_session.get(controller)
         view = PeerView(
             controller,
             domain,
             role,
             Phase.CLOSED,
             address,
-            past.last_seen_ms,
-            exchanged.debt(wall_ms()) if exchanged is not None else None,
+            history.last_seen_ms,
+            session.debt(wall_ms()) if session is not None else None,
             None,
-            past.last_error,
-            past.next_attempt_ms,
-            past.last_in_sync_ms,
+            history.last_error,
+            history.next_attempt_ms,
+            history.last_in_sync_ms,
         )
         if role is PeerRole.CHILD:
             budget, now_ms = self.budgets.of(controller), monotonic_ms()
             uses, waits = budget.uses(now_ms), budget.waits(now_ms)
-            view = replace(view, uses=uses, waits=[_by_wall(wait) for wait in waits])
+            view = replace(view, uses=uses, waits=[_in_wall_time(wait) for wait in waits])
         elif driver is not None:
-            view = replace(view, waits=[_by_wall(wait) for wait in driver.session.waits])
+            view = replace(view, waits=[_in_wall_time(wait) for wait in driver.session.waits])
         if driver is None:
             return view
         clock_ms = driver.peer_clock_ms
@@ -344,10 +346,10 @@ class Links:
             domain=driver.session.peer_domain or domain,
             phase=driver.session.phase,
             address=driver.address,
-            last_seen_ms=driver.last_seen_ms or past.last_seen_ms,
+            last_seen_ms=driver.last_seen_ms or history.last_seen_ms,
             skew_ms=clock_ms - wall_ms() if clock_ms is not None else None,
             next_attempt_ms=None,
-            last_in_sync_ms=driver.last_in_sync_wall_ms or past.last_in_sync_ms,
+            last_in_sync_ms=driver.last_in_sync_wall_ms or history.last_in_sync_ms,
         )
 
     # Forwarding (writes.Forwarder).
@@ -426,12 +428,12 @@ class Links:
         task.add_done_callback(self._tasks.discard)
 
 
-def _go_on(earlier: SessionDriver, driver: SessionDriver) -> None:
+def _inherit_in_sync_period(earlier: SessionDriver, driver: SessionDriver) -> None:
     """Lets a session take over the in-sync period of one with the same process: the link was never down."""
     if earlier.session.peer_replica == driver.session.peer_replica:
         driver.in_sync_period = earlier.in_sync_period
 
 
-def _by_wall(wait: Wait) -> Wait:
+def _in_wall_time(wait: Wait) -> Wait:
     """Returns a wait with its end in milliseconds since the epoch."""
     return wait._replace(until_ms=wait.until_ms - monotonic_ms() + wall_ms())

@@ -74,8 +74,8 @@ class PayloadsOfParent:
         return sorted(self._parent.addresses, key=lambda address: address != used)
 
     def _tls(self) -> ClientTls | None:
-        held = self._replica.credentials
-        if held is None:
+        reloaded = self._replica.credentials
+        if reloaded is None:
             return None
-        credentials = held.current
+        credentials = reloaded.current
         return ClientTls.of(credentials, credentials.controller_name(levels_up=1))

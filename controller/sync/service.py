@@ -16,7 +16,7 @@ from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import end
-from controller.sync.driver import FAREWELL_S, SessionDriver
+from controller.sync.driver import GOODBYE_TIMEOUT_S, SessionDriver
 from controller.sync.links import Links
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole, Settings
@@ -86,7 +86,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         if len(self._drivers) >= MAX_SESSIONS:
             yield _goodbye(
                 sync_pb2.GOODBYE_REASON_BUSY,
-                f"{MAX_SESSIONS} sessions stand already",
+                f"{MAX_SESSIONS} sessions are open already",
                 random.randint(*RETRY_AFTER_MS),  # noqa: S311 jitter
             )
             return
@@ -107,14 +107,14 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 budget_of=self._links.budgets.of,
             ),
         )
-        bearer = current_client()
+        client = current_client()
         driver = SessionDriver(
             self._replica,
             journal,
             session,
             self._links,
             context.peer(),
-            bearer.fingerprint if bearer else "",
+            client.fingerprint if client else "",
         )
         self._drivers.add(driver)
         self._links.opened(driver, PeerRole.CHILD)
@@ -129,7 +129,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         def over(_: asyncio.Task[None]) -> None:
             # A peer that no longer reads would keep the call open for as long as it stays connected.
             if call is not None:
-                loop.call_later(FAREWELL_S, call.cancel)
+                loop.call_later(GOODBYE_TIMEOUT_S, call.cancel)
 
         context.add_done_callback(lost)
         running.add_done_callback(over)
@@ -142,10 +142,10 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
     def _possible_peers(self) -> dict[str, str]:
         """Returns the children that may be at the other end: with TLS, the one that the certificate names."""
         children = {child.controller: child.domain for child in self._replica.config.children}
-        bearer = current_client()
-        if bearer is None:
+        client = current_client()
+        if client is None:
             return children
-        named = bearer.identity
+        named = client.identity
         if named.kind is not Kind.CONTROLLER or children.get(named.name) != named.domain:
             raise ClientRefused(
                 grpc.StatusCode.PERMISSION_DENIED,
@@ -175,7 +175,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             await asyncio.Event().wait()
         finally:
             self._end_sessions(
-                sync_pb2.GOODBYE_REASON_NOT_MASTER, "this replica ceased to be the master"
+                sync_pb2.GOODBYE_REASON_NOT_MASTER, "this replica is no longer the master"
             )
 
     async def stop(self) -> None:

@@ -33,13 +33,13 @@ class CommitTelemetry:
     def _record(self, requests: int, size_bytes: int, traces: Iterable[str]) -> Iterator[None]:
         """Records one span for the append: in the trace of the first request that has one, with links to the others."""
         began_s = time.monotonic()
-        held = list(islice(filter(None, traces), MAX_LINKS + 1))
+        links = list(islice(filter(None, traces), MAX_LINKS + 1))
         attributes = {"souverix.commit.requests": requests, "souverix.commit.size": size_bytes}
         span = (
             self._telemetry.span(
-                "log.append", parent=held[0], links=held[1:], attributes=attributes
+                "log.append", parent=links[0], links=links[1:], attributes=attributes
             )
-            if held
+            if links
             else NO_SPAN
         )
         with span:

@@ -330,7 +330,7 @@ def test_every_certificate_is_renewed_under_load_and_nothing_is_lost(secured: Se
         for domain in (REGION, ZONE, SIBLING):
             log = federation.processes[f"{domain}/r1"].log_path
             wait_until(
-                partial(says, log, "changed over to the renewed certificate"),
+                partial(says, log, "switched the parent link to the renewed certificate"),
                 f"{domain} changed over",
             )
     finally:

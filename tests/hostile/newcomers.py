@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 from controller.app import running
 from controller.auth.active_calls import ClientRefused
 from controller.auth.caller import Caller
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.file import load_config
 from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
 from controller.features.enrollment.join import JoinService
@@ -86,7 +86,7 @@ class _Newcomers(InProcess):
     """Machines with a token: one that repeats its request, and a new one."""
 
     def __init__(
-        self, thread: _Thread, replica: Replica, authenticator: CertificateAuthentication
+        self, thread: _Thread, replica: Replica, authenticator: CertificateAuthenticator
     ) -> None:
         self._thread = thread
         self._replica = replica
@@ -261,7 +261,7 @@ def newcomers(directory: Path) -> Iterator[_Newcomers]:
         try:
             assert replica.credentials is not None
             yield _Newcomers(
-                thread, replica, CertificateAuthentication(replica.credentials, replica.state)
+                thread, replica, CertificateAuthenticator(replica.credentials, replica.state)
             )
         finally:
             thread.run(_ends(alive))

@@ -30,7 +30,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 
 from controller.auth.bindings import Principal
 from controller.auth.roles import Role
-from controller.rpc.calls import READING
+from controller.rpc.calls import READ_PREFIXES
 from souverix.v1 import rollout_pb2
 from tests.isolation.guesses import (
     FOREIGN_DIGESTS,
@@ -334,7 +334,11 @@ class HostileZone(RuleBasedStateMachine):
     def _send(self, who: str, at: str, method: str, request: Any) -> Answer:
         answer = self._run(self._fleet.call(who, at, method, request))
         told = f"{who} at {at}: {method}({' '.join(str(request).split())})"
-        if currently_in_test_context() and not answer.refusal and not method.startswith(READING):
+        if (
+            currently_in_test_context()
+            and not answer.refusal
+            and not method.startswith(READ_PREFIXES)
+        ):
             note(told)
         assert MARK not in answer.text, told
         # The zone's log has the policies of the domains above it, and its admin may save the log.

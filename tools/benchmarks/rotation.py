@@ -173,8 +173,8 @@ _REREAD = {f"agent/{name}": "certificate_renewed" for name in (RELAY, *NODES)}
 
 #: Processes that log when they use a new certificate, and the log lines.
 _IN_USE = {
-    f"{REGION}/r1": "changed over to the renewed certificate",
-    f"{ZONE}/r1": "changed over to the renewed certificate",
+    f"{REGION}/r1": "switched the parent link to the renewed certificate",
+    f"{ZONE}/r1": "switched the parent link to the renewed certificate",
     f"agent/{RELAY}": "the certificate was renewed",
     f"agent/{NODES[0]}": "certificate_renewed",
     f"agent/{NODES[1]}": "certificate_renewed",

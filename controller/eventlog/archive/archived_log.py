@@ -111,7 +111,7 @@ class ArchivedLog:
         #: The trusted segments, in the order of the log, without gaps.
         self._segments: list[Segment] = []
         self._contents: OrderedDict[int, SegmentContent] = OrderedDict()
-        self._looked_s = 0.0
+        self._refreshed_s = 0.0
 
     # Implements Log.
 
@@ -128,7 +128,7 @@ class ArchivedLog:
         """Implements Log.open."""
         head = await self.store.open(fresh_nonce)
         self._start = await self.store.start()
-        await self._look()
+        await self._refresh()
         return head
 
     async def head(self) -> Head:
@@ -213,7 +213,7 @@ class ArchivedLog:
                 size_bytes = await asyncio.to_thread(self.directory.size_of, segments)
             except FileNotFoundError:
                 # Another replica with the same directory may have replaced a file.
-                await self._look()
+                await self._refresh()
                 if self._segments == segments:
                     raise
                 return await self.storage()
@@ -296,7 +296,7 @@ class ArchivedLog:
 
         With `only`, no others are deleted. Raises OSError, LogError.
         """
-        await self._look()
+        await self._refresh()
         found = await asyncio.to_thread(self.directory.segments, self._start.nonce)
         replaced = [
             segment
@@ -325,7 +325,7 @@ class ArchivedLog:
             return segment, await asyncio.to_thread(self.directory.read_file, segment)
         except (OSError, LogCorrupt):
             # A shortened segment may have taken its place just now.
-            await self._look()
+            await self._refresh()
             if self._holding(offset) == segment:
                 raise
             return await self.file_at(offset)
@@ -337,15 +337,15 @@ class ArchivedLog:
         except (LogUnavailable, LogCorrupt):
             # Another replica with the same directory may have replaced the file just now.
             known = self._holding(offset)
-            await self._look()
+            await self._refresh()
             if self._holding(offset) == known:
                 raise
             return await self._read_content(offset)
 
     async def _read_content(self, offset: int) -> SegmentContent:
         found = self._holding(offset)
-        if found is None and time.monotonic() - self._looked_s > LOOK_AGAIN_S:
-            await self._look()
+        if found is None and time.monotonic() - self._refreshed_s > LOOK_AGAIN_S:
+            await self._refresh()
             found = self._holding(offset)
         if found is None:
             raise LogCorrupt(
@@ -375,9 +375,9 @@ class ArchivedLog:
         """Return the index of the first segment that ends after an offset."""
         return bisect_right(self._segments, offset, key=lambda segment: segment.end)
 
-    async def _look(self) -> None:
+    async def _refresh(self) -> None:
         """Find the segments that belong to the log: from the newest that the store continues, back to the oldest."""
-        self._looked_s = time.monotonic()
+        self._refreshed_s = time.monotonic()
         try:
             found = await asyncio.to_thread(self.directory.segments, self._start.nonce)
         except OSError as error:

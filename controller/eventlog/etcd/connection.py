@@ -140,7 +140,7 @@ class Connection:
         end_s = time.monotonic() + CALL_TIMEOUT_S
         member = await self.member(end_s)
         others = [address for address in self._addresses if address != member.address]
-        await asyncio.gather(*(self._check_in_passing(address) for address in others))
+        await asyncio.gather(*(self._check_in_background(address) for address in others))
         if self._access.password is not None:
             await self._log_in(None, end_s)
 
@@ -281,7 +281,7 @@ class Connection:
                 f"not to {self._cluster_id:x}; correct the list of endpoints"
             )
 
-    async def _check_in_passing(self, address: str) -> None:
+    async def _check_in_background(self, address: str) -> None:
         member = self._open_channel(address)
         try:
             await self._check(member)

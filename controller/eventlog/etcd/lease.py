@@ -54,7 +54,7 @@ class Lease:
         self._valid_until_s = sent_s + ttl_s
         self._lost = asyncio.Event()
         self._keeper: asyncio.Task[None] | None = None
-        self._under_way: set[asyncio.Task[None]] = set()
+        self._in_flight: set[asyncio.Task[None]] = set()
 
     @property
     def valid(self) -> bool:
@@ -100,13 +100,13 @@ class Lease:
                     await self._ping(min(try_s, self._left_s()))
                     pauses.reset()
                 except EtcdError as error:
-                    _log.info("lease %x was not renewed: %s; trying again", self.lease_id, error)
+                    _log.info("failed to renew lease %x: %s; retrying", self.lease_id, error)
                     pause_s = pauses.next_s()
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._lost.wait(), min(pause_s, self._left_s()))
         finally:
             self._lost.set()
-            for renewal in self._under_way:
+            for renewal in self._in_flight:
                 renewal.cancel()
 
     async def _ping(self, try_s: float) -> None:
@@ -116,7 +116,7 @@ class Lease:
         end_s = time.monotonic() + try_s
         member = await self._connection.member(end_s)
         renewal = asyncio.create_task(self._renew(member))
-        self._under_way.add(renewal)
+        self._in_flight.add(renewal)
         renewal.add_done_callback(self._answered)
         done, _ = await asyncio.wait((renewal,), timeout=max(0.0, end_s - time.monotonic()))
         if not done:
@@ -125,9 +125,9 @@ class Lease:
         renewal.result()
 
     def _answered(self, renewal: asyncio.Task[None]) -> None:
-        self._under_way.discard(renewal)
+        self._in_flight.discard(renewal)
         if not renewal.cancelled() and isinstance(late := renewal.exception(), EtcdError):
-            _log.debug("a ping of lease %x failed: %s", self.lease_id, late)
+            _log.debug("keep-alive of lease %x failed: %s", self.lease_id, late)
 
     async def _renew(self, member: Member) -> None:
         metadata = self._connection.metadata

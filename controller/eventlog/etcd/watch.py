@@ -37,7 +37,7 @@ QUIET_S = 3.0
 """Silence after which the client asks the member for a sign of life."""
 HUNG_S = 3.0
 """Further silence after which the client gives up the member."""
-CONNECT_PATIENCE_S = 10.0
+CONNECT_TIMEOUT_S = 10.0
 """Time limit for one search for a member. The watch itself repeats the search without end."""
 
 _log = logging.getLogger(__name__)
@@ -54,13 +54,13 @@ async def watch(
 
     The watch never ends; outages only cause a wait. Raises Compacted, AccessRefused, EtcdRefused.
     """
-    following = _Following(key, range_end, start_revision)
+    following = _WatchState(key, range_end, start_revision)
     pauses = Pauses()
     refusals = 0
     while True:
         metadata = connection.metadata
         try:
-            member = await connection.member(time.monotonic() + CONNECT_PATIENCE_S)
+            member = await connection.member(time.monotonic() + CONNECT_TIMEOUT_S)
             stream = _Stream(member, metadata)
             try:
                 await stream.write(following.create_request())
@@ -75,19 +75,19 @@ async def watch(
             finally:
                 stream.cancel()
         except EtcdUnavailable as error:
-            _log.info("a watch of %r waits for etcd: %s", key, error)
+            _log.info("watch of %r interrupted: %s; retrying", key, error)
         except (TokenStale, AccessRefused) as refusal:
             # etcd refuses a stale token with the same words as a missing permission. A new login shows which it is.
             refusals += 1
             if refusals > 1:
                 raise AccessRefused(str(refusal)) from refusal
             used = dict(metadata).get("token")
-            end_s = time.monotonic() + CONNECT_PATIENCE_S
+            end_s = time.monotonic() + CONNECT_TIMEOUT_S
             await connection.renew_token(used, refusal, refusals, end_s)
         await asyncio.sleep(pauses.next_s())
 
 
-class _Following:
+class _WatchState:
     """What one watch has delivered, and where it continues. Independent of the connection."""
 
     def __init__(self, key: bytes, range_end: bytes, start_revision: int) -> None:

@@ -30,9 +30,9 @@ def install(host: Host) -> None:
     host.run_always(CertificateReloader(authenticator, replica.changes, addresses))
     renewal = None
     if host.issuer is not None and config.tls is not None and config.tls.directory:
-        renewal = OwnRenewal(host.issuer, authenticator.held, Path(config.tls.directory))
+        renewal = OwnRenewal(host.issuer, authenticator.credentials, Path(config.tls.directory))
         host.run_always(renewal)
-    certificates = HeldCertificates(config, authenticator, renewal).look
+    certificates = HeldCertificates(config, authenticator, renewal).current
     host.signals.provide(HeldCertificate, certificates)
     host.add_gauges(CertificateExpiry(certificates).gauges)
     monitor = RevokedCallerMonitor(replica.steady_clock.now_ms)

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from controller.auth.bindings import ROLE_BINDING, Principal
 from controller.auth.caller import Caller
-from controller.auth.client_identity import current_proof
+from controller.auth.client_identity import current_identity
 from controller.auth.identities import TokenIdentity
 from controller.auth.methods import METHODS
 from controller.auth.roles import BINDABLE, Role
@@ -91,7 +91,7 @@ class AccessChecks(Part):
         self, request: access_pb2.WhoAmIRequest, caller: Caller
     ) -> access_pb2.WhoAmIResponse:
         """Tells who the caller is."""
-        proof = current_proof()
+        proof = current_identity()
         grants = self._authorizer.grants().of(self._authorizer.principal_of(caller))
         return access_pb2.WhoAmIResponse(
             principal=caller.principal,

@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.readmodel.changes import Changes
 from souverix.trust.authority import renewal_time
 from souverix.trust.certificates import fingerprint
@@ -29,9 +29,9 @@ class CertificateReloader:
     """Follows the certificate files while the process runs, on master and standby."""
 
     def __init__(
-        self, authenticator: CertificateAuthentication, changes: Changes, addresses: Sequence[str]
+        self, authenticator: CertificateAuthenticator, changes: Changes, addresses: Sequence[str]
     ) -> None:
-        self._held = authenticator.held
+        self._held = authenticator.credentials
         self._authenticator = authenticator
         self._changes = changes
         self._addresses = addresses

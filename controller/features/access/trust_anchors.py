@@ -47,7 +47,7 @@ class TrustAnchors(Reconciler[AuthorityFile]):
         for file in self._files:
             self.queue.add(file)
 
-    async def state_all(self, journal: Journal) -> None:
+    async def publish_all(self, journal: Journal) -> None:
         """Publishes the authorities that are not published yet. Raises `ConfigError` and journal errors."""
         for file in filter(self._is_published, self._files):
             certificates = await self._read(file)

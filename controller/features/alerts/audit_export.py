@@ -25,8 +25,8 @@ from controller.config.sections import ConfigError
 from controller.errors.exceptions import SlowWatcher
 from controller.features.alerts.syslog import MAX_MESSAGE_BYTES, deliver, frame
 from controller.features.audit.api import AuditService
+from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
-from controller.replica.kept_record import KeptRecord
 from controller.replica.replica import Replica
 from controller.rpc.watching import ResumeTokens
 from controller.scheduling.tasks import end
@@ -101,7 +101,7 @@ class AuditExport:
     async def run(self, journal: Journal) -> None:
         """Sends entries until cancelled. Raises `LogError` if the log cannot be read."""
         replica, asked = self._replica, audit_pb2.WatchAuditEntriesRequest()
-        record = KeptRecord(replica.log, journal, self.name)
+        record = DurableRecord(replica.log, journal, self.name)
         tokens = ResumeTokens(replica.state, asked, replica.log_nonce, (Lane.AUDIT,))
         caller = Caller(f"controller:{replica.config.controller.id}", "")
         held = receivers_pb2.AuditPosition.FromString(await record.load())

@@ -30,8 +30,8 @@ from controller.features.attention.items import ItemReader, is_known
 from controller.features.attention.marks import MarkState
 from controller.features.attention.queue import Item
 from controller.fleet.attention.rules import KIND_NAMES
+from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
-from controller.replica.kept_record import KeptRecord
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -118,7 +118,7 @@ class Webhook:
 
     async def run(self, journal: Journal) -> None:
         """Sends messages until cancelled. Raises `LogUnavailable` if the record cannot be read."""
-        record = KeptRecord(self._replica.log, journal, self.name)
+        record = DurableRecord(self._replica.log, journal, self.name)
         held = receivers_pb2.WebhookRecord.FromString(await record.load())
         announced = self._announced = Announcements(held, self._settings.delay_s)
         failures, next_s, logged_error = 0, 0.0, ""

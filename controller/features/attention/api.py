@@ -28,7 +28,7 @@ from controller.fleet.twin.fields import check_id, check_text, id_in_name
 from controller.replica.node_rules import check_etag, freshness_of
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.paging import Page, Room, bad_token, encode_token, page_of, query_digest
+from controller.rpc.paging import Page, PageBudget, bad_token, encode_token, page_of, query_digest
 from controller.rpc.past import past_time_ms
 from controller.rpc.services import Part
 from controller.rpc.watching import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, Step, place_in, reply_of
@@ -69,7 +69,7 @@ class AttentionService(Part):
             await self._feed.settle()
         selected, left_out = reader.select(wanted, now_ms)
         rest = [each for each in selected if after is None or each.order > after]
-        on_page = takewhile(Room().takes, reader.messages(rest[: page.size]))
+        on_page = takewhile(PageBudget().takes, reader.messages(rest[: page.size]))
         reply = attention_pb2.ListAttentionItemsResponse(
             items=list(on_page),
             left_out_count=left_out,

@@ -16,7 +16,7 @@ from controller.features.audit.reading import AuditReading, entry_of, place_of
 from controller.features.audit.verification import Verification
 from controller.readmodel.changes import Subscription
 from controller.replica.replica import Replica
-from controller.rpc.paging import Room, page_of
+from controller.rpc.paging import PageBudget, page_of
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import Part
 from controller.rpc.watching import (
@@ -66,7 +66,7 @@ class AuditService(Part):
         reading = AuditReading(self._replica, covers)
         response = audit_pb2.ListAuditEntriesResponse()
         scanned = 0
-        room = Room()
+        room = PageBudget()
         last = place_of(page.after) if page.after else None
         async with aclosing(reading.newest_first(last)) as entries:
             async for place, entry in entries:

@@ -56,7 +56,7 @@ async def claims_on(
         for peer in peers
         if peer.phase is Phase.SYNCING and not (peer.debt is not None and peer.debt.events)
     )
-    if replica.freshness.is_old:
+    if replica.freshness.is_stale:
         return claims
     with contextlib.suppress(LogError):
         for controller in await _earlier_masters(replica, domain):

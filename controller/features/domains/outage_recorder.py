@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 
 from controller.fleet.facts import timestamp
+from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
-from controller.replica.kept_record import KeptRecord
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -37,7 +37,7 @@ class OutageRecorder:
 
     async def run(self, journal: Journal) -> None:
         """Records the outage before this mastership, if there was one. Then gives signs of life until cancelled."""
-        sign = KeptRecord(self._replica.log, journal, "sign-of-life")
+        sign = DurableRecord(self._replica.log, journal, "sign-of-life")
         last_ms, now_ms = int(await sign.load() or 0), wall_clock_ms()
         if last_ms and now_ms - last_ms >= MIN_OUTAGE_MS:
             identity = journal.identity

@@ -22,7 +22,7 @@ def install(host: Host) -> None:
         renewals = Renewals(replica, issuer, authenticator)
         if host.config.listen.enrollment_address:
             join = JoinService(replica, issuer, authenticator, renewals, waiting.get)
-            listener = EnrollmentListener(replica, authenticator.held, join)
+            listener = EnrollmentListener(replica, authenticator.credentials, join)
             host.run_always(listener)
             host.on_serving(listener.open)
             host.on_stop(listener.stop)

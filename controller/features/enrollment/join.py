@@ -19,7 +19,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.caller import Caller
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import CHANCE_BYTES, Attempts, Nonces
 from controller.features.enrollment.renewal import Renewals, key_in
@@ -63,7 +63,7 @@ class JoinService(Part):
         self,
         replica: Replica,
         issuer: Issuer,
-        authenticator: CertificateAuthentication,
+        authenticator: CertificateAuthenticator,
         renewals: Renewals,
         waiting: Callable[[], Waiting],
     ) -> None:
@@ -80,7 +80,7 @@ class JoinService(Part):
         self, request: join_pb2.GetTrustAnchorsRequest, caller: Caller
     ) -> join_pb2.GetTrustAnchorsResponse:
         """Returns the certificate chain and the roots, which are public."""
-        presented = self._authenticator.held.current
+        presented = self._authenticator.credentials.current
         return join_pb2.GetTrustAnchorsResponse(
             certificates=[to_der(c) for c in presented.certificates if c not in presented.roots],
             roots=[to_der(c) for c in presented.roots],
@@ -125,7 +125,7 @@ class JoinService(Part):
             self._nonces.check(request.nonce, wall_clock_ms())
             self._nonces.use(request.nonce, wall_clock_ms())
             try:
-                bearer = self._authenticator.of_presented(
+                client = self._authenticator.of_presented(
                     request.certificate, self._issuer.recovery
                 )
             except ClientRefused as error:
@@ -137,7 +137,7 @@ class JoinService(Part):
                     "a token made and enroll anew",
                 ) from error
             issued = await self._renewals.issue(
-                bearer,
+                client,
                 request.nonce,
                 request.request,
                 request.signature,

@@ -22,7 +22,7 @@ MAX_MESSAGE_BYTES = 64 * 1024
 MAX_CALLS = 64
 
 #: Maximum number of concurrent calls per connection.
-MAX_STREAMS_A_CONNECTION = 8
+MAX_STREAMS_PER_CONNECTION = 8
 
 #: Idle time after which a connection is closed, in ms. A machine connects, asks and disconnects.
 MAX_IDLE_MS = 60_000
@@ -44,7 +44,7 @@ class EnrollmentListener:
             options=[
                 ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
                 ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-                ("grpc.max_concurrent_streams", MAX_STREAMS_A_CONNECTION),
+                ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
                 ("grpc.max_connection_idle_ms", MAX_IDLE_MS),
                 ("grpc.so_reuseport", 0),
             ],

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.caller import Caller
-from controller.auth.client_identity import CertificateAuthentication, current_client
+from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import Attempts
@@ -43,7 +43,7 @@ class Renewals:
     """Issues replacement certificates: checks the proof of the old key, limits the rate, and writes the audit entry."""
 
     def __init__(
-        self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthentication
+        self, replica: Replica, issuer: Issuer, authenticator: CertificateAuthenticator
     ) -> None:
         self._replica = replica
         self._issuer = issuer
@@ -52,7 +52,7 @@ class Renewals:
 
     async def issue(
         self,
-        bearer: ClientIdentity,
+        client: ClientIdentity,
         nonce: bytes,
         request: bytes,
         signature: bytes,
@@ -63,7 +63,7 @@ class Renewals:
 
         Raises `EnrollmentRefused`, `ClientRefused`, `AuthorityNotHeld`, and the errors of the journal.
         """
-        identity, own = bearer.identity, self._issuer.own_domain
+        identity, own = client.identity, self._issuer.own_domain
         if identity.domain != own:
             # Certificates of domains below are known here, too. Issued here, they would be valid in a
             # larger scope.
@@ -78,14 +78,14 @@ class Renewals:
                 "RENEWAL_NOT_A_MACHINE",
                 f"{identity.principal} is no machine; its certificate is made by `souverixctl pki issue`",
             )
-        present = parse_pem(bearer.leaf)[0]
+        present = parse_pem(client.leaf)[0]
         if not is_proven(present, nonce, request, signature):
             raise EnrollmentRefused(
                 "RENEWAL_PROOF_WRONG",
                 f"the signature is not by the key of the certificate of {identity.principal}",
             )
         key = key_in(request)
-        self._check_not_superseded(bearer)
+        self._check_not_superseded(client)
         self._check_pace(identity.principal)
         leaf = self._issuer.issue(key, identity.kind, identity.name, present)
         self._authenticator.of_presented(to_der(leaf))
@@ -95,7 +95,7 @@ class Renewals:
             resource=f"domains/{identity.domain}/{identity.kind}s/{identity.name}",
             source=source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
-            details={"fingerprint": fingerprint(leaf), "replaces": bearer.fingerprint},
+            details={"fingerprint": fingerprint(leaf), "replaces": client.fingerprint},
         )
         journal = self._replica.journal()
         # Count before waiting for the commit, so that parallel calls cannot exceed the rate.
@@ -103,11 +103,11 @@ class Renewals:
         await journal.submit(lambda proposal: write_audit(proposal, record, domain=identity.domain))
         return self._issuer.answer(leaf)
 
-    def _check_not_superseded(self, bearer: ClientIdentity) -> None:
+    def _check_not_superseded(self, client: ClientIdentity) -> None:
         """Raises `EnrollmentRefused` if the machine was replaced by a new enrollment but still has its key."""
-        identity = bearer.identity
+        identity = client.identity
         last = certificate_of(self._replica.state, identity.domain, identity.name)
-        if last and bearer.not_before < parse_der(last).not_valid_before_utc:
+        if last and client.not_before < parse_der(last).not_valid_before_utc:
             raise EnrollmentRefused(
                 "RENEWAL_SUPERSEDED",
                 f"{identity.name} was enrolled anew after this certificate was made; if this is the right machine, "
@@ -131,7 +131,7 @@ class RenewalService(Part):
         self,
         own_domain: str,
         issuer: Issuer | None,
-        authenticator: CertificateAuthentication | None,
+        authenticator: CertificateAuthenticator | None,
         renewals: Renewals | None,
     ) -> None:
         self._own_domain = own_domain
@@ -156,17 +156,17 @@ class RenewalService(Part):
                 "(souverixctl pki issue --replace), or configure [authority]",
                 {"domain": self._own_domain},
             )
-        bearer = self._authenticator.of_presented(request.certificate)
-        _check_bringer(bearer, current_client())
+        client = self._authenticator.of_presented(request.certificate)
+        _check_bringer(client, current_client())
         certificate = parse_der(request.certificate)
         due = renewal_time(certificate, RENEWABLE_AT)
         if self._issuer.now() < due and not self._issuer.has_replaced(certificate):
             raise EnrollmentRefused(
                 "RENEWAL_TOO_EARLY",
-                f"the certificate of {bearer.identity.principal} may be renewed from {due:%Y-%m-%dT%H:%M:%SZ} on",
+                f"the certificate of {client.identity.principal} may be renewed from {due:%Y-%m-%dT%H:%M:%SZ} on",
             )
         issued = await self._renewals.issue(
-            bearer,
+            client,
             b"",
             request.request,
             request.signature,
@@ -184,9 +184,9 @@ def key_in(request: bytes) -> EllipticCurvePublicKey:
         raise RequestRefused(error) from error
 
 
-def _check_bringer(bearer: ClientIdentity, bringer: ClientIdentity | None) -> None:
+def _check_bringer(client: ClientIdentity, bringer: ClientIdentity | None) -> None:
     """Raises `ClientRefused` unless the machine itself asks for the renewal, or a relay of its domain does."""
-    brought, by = bearer.identity, bringer.identity if bringer is not None else None
+    brought, by = client.identity, bringer.identity if bringer is not None else None
     relayed = by is not None and (by.kind, by.domain) == (Kind.RELAY, brought.domain)
     if by != brought and not relayed:
         who = by.principal if by is not None else "somebody without a certificate"

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from federation.events.aspects import LIFECYCLE
-
 from controller.auth.active_calls import ClientRefused
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import Facts, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms
@@ -22,6 +20,7 @@ from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
 from controller.replica.writes import write_audit
 from controller.rpc.services import Part
+from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
@@ -44,7 +43,7 @@ class _Leaver(NamedTuple):
 class Wipes(Part):
     """The wipes of one replica."""
 
-    def __init__(self, replica: Replica, authenticator: CertificateAuthentication) -> None:
+    def __init__(self, replica: Replica, authenticator: CertificateAuthenticator) -> None:
         super().__init__(replica)
         self._authenticator = authenticator
 
@@ -110,26 +109,26 @@ class Wipes(Part):
         """Returns the node to which a revoked certificate belongs. Its domain must be decided here."""
         try:
             # The node may have been away for long.
-            bearer = self._authenticator.of_presented(certificate, MAX_RECOVERY)
+            client = self._authenticator.of_presented(certificate, MAX_RECOVERY)
         except ClientRefused as refusal:
-            if refusal.reason != Reason.REVOKED.value or refusal.bearer is None:
+            if refusal.reason != Reason.REVOKED.value or refusal.client is None:
                 raise
-            bearer = refusal.bearer
+            client = refusal.client
         else:
-            raise _not_ordered(bearer.principal)
-        node = find_node(facts, f"nodes/{bearer.identity.name}")
+            raise _not_ordered(client.principal)
+        node = find_node(facts, f"nodes/{client.identity.name}")
         own = self._replica.config.controller.id
         if node is None or not self._state.authority.is_decided_by(own, node.home.domain):
-            raise _not_ordered(bearer.principal)
+            raise _not_ordered(client.principal)
         # Another domain, or a person, can have a certificate with the same name.
         if certificate_owner(facts, node.home.domain, node.subject) != (
-            bearer.principal,
-            bearer.identity.domain,
+            client.principal,
+            client.identity.domain,
         ):
-            raise _not_ordered(bearer.principal)
+            raise _not_ordered(client.principal)
         began = began_ms(self._replica.histories.of(node.subject, LIFECYCLE))
         return _Leaver(
-            bearer.principal,
+            client.principal,
             Key(node.home.domain, node.subject, LIFECYCLE),
             f"{node.home.domain}/{node.subject}/{began}",
         )

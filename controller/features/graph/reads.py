@@ -33,7 +33,7 @@ from controller.fleet.vertices import (
     id_of,
     named,
 )
-from controller.rpc.paging import Page, Room, bad_token, page_of
+from controller.rpc.paging import Page, PageBudget, bad_token, page_of
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LIFECYCLE, NODE_SPEC
 from federation.events.identifiers import is_valid_id
@@ -84,7 +84,7 @@ class GraphReads:
         first = _first_of(page)
         found, truncated = self._around(request)
         reply = graph_pb2.GetGraphResponse(truncated=truncated)
-        room = Room()
+        room = PageBudget()
         end = first
         for vertex, distance, edges in islice(
             zip(found.vertices, found.distances, found.edges, strict=True), first, first + page.size

@@ -52,7 +52,7 @@ class _Due(NamedTuple):
 class DecommissionReconciler(Reconciler[str]):
     """Decommissions nodes of the domains of which this controller is master-of-record."""
 
-    needs_past = True
+    needs_recovery = True
 
     def begin(self) -> None:
         """See `Reconciler.begin`."""

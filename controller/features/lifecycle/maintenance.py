@@ -23,7 +23,7 @@ LONGEST_WAIT_S = 30.0
 class MaintenanceExpiry(Reconciler[Key]):
     """Ends maintenance in the domains of which this controller is master-of-record. Keys are those of lifecycles."""
 
-    needs_past = True
+    needs_recovery = True
 
     def begin(self) -> None:
         """Adds the nodes that may be in maintenance."""

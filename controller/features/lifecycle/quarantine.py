@@ -38,7 +38,7 @@ _ALL = "nodes"
 class QuarantineReconciler(Reconciler[str]):
     """Quarantines nodes of the domains of which this controller is master-of-record."""
 
-    needs_past = True
+    needs_recovery = True
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)

@@ -48,7 +48,7 @@ class LifecycleReconciler(Reconciler[str]):
 
     #: A rack that is switched on needs only a few commits.
     pause_s = 0.25
-    needs_past = True
+    needs_recovery = True
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)

@@ -15,7 +15,7 @@ from controller.readmodel.lineage import Place, places_of
 from controller.replica.node_rules import freshness_of, required_node
 from controller.replica.replica import Replica
 from controller.replica.writes import given_request_id
-from controller.rpc.paging import Room, bad_token, page_of
+from controller.rpc.paging import PageBudget, bad_token, page_of
 from controller.rpc.past import OutOfReach, PastReader, Walk
 from controller.rpc.services import Part
 from federation.errors import InvalidField
@@ -59,7 +59,7 @@ class NodeHistory(Part):
             if page.after
             else _newest(self._state, subject, frozenset(request.aspects or LISTED_ASPECTS))
         )
-        walk, room, goes_on = Walk(reader, starts, sees), Room(), False
+        walk, room, goes_on = Walk(reader, starts, sees), PageBudget(), False
         reply = node_pb2.ListNodeEventsResponse(
             as_of_time=freshness_of(self._replica).as_of(home.domain)
         )

@@ -43,7 +43,7 @@ from controller.readmodel.ordering import next_rows, parse_order, place_of, read
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import freshness_of, required_node
 from controller.replica.replica import Replica
-from controller.rpc.paging import Room, page_of
+from controller.rpc.paging import PageBudget, page_of
 from controller.rpc.past import columns_at, facts_at, freshness_at, past_time_ms
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
@@ -245,7 +245,7 @@ class _NodePage:
             rows.pop()
             reply.next_page_token = self._token_after(at, rows[-1])
         shown = at.columns.summaries(np.array(rows, np.int64))
-        room = Room()
+        room = PageBudget()
         for number, (row, (summary, _)) in enumerate(zip(rows, shown, strict=True)):
             node_at = find_node(facts, f"nodes/{at.columns.ids.id_of(row)}")
             # Leave out nodes that were deleted after the row was read.

@@ -64,7 +64,7 @@ async def _write_missing(replica: Replica, journal: Journal, authorities: TrustA
         await journal.submit(
             partial(_declare_child, child=child, replica=replica, principal=principal)
         )
-    await authorities.state_all(journal)
+    await authorities.publish_all(journal)
 
 
 def _audit_not_enforced(proposal: Proposal, own: str, principal: str) -> None:

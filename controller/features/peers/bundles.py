@@ -24,7 +24,7 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import end, finish
-from controller.sync.bundle.exporting import ExportOrder, exporting
+from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.payloads import ALL, PayloadChoice, choose, needed_in
@@ -196,7 +196,7 @@ class BundleMethods(Part):
                         await finish(self._audit_import(caller, importer.imported))
             yield controller_pb2.ImportBundleResponse(result=imported)
 
-    async def _order(self, request: controller_pb2.ExportBundleRequest) -> ExportOrder:
+    async def _order(self, request: controller_pb2.ExportBundleRequest) -> ExportOptions:
         """Returns the export that a request describes. Raises `InvalidWrite`, `NotFound`, `OSError`."""
         if request.for_auditors and (
             request.audience
@@ -227,7 +227,7 @@ class BundleMethods(Part):
         config = self._replica.config
         peer = AUDITING if request.for_auditors else peer_of(config, self._state, request.audience)
         now_ms = wall_clock_ms()
-        return ExportOrder(
+        return ExportOptions(
             peer,
             now_ms,
             now_ms + int(validity_s * 1000),

@@ -26,7 +26,7 @@ class KeyRotation(Reconciler[str]):
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
         signer = self.replica.signer
-        await asyncio.to_thread(signer.look)
+        await asyncio.to_thread(signer.reload)
         self.replica.follow_keys()
         if signer.next is None or self.state.keys.knows(key, signer.next.key_id):
             return LOOK_INTERVAL_S

@@ -58,7 +58,7 @@ class SigningKeyService(Part):
             )
         try:
             if request.validate_only:
-                await asyncio.to_thread(keys.look)
+                await asyncio.to_thread(keys.reload)
                 if keys.next is not None:
                     reply.key_id, reply.public_key = keys.next.key_id, keys.next.public_key
                 return reply

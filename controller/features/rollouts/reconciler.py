@@ -77,7 +77,7 @@ class RolloutReconciler(Reconciler[Run | str]):
     """The keys are runs, and nodes ("nodes/{id}") with an attempt that has not ended."""
 
     pause_s = 0.5
-    needs_past = True
+    needs_recovery = True
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)

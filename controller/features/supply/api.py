@@ -33,7 +33,7 @@ from controller.fleet.twin.node import NodeAt
 from controller.replica.node_rules import freshness_of, required_node
 from controller.replica.replica import Replica
 from controller.rpc.blobs import check_digest
-from controller.rpc.paging import Room, page_of
+from controller.rpc.paging import PageBudget, page_of
 from controller.rpc.scopes import Scope
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -77,7 +77,7 @@ class SupplyQueries(Part):
             as_of_time=freshness_of(self._replica).oldest(domains),
         )
         exposures = (_exposure(self._replica, self._sboms, found, result, row) for row in rows)
-        reply.nodes.extend(takewhile(Room().takes, islice(exposures, page.size)))
+        reply.nodes.extend(takewhile(PageBudget().takes, islice(exposures, page.size)))
         if len(rows) > len(reply.nodes):
             reply.next_page_token = page.token(reply.nodes[-1].node)
         return reply

@@ -155,7 +155,7 @@ class Deliverer:
     node has a link that is locked until its backlog is reconciled. `admits` tells whether the supply gate admits
     the software that a command names for a node.
 
-    `knows_past` is False while lost events may still come back to a log that was set back. Until then only a node's
+    `has_recovered` is False while lost events may still come back to a log that was set back. Until then only a node's
     answer ends a delivery. When this changes, a new deliverer must be created.
     """
 
@@ -168,10 +168,10 @@ class Deliverer:
         is_returning: Callable[[str], bool] = lambda node: False,
         may_change: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
         *,
-        knows_past: bool = True,
+        has_recovered: bool = True,
         admits: Callable[[CommandForNodes, str], bool] = lambda command, node: True,
     ) -> None:
-        self._knows_past = knows_past
+        self._knows_past = has_recovered
         self._takes = takes
         self._admits = admits
         self._is_returning = is_returning

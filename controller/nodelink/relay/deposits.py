@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from federation.events.aspects import LINK_STATE
-
 from controller.auth.client_identity import current_client
 from controller.fleet.facts import Home
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
@@ -30,8 +28,9 @@ from controller.nodelink.staging import Staging, Violation, evidence_of
 from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal
 from controller.replica.owners import Owned
-from controller.replica.retrying_commits import commit, room_for_reports
+from controller.replica.retrying_commits import commit, wait_for_log_space
 from federation.errors import InvalidWrite
+from federation.events.aspects import LINK_STATE
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import reconnect_pb2
@@ -143,7 +142,7 @@ class Deposits:
                     )
                     break
                 new.append(checked(report))
-            await room_for_reports(lambda: self._link_manager.replica.log_storage)
+            await wait_for_log_space(lambda: self._link_manager.replica.log_storage)
             draft = partial(
                 draft_reports,
                 budgets=self._link_manager.budgets,

@@ -134,7 +134,9 @@ class AgentSession:
         frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
         frame.fence.CopyFrom(self._link_manager.fence(home.epoch))
         if self._link_manager.authenticator is not None and hello.exchange_key:
-            self._sealer = Sealer(self._link_manager.authenticator.held.current, hello, frame)
+            self._sealer = Sealer(
+                self._link_manager.authenticator.credentials.current, hello, frame
+            )
             frame = self._sealer.challenge
         self._session.move(Step.CAPACITY_FREE)
         return frame
@@ -203,9 +205,9 @@ class AgentSession:
             link_manager.replica.lease_valid,
         )
         link.peer, link.relay, link.certificate_owner = self._peer, self._relay, certificate_owner
-        bearer = current_client()
-        if certificate_owner is not None and bearer is not None:
-            is_own = bearer.fingerprint == certificate_owner.fingerprint
+        client = current_client()
+        if certificate_owner is not None and client is not None:
+            is_own = client.fingerprint == certificate_owner.fingerprint
             link.relayed_certificate = None if is_own else certificate_owner
         link.backlog_reports = backlog
         link.desired_state = None if hello.has_desired_state else b""
@@ -214,7 +216,7 @@ class AgentSession:
             link_manager, link, highest, journal, hello.public_key
         )
         # A relay's certificate can also open a stream of its own for a node.
-        if bearer is not None and bearer.identity.kind is Kind.RELAY:
+        if client is not None and client.identity.kind is Kind.RELAY:
             self._signed_frames = SignedFrames(
                 link_manager.verifier, hello.public_key, self._session.token
             )

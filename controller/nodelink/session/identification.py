@@ -11,7 +11,7 @@ import time
 from typing import NoReturn
 
 from controller.auth.active_calls import ClientRefused
-from controller.auth.client_identity import CertificateAuthentication, current_client
+from controller.auth.client_identity import CertificateAuthenticator, current_client
 from controller.auth.identities import ClientIdentity
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import Home, home_of
@@ -118,7 +118,7 @@ class Identification:
 
     async def _check_key_binding(
         self,
-        authenticator: CertificateAuthentication,
+        authenticator: CertificateAuthenticator,
         home: Home,
         nonce: bytes,
         binding: nodelink_pb2.KeyBinding,
@@ -195,10 +195,10 @@ class Identification:
 
     async def _check_client(self) -> None:
         """Rejects an agent with another node's certificate. A relay's certificate may carry nodes of its domain."""
-        bearer = current_client()
-        if bearer is None:
+        client = current_client()
+        if client is None:
             return
-        facts, identity, hello = self._link_manager.replica.state, bearer.identity, self.hello
+        facts, identity, hello = self._link_manager.replica.state, client.identity, self.hello
         home = home_of(facts, f"nodes/{hello.node}")
         domain = home.domain if home else self._link_manager.replica.config.controller.domain
         self._is_own = identity.name == hello.node and self._is_of(
@@ -211,14 +211,14 @@ class Identification:
             reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE,
             _format_identity(identity),
             identity.name,
-            certificate_owner=bearer,
+            certificate_owner=client,
         )
 
     async def _check_duplicate(self, now_s: float) -> None:
         """Records an incident if the node's certificate is used here while the node is linked to its own controller."""
-        link_manager, node, bearer = self._link_manager, self.hello.node, current_client()
+        link_manager, node, client = self._link_manager, self.hello.node, current_client()
         home = home_of(link_manager.replica.state, f"nodes/{node}")
-        if bearer is None or home is None or bearer.identity.kind is not Kind.NODE:
+        if client is None or home is None or client.identity.kind is not Kind.NODE:
             return
         if freshness_of(link_manager.replica).reachable(home.domain) is not True:
             return
@@ -233,7 +233,7 @@ class Identification:
             source=self._peer,
             reason="ANOTHER_CONTROLLER",
             offered_key_id=key_id_of(self.hello.public_key),
-            certificate=bearer.fingerprint,
+            certificate=client.fingerprint,
         )
         await link_manager.record_incident(home.domain, node, incident, self.journal)
 
@@ -309,7 +309,7 @@ class KeyBindingRefused(Exception):
 
 
 def check_key_binding(
-    authenticator: CertificateAuthentication, binding: nodelink_pb2.KeyBinding, message: bytes
+    authenticator: CertificateAuthenticator, binding: nodelink_pb2.KeyBinding, message: bytes
 ) -> ClientIdentity:
     """Returns the owner of the certificate that is bound to the agent's key. It must have signed `message`.
 
@@ -325,7 +325,7 @@ def check_key_binding(
         )
     try:
         certificate = parse_der(binding.certificate)
-        bearer = authenticator.of_certificate(to_pem([certificate]))
+        client = authenticator.of_certificate(to_pem([certificate]))
     except CertificateRefused as error:
         raise KeyBindingRefused(error.reason.value, str(error)) from error
     except ClientRefused as error:
@@ -335,6 +335,6 @@ def check_key_binding(
     if len(signature) > MAX_SIGNATURE_BYTES or not is_signed_by_tls_key(key, message, signature):
         raise KeyBindingRefused(
             "VOUCHER_FORGED",
-            f"the certificate of {bearer.identity.principal} did not vouch for this key in this handshake",
+            f"the certificate of {client.identity.principal} did not vouch for this key in this handshake",
         )
-    return bearer
+    return client

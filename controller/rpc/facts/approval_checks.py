@@ -45,8 +45,8 @@ def check_node(change: FactChange) -> None:
         return
     if aspect == DESIRED_STATE:
         # Also a version that an enforced policy overrules at present.
-        held = change.key.read(change.before) or node_pb2.DesiredState()
-        if added := releases_in(change.new) - releases_in(held):
+        current = change.key.read(change.before) or node_pb2.DesiredState()
+        if added := releases_in(change.new) - releases_in(current):
             raise _refused(demanding, f"{subject} would get version {min(added).version}")
     if exists(change.before, domain, subject):
         _check_same_software(change, domain, demanding)
@@ -128,7 +128,7 @@ def check_artifact(change: FactChange) -> None:
     demanding = _demanding(change, domain)
     if demanding and (
         any(_names(at.spec, new) for at in policies_along(change.before, domain))
-        or any(_is_replaced(held, new) for held in _artifacts_ever(change.before, domain))
+        or any(_is_replaced(current, new) for current in _artifacts_ever(change.before, domain))
     ):
         what = f"version {new.version} of {new.component} would get other content"
         raise _refused(demanding, what, "give the artifact another version")
@@ -204,9 +204,9 @@ def _content(artifact: artifact_pb2.ArtifactSpec) -> tuple[object, ...]:
     return artifact.kind, artifact.component, artifact.version, artifact.digest
 
 
-def _is_replaced(held: artifact_pb2.ArtifactSpec, new: artifact_pb2.ArtifactSpec) -> bool:
-    is_same_version = (held.component, held.version) == (new.component, new.version)
-    return is_same_version and held.digest != new.digest
+def _is_replaced(current: artifact_pb2.ArtifactSpec, new: artifact_pb2.ArtifactSpec) -> bool:
+    is_same_version = (current.component, current.version) == (new.component, new.version)
+    return is_same_version and current.digest != new.digest
 
 
 def _names(level: Level, artifact: artifact_pb2.ArtifactSpec) -> bool:

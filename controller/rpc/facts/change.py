@@ -33,13 +33,13 @@ class FactsAtMark:
 
     def siblings(self, key: Key) -> Siblings:
         """Returns the concurrent values that a key had."""
-        held = self.replaced.get(key)
-        return held if held is not None else self._proposal.siblings(key)
+        siblings = self.replaced.get(key)
+        return siblings if siblings is not None else self._proposal.siblings(key)
 
     def winner(self, key: Key) -> Write | None:
         """Returns the winning write that a key had, or None."""
-        held = self.siblings(key)
-        return winner_of(key, held, self.state.rank) if held else None
+        siblings = self.siblings(key)
+        return winner_of(key, siblings, self.state.rank) if siblings else None
 
 
 class FactChange(NamedTuple):

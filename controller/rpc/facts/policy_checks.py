@@ -168,20 +168,22 @@ def _check_node(change: FactChange, source: str | None, target: str | None) -> N
     if not any(_concerns(change, domain) for domain in (source, target) if domain):
         return
     subject = change.key.subject
-    held = (
+    current = (
         policies_of_node(change.before, source, subject, _along(change, source)) if source else []
     )
     if target is None:
         # A policy without tags applies as well to a node that is created in the place of this one.
-        for policy in held:
+        for policy in current:
             if policy.spec.enforced and policy.spec.tags:
                 _require_operator(change, policy)
         return
     applying = policies_of_node(change.after, target, subject, _along(change, target))
     for policy in applying:
-        if policy.spec.tags and all(policy.name != each.name for each in held):
+        if policy.spec.tags and all(policy.name != each.name for each in current):
             _check_entry(change, policy, target)
-    guarded = {policy.name: policy for policy in (*held, *applying) if _is_guarded(change, policy)}
+    guarded = {
+        policy.name: policy for policy in (*current, *applying) if _is_guarded(change, policy)
+    }
     if not guarded:
         return
     kept, displaced = _effects(change, change.after, target)

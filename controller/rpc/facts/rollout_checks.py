@@ -30,16 +30,16 @@ def check_edit(change: FactChange) -> None:
         override_domain = change.authorizer.topmost(OVERRIDING_ROLE, change.caller, domain)
         check_override(change, override_domain)
         audit_override(change.draft, domain, name, new.override_constraints)
-    held = declaration_of(change.before, domain, subject)
-    earlier = held.revision if old is not None else facts_pb2.RolloutRevision()
+    declared = declaration_of(change.before, domain, subject)
+    earlier = declared.revision if old is not None else facts_pb2.RolloutRevision()
     order = facts_pb2.RolloutOrder(
-        number=held.order.number,
+        number=declared.order.number,
         target_time=timestamp(change.after.wall_ms),
         revision=next_revision(earlier, new, change.caller.principal, override_domain),
     )
     if old is not None and target_of(old) == target_of(new):
-        order.action, order.reason = held.order.action, held.order.reason
-        order.target_time.CopyFrom(held.order.target_time)
+        order.action, order.reason = declared.order.action, declared.order.reason
+        order.target_time.CopyFrom(declared.order.target_time)
     change.draft.write(domain, subject, ROLLOUT_ORDER, order)
 
 
@@ -55,14 +55,14 @@ def check_order(change: FactChange) -> None:
     """Lets an order keep the revision, or add the caller's own approval. Raises `AccessDenied`, `WrongState`."""
     domain, subject, _ = change.key
     name, principal = resource_name(domain, subject), change.caller.principal
-    held = declaration_of(change.before, domain, subject)
-    if change.new.revision == approved(held.revision, principal):
-        if principal in held.revision.authors:
+    declared = declaration_of(change.before, domain, subject)
+    if change.new.revision == approved(declared.revision, principal):
+        if principal in declared.revision.authors:
             raise AccessDenied(
                 f"{principal} has written {name}: another person must approve it",
                 principal=principal,
             )
-    elif change.new.revision not in (held.revision, held.order.revision):
+    elif change.new.revision not in (declared.revision, declared.order.revision):
         raise WrongState(
             f"this order is for another revision of {name}, or lacks its approval; pause, resume or approve the "
             "rollout anew",

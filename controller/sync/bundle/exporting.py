@@ -37,7 +37,7 @@ MAX_HELD_PAYLOADS = 10_000
 
 
 @dataclass(frozen=True, slots=True)
-class ExportOrder:
+class ExportOptions:
     """The parameters of an export. Times are in milliseconds since the epoch."""
 
     peer: BundlePeer
@@ -62,23 +62,23 @@ class Exporter:
         blobs: BlobStore,
         payloads: Payloads,
         signer: Signer,
-        order: ExportOrder,
+        options: ExportOptions,
         directory: Path,
     ) -> None:
         self.payload_bytes = 0
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
-        self._order = order
+        self._options = options
         self._directory = directory
-        self.manifest = _head(replica, order)
+        self.manifest = _new_manifest(replica, options)
         self._writer = BundleWriter(
-            directory, self.manifest, signer, order.volume_bytes, order.recipient_public_key
+            directory, self.manifest, signer, options.volume_bytes, options.recipient_public_key
         )
         self._listed_blobs: set[Owned] = set()
-        scope = order.peer.scope
+        scope = options.peer.scope
         self.events_total = sum(
-            max(0, held.received - order.held.get(stream, 0))
+            max(0, held.received - options.held.get(stream, 0))
             for stream, held in replica.state.streams.items()
             if scope.is_sent(stream)
         )
@@ -93,12 +93,14 @@ class Exporter:
 
         Raises `LogError`, `OSError`, `PayloadError` and `BundleRefused` (too large).
         """
-        if self._order.peer.is_parent:
+        if self._options.peer.is_parent:
             held = await self._payloads.complete()
             self.manifest.held_payloads.extend(held[:MAX_HELD_PAYLOADS])
-        for payload in self._order.payloads.included:
+        for payload in self._options.payloads.included:
             await self._put_payload(payload.digest)
-        selection = Selection(self._replica.state, self._order.peer.scope.is_sent, self._order.held)
+        selection = Selection(
+            self._replica.state, self._options.peer.scope.is_sent, self._options.held
+        )
         # Selected runs are compressed and written while the next part of the log is read.
         writing = asyncio.create_task(self._write([]))
         try:
@@ -125,17 +127,17 @@ class Exporter:
 
     async def _write(self, runs: Sequence[event_pb2.Run]) -> None:
         await asyncio.to_thread(self._put, runs)
-        await self._put_values(runs)
+        await self._put_blobs(runs)
 
     def _put(self, runs: Iterable[event_pb2.Run]) -> None:
         for run in runs:
             self._writer.put_run(run)
 
-    async def _put_values(self, runs: Iterable[event_pb2.Run]) -> None:
+    async def _put_blobs(self, runs: Iterable[event_pb2.Run]) -> None:
         """Adds the blobs that runs name, once for each domain. Those that the domain does not own here are left out;
         the recipient requests them later. Blobs that a data policy keeps from the recipient are left out, too.
         """
-        state, reader = self._replica.state, self._order.peer.domain
+        state, reader = self._replica.state, self._options.peer.domain
         for run in runs:
             if run.stream.lane != int(Lane.TELEMETRY) or keeper_of(
                 state, BLOBS, run.stream.domain, reader
@@ -159,40 +161,40 @@ async def exporting(
     blobs: BlobStore,
     payloads: Payloads,
     signer: Signer,
-    order: ExportOrder,
+    options: ExportOptions,
     directory: Path,
 ) -> AsyncIterator[Exporter]:
     """Yields an exporter that writes below `directory`, and deletes its files at the end."""
     await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
     own = Path(await asyncio.to_thread(tempfile.mkdtemp, prefix="export-", dir=directory))
     try:
-        yield Exporter(replica, blobs, payloads, signer, order, own)
+        yield Exporter(replica, blobs, payloads, signer, options, own)
     finally:
         await asyncio.to_thread(shutil.rmtree, own, ignore_errors=True)
 
 
-def _head(replica: Replica, order: ExportOrder) -> bundle_pb2.Manifest:
-    state, scope = replica.state, order.peer.scope
+def _new_manifest(replica: Replica, options: ExportOptions) -> bundle_pb2.Manifest:
+    state, scope = replica.state, options.peer.scope
     own = replica.config.controller
     manifest = bundle_pb2.Manifest(
         set_id=uuid.uuid4().hex,
         exporter=own.id,
         exporter_domain=own.domain,
-        audience=order.peer.controller,
-        audience_domain=order.peer.domain,
+        audience=options.peer.controller,
+        audience_domain=options.peer.domain,
         counter=state.next_offset,
         incarnation=replica.incarnation,
         held=positions(state, scope.may_bring),
         root_chain=state.keys.roots.successions,
-        payload_owners=[bundle_pb2.PayloadOwner(**o._asdict()) for o in order.payloads.owners],
+        payload_owners=[bundle_pb2.PayloadOwner(**o._asdict()) for o in options.payloads.owners],
     )
-    manifest.create_time.FromMilliseconds(order.create_ms)
-    manifest.expire_time.FromMilliseconds(order.expire_ms)
+    manifest.create_time.FromMilliseconds(options.create_ms)
+    manifest.expire_time.FromMilliseconds(options.expire_ms)
     for domain, vector in sorted(replica.durability.vectors().items()):
         announced = {
             stream: sequence
             for stream, sequence in vector.items()
-            if state.authority.is_within(stream.domain, order.peer.domain)
+            if state.authority.is_within(stream.domain, options.peer.domain)
         }
         if announced:
             manifest.acknowledged_above.add(

@@ -46,7 +46,7 @@ from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, payload_pb2
 
 #: Number of proposals in progress at once: the next ones are verified while the log writes the last one.
-PROPOSALS_UNDER_WAY = 4
+MAX_PROPOSALS_IN_FLIGHT = 4
 
 #: Maximum size in bytes of the events in one proposal: a quarter of a commit, so that other writes fit in too.
 PROPOSED_BYTES = 256 * 1024
@@ -64,12 +64,12 @@ _REFUSED = {
     ),
     Standing.FORGED: (
         "BUNDLE_SEAL_INVALID",
-        "holds events that their origin did not seal. Nothing was taken in; the exporter's log is damaged, or the "
+        "holds events that their origin did not seal. Nothing was imported; the exporter's log is damaged, or the "
         "exporter is not to be trusted",
     ),
     Standing.OUT_OF_SCOPE: (
         "BUNDLE_OUT_OF_SCOPE",
-        "holds events of a domain above its exporter. Nothing was taken in",
+        "holds events of a domain above its exporter. Nothing was imported",
     ),
 }
 
@@ -94,14 +94,14 @@ _OTHER_ROOTS = {
 }
 
 
-class _Taken(NamedTuple):
+class _RunResult(NamedTuple):
     """What became of a run, and how many of its events were new."""
 
     receipt: Receipt
     new_events: int
 
 
-_Proposed = asyncio.Task[Committed[list[_Taken]]]
+_Proposed = asyncio.Task[Committed[list[_RunResult]]]
 _Contents = Iterator[bundle_pb2.Content]
 
 
@@ -109,7 +109,7 @@ class Importer:
     """One import in progress.
 
     `phase`, `done` and `total` show its progress, in bytes of the volume. `imported` is the result; None until the
-    whole volume is checked. `private` is this controller's key for encrypted bundles; None if it has none.
+    whole volume is checked. `private_key` is this controller's key for encrypted bundles; None if it has none.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class Importer:
         blobs: BlobStore,
         payloads: Payloads,
         ledger: Ledger,
-        private: X25519PrivateKey | None,
+        private_key: X25519PrivateKey | None,
         now_ms: int,
     ) -> None:
         self.phase = controller_pb2.IMPORT_PHASE_VERIFYING
@@ -129,7 +129,7 @@ class Importer:
         self._blobs = blobs
         self._payloads = payloads
         self._ledger = ledger
-        self._private = private
+        self._private_key = private_key
         self._now_ms = now_ms
 
     async def run(self, path: Path, *, check_only: bool) -> controller_pb2.ImportResult:
@@ -142,7 +142,7 @@ class Importer:
             keys = RingKeys(self._replica.state.keys, self._replica.config.parent)
             reader = await asyncio.to_thread(BundleReader, file, keys)
             manifest = reader.manifest
-            peer = self._addressed(manifest)
+            peer = self._check_manifest(manifest)
             scope = link_with(self._replica.config, self._replica.state, peer.controller)
             self._check_roots(manifest)
             own = None
@@ -160,17 +160,17 @@ class Importer:
                 self.phase, self.done = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
                 await self._payloads.make_room(result.payloads)
-                contents = reader.contents(self._private)
+                contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
-                    await self._take_payload(reader, contents, part)
-                await self._take(reader, contents, scope, follower.read_again(), result)
+                    await self._store_payload(reader, contents, part)
+                await self._apply(reader, contents, scope, follower.read_again(), result)
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._payloads_of(manifest))
         await finish(self._acknowledge(manifest, result))
         return result
 
-    def _addressed(self, manifest: bundle_pb2.Manifest) -> BundlePeer:
+    def _check_manifest(self, manifest: bundle_pb2.Manifest) -> BundlePeer:
         """Checks that the volume is for this controller, of one of its peers, and valid. Returns the peer."""
         own = self._replica.config.controller
         if manifest.audience != own.id:
@@ -193,7 +193,7 @@ class Importer:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 "BUNDLE_EXPIRED",
-                f"the bundle was to be taken in until {manifest.expire_time.ToJsonString()}; ask {peer.controller} "
+                f"the bundle expired at {manifest.expire_time.ToJsonString()}; ask {peer.controller} "
                 "for a new one, which will hold all of it again",
             )
         return peer
@@ -204,11 +204,11 @@ class Importer:
         """
         difference = self._replica.state.keys.roots.difference(manifest.root_chain)
         if difference is not None:
-            reason, said = _OTHER_ROOTS[difference]
+            reason, message = _OTHER_ROOTS[difference]
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 reason,
-                f"the bundle of {manifest.exporter} {said}. Nothing was taken in",
+                f"the bundle of {manifest.exporter} {message}. Nothing was imported",
             )
 
     def _known_time_ms(self, manifest: bundle_pb2.Manifest) -> int:
@@ -232,20 +232,20 @@ class Importer:
             volume=manifest.volume,
             volumes=manifest.volumes,
         )
-        contents = reader.contents(self._private)
+        contents = reader.contents(self._private_key)
         while (content := await asyncio.to_thread(next, contents, None)) is not None:
             for run in content.runs:
-                standing = _stand(follower, run)
+                standing = _classify(follower, run)
                 if own is not None and own.covers(run) and standing is not Standing.DECLINED:
                     await own.take(run)
                     standing = Standing.APPLIED if standing is Standing.ROLLBACK else standing
                 if standing in _REFUSED:
-                    reason, said = _REFUSED[standing]
+                    reason, message = _REFUSED[standing]
                     stream = f"{run.stream.domain}/{run.stream.controller}"
                     raise ServiceError(
                         grpc.StatusCode.FAILED_PRECONDITION,
                         reason,
-                        f"the bundle of {peer.controller} {said} ({stream}, events {run.first_sequence} to "
+                        f"the bundle of {peer.controller} {message} ({stream}, events {run.first_sequence} to "
                         f"{run.seal.sequence})",
                     )
             self.done = reader.read_bytes
@@ -280,13 +280,13 @@ class Importer:
             found.append(payload)
         return found
 
-    async def _take_payload(
+    async def _store_payload(
         self, reader: BundleReader, contents: _Contents, part: bundle_pb2.PayloadPart
     ) -> None:
         """Stores a part of a payload, until it is deleted. With its last part, the payload is verified."""
         async with aclosing(self._pieces(reader, contents, part)) as pieces:
             try:
-                await self._payloads.take(part.digest, partial(_beyond, pieces))
+                await self._payloads.take(part.digest, partial(_skip_bytes, pieces))
             except PayloadUnavailable:
                 held = await self._payloads.look(part.digest)
                 if not part.offset + part.length <= held.held_bytes < part.size_bytes:
@@ -305,7 +305,7 @@ class Importer:
             yield Piece(position, content.payload, part.size_bytes)
             position += len(content.payload)
 
-    async def _take(
+    async def _apply(
         self,
         reader: BundleReader,
         contents: _Contents,
@@ -314,27 +314,27 @@ class Importer:
         result: controller_pb2.ImportResult,
     ) -> None:
         """Writes the events to the log in order, with a few proposals in progress at once."""
-        under_way: deque[_Proposed] = deque()
+        in_flight: deque[_Proposed] = deque()
         try:
             while (content := await asyncio.to_thread(next, contents, None)) is not None:
-                await self._keep_values(content, scope)
-                for runs in _portions(content.runs):
-                    if len(under_way) >= PROPOSALS_UNDER_WAY:
-                        await self._settle_first(under_way, result)
+                await self._store_blobs(content, scope)
+                for runs in _batches(content.runs):
+                    if len(in_flight) >= MAX_PROPOSALS_IN_FLIGHT:
+                        await self._settle_first(in_flight, result)
                     propose = self._propose(scope, reread, runs)
-                    under_way.append(asyncio.create_task(propose))
+                    in_flight.append(asyncio.create_task(propose))
                     # Let the task start now, so that the proposals reach the journal in this order.
                     await asyncio.sleep(0)
                 self.done = reader.read_bytes
-            while under_way:
-                await self._settle_first(under_way, result)
+            while in_flight:
+                await self._settle_first(in_flight, result)
         finally:
             # The journal writes what it has received, even if nobody waits for the result.
-            await finish(_settle(under_way, result))
+            await finish(_settle(in_flight, result))
 
     async def _propose(
         self, scope: LinkScope, reread: Reread, runs: Sequence[event_pb2.Run]
-    ) -> Committed[list[_Taken]]:
+    ) -> Committed[list[_RunResult]]:
         """Submits runs in the same way as a sync session. Leaves out those that the log already holds."""
         state = self._replica.state
         findings = []
@@ -343,34 +343,34 @@ class Importer:
             if run.seal.sequence > held or not scope.may_hold(run.stream.domain):
                 findings.append((run, reread.examine(run), run.seal.sequence - held))
 
-        def receive(proposal: Proposal) -> list[_Taken]:
+        def receive(proposal: Proposal) -> list[_RunResult]:
             return [
-                _Taken(receive_on_link(proposal, scope, run, found), new_events)
+                _RunResult(receive_on_link(proposal, scope, run, found), new_events)
                 for run, found, new_events in findings
             ]
 
         return await self._replica.journal().submit(receive)
 
     async def _settle_first(
-        self, under_way: deque[_Proposed], result: controller_pb2.ImportResult
+        self, in_flight: deque[_Proposed], result: controller_pb2.ImportResult
     ) -> None:
         """Waits for the oldest proposal in progress and counts its result. Raises the proposal's error, or
         `ServiceError` if an earlier event was refused.
         """
         # Do not await the task itself: a cancellation would also cancel the task, and its outcome would be unknown.
-        await asyncio.wait({under_way[0]})
-        taken = under_way.popleft().result().value
+        await asyncio.wait({in_flight[0]})
+        taken = in_flight.popleft().result().value
         _count(taken, result)
         refused = (Receipt.GAP, Receipt.NO_ROOM, Receipt.KEY_AWAITED)
         if any(each.receipt in refused for each in taken):
             raise ServiceError(
                 grpc.StatusCode.ABORTED,
                 "BUNDLE_INTERRUPTED",
-                "an event before the next one was refused; what was taken in until then stands. Look at the "
+                "an event before the next one was refused; the events imported so far remain. Look at the "
                 "unapplied batches, and import the volume again when they are dealt with",
             )
 
-    async def _keep_values(self, content: bundle_pb2.Content, scope: LinkScope) -> None:
+    async def _store_blobs(self, content: bundle_pb2.Content, scope: LinkScope) -> None:
         """Stores blobs before the events that name them, except those of declined domains."""
         for chunk in content.values:
             domain = chunk.domain or scope.peer_domain
@@ -382,7 +382,7 @@ class Importer:
                 raise ServiceError(
                     grpc.StatusCode.FAILED_PRECONDITION,
                     "BUNDLE_VALUE_REFUSED",
-                    f"a blob of the bundle cannot be kept: {error}",
+                    f"failed to store a blob of the bundle: {error}",
                 ) from error
 
     async def _acknowledge(
@@ -399,15 +399,15 @@ class Importer:
         await asyncio.to_thread(self._ledger.imported, manifest, held, self._now_ms)
 
 
-async def _settle(under_way: Iterable[_Proposed], result: controller_pb2.ImportResult) -> None:
+async def _settle(in_flight: Iterable[_Proposed], result: controller_pb2.ImportResult) -> None:
     """Waits until no proposal is in progress. Failed proposals have applied nothing."""
-    for task in under_way:
+    for task in in_flight:
         await asyncio.wait({task})
         if task.exception() is None:
             _count(task.result().value, result)
 
 
-def _count(taken: Iterable[_Taken], result: controller_pb2.ImportResult) -> None:
+def _count(taken: Iterable[_RunResult], result: controller_pb2.ImportResult) -> None:
     for receipt, new_events in taken:
         if receipt is Receipt.TAKEN:
             result.events_applied += new_events
@@ -417,29 +417,29 @@ def _count(taken: Iterable[_Taken], result: controller_pb2.ImportResult) -> None
             result.refused_batches += 1
 
 
-async def _beyond(pieces: Pieces, digest: str, held_bytes: int) -> Pieces:
+async def _skip_bytes(pieces: Pieces, digest: str, held_bytes: int) -> Pieces:
     """Yields pieces of a payload without its first `held_bytes` bytes (`souverix.payloads.download.Source`)."""
     async for piece in pieces:
         yield piece._replace(data=piece.data[max(0, held_bytes - piece.offset) :])
 
 
-def _stand(follower: Follower, run: event_pb2.Run) -> Standing:
+def _classify(follower: Follower, run: event_pb2.Run) -> Standing:
     try:
         return follower.stand(run)
     except InvalidWrite as error:
         raise BundleRefused(Reason.MALFORMED, str(error)) from error
 
 
-def _portions(runs: Iterable[event_pb2.Run]) -> Iterator[list[event_pb2.Run]]:
+def _batches(runs: Iterable[event_pb2.Run]) -> Iterator[list[event_pb2.Run]]:
     """Groups consecutive runs that are proposed together."""
-    portion: list[event_pb2.Run] = []
+    batch: list[event_pb2.Run] = []
     size = 0
     for run in runs:
         run_bytes = run.ByteSize()
-        if portion and size + run_bytes > PROPOSED_BYTES:
-            yield portion
-            portion, size = [], 0
-        portion.append(run)
+        if batch and size + run_bytes > PROPOSED_BYTES:
+            yield batch
+            batch, size = [], 0
+        batch.append(run)
         size += run_bytes
-    if portion:
-        yield portion
+    if batch:
+        yield batch

@@ -113,7 +113,7 @@ class Ledger:
             return {}
         except (DecodeError, InvalidWrite) as error:
             _log.warning(
-                "the ledger of bundles is damaged; the next exports hold more than they need",
+                "bundle ledger is corrupt; the next exports will repeat events",
                 extra={"path": str(self._path), "error": str(error)},
             )
             return {}
@@ -127,6 +127,6 @@ class Ledger:
             write_durably(self._path, ledger.SerializeToString())
         except OSError as error:
             _log.warning(
-                "the ledger of bundles was not stored; after a restart exports hold more than they need",
+                "failed to persist the bundle ledger; exports will repeat events after a restart",
                 extra={"path": str(self._path), "error": str(error)},
             )

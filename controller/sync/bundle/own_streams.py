@@ -103,7 +103,7 @@ class OwnStreams:
                 grpc.StatusCode.FAILED_PRECONDITION,
                 "BUNDLE_CHAIN_CONTRADICTED",
                 f"the bundle of {self._peer} holds another version of what this controller wrote, and not from where "
-                "the two part. Nothing was taken in; have it made again with --full",
+                "the two part. Nothing was imported; have it made again with --full",
             )
 
     async def _read(self, search: Reading[T]) -> T:

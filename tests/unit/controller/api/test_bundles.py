@@ -17,8 +17,8 @@ from controller.features.peers.bundles import BundleMethods
 from controller.replica.blobs import BlobStore
 from controller.rpc.calls import CallInterceptor, RefusalAudit
 from controller.rpc.services import Services
-from controller.sync.bundle.exporting import ExportOrder, exporting
-from controller.sync.bundle.importing import PROPOSALS_UNDER_WAY, PROPOSED_BYTES
+from controller.sync.bundle.exporting import ExportOptions, exporting
+from controller.sync.bundle.importing import MAX_PROPOSALS_IN_FLIGHT, PROPOSED_BYTES
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
 from controller.sync.links import Links
@@ -39,7 +39,7 @@ from tools.lab.waiting import DEADLINE_S, until
 IMPORT = "souverix.v1.ControllerService/ImportBundle"
 
 #: Commits of the exporter, each as large as a proposal of the importer.
-COMMITS, POLICIES_A_COMMIT = 3 * PROPOSALS_UNDER_WAY, 100
+COMMITS, POLICIES_A_COMMIT = 3 * MAX_PROPOSALS_IN_FLIGHT, 100
 
 #: When the exporter's clock says that the bundle was made: later than any clock of this test.
 MADE_MS = 1_900_000_000_000
@@ -81,7 +81,7 @@ async def written_for(root: LiveController, zone: LiveController) -> bytes:
     child = ChildSection(zone.name, zone.domain, zone.signer.public_key.hex())
     config, blobs = replace(root.config, children=(child,)), BlobStore(root.directory / "values")
     peer = peer_of(config, root.state, zone.name)
-    order = ExportOrder(peer, MADE_MS, MADE_MS + 1_000_000, None, None, {})
+    order = ExportOptions(peer, MADE_MS, MADE_MS + 1_000_000, None, None, {})
     payloads = payloads_of(root)
     export = exporting(root.replica, blobs, payloads, root.signer, order, root.directory)
     async with export as exporter:

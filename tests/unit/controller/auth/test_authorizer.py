@@ -11,7 +11,7 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, Rule
 from controller.auth.roles import BINDABLE, Role
-from controller.auth.scope import Place, updated
+from controller.auth.scope import ScopeRule, updated
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import timestamp
 from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
@@ -66,18 +66,18 @@ def request_of(method: str, domain: str) -> Any:
 
 
 def fill(request: Any, rule: Rule, domain: str) -> None:
-    match rule.place:
-        case Place.DOMAIN | Place.LISTED:
+    match rule.scope:
+        case ScopeRule.DOMAIN | ScopeRule.LISTED:
             request.domain = domain
-        case Place.NAME:
+        case ScopeRule.NAME:
             request.name = f"domains/{domain}"
-        case Place.UPDATED:
+        case ScopeRule.UPDATED:
             updated(request).name = f"domains/{domain}"
-        case Place.NODE:
+        case ScopeRule.NODE:
             request.node = "n1"
-        case Place.NAME_AND_DOMAIN:
+        case ScopeRule.NAME_AND_DOMAIN:
             request.name, request.domain = f"domains/{domain}", domain
-        case Place.PARENT:
+        case ScopeRule.PARENT:
             fields = request.DESCRIPTOR.fields_by_name
             if "name" in fields:
                 request.name = f"domains/{ZONE}"
@@ -85,15 +85,15 @@ def fill(request: Any, rule: Rule, domain: str) -> None:
                 request.domain = ZONE
             else:
                 request.spec.parent = domain
-        case Place.ITEMS:
+        case ScopeRule.ITEMS:
             item = request.items.add()
             if "update_mask" in item.DESCRIPTOR.fields_by_name:
                 item.node.name = "nodes/n1"
             else:
                 item.domain = domain
-        case Place.TARGETS:
+        case ScopeRule.TARGETS:
             request.targets.domain = domain
-        case Place.ANYWHERE | Place.OWN:
+        case ScopeRule.ANYWHERE | ScopeRule.OWN:
             pass
 
 
@@ -117,7 +117,7 @@ def test_every_role_at_every_method(federation: Federation, role: Role | None) -
         rule = METHODS[method]
         enough = (role or Role.ANYBODY) >= rule.role
         anywhere = role is Role.FLEET_ADMIN or rule.role is Role.ANYBODY
-        within = rule.place is not Place.OWN or anywhere
+        within = rule.scope is not ScopeRule.OWN or anywhere
 
         got = allowed(federation.authorizer, method, request_of(method, ZONE), alice())
 
@@ -127,7 +127,7 @@ def test_every_role_at_every_method(federation: Federation, role: Role | None) -
 def test_a_role_elsewhere_gives_nothing_here(federation: Federation) -> None:
     federation.bind("user:alice", Role.DOMAIN_ADMIN, OTHER)
     for method, rule in METHODS.items():
-        if rule.place in (Place.DOMAIN, Place.NAME):
+        if rule.scope in (ScopeRule.DOMAIN, ScopeRule.NAME):
             assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice()), (
                 method
             )

@@ -12,7 +12,7 @@ import pytest
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import (
-    CertificateAuthentication,
+    CertificateAuthenticator,
     check_client,
     current_client,
     is_secured,
@@ -62,7 +62,7 @@ class Region:
         self.root = root_controller()
         self.controller = controller_below(self.root, "region-a-control", "region-a")
         self.held = ReloadedCredentials(tree.controller("region-a"))
-        self.authenticator = CertificateAuthentication(
+        self.authenticator = CertificateAuthenticator(
             self.held, self.controller.state, lambda: self.now
         )
 
@@ -106,8 +106,8 @@ def leaf(
 
 def test_members_of_the_own_domain_and_of_those_above_are_known(region: Region) -> None:
     for domain in ("region-a", "global"):
-        bearer = region.authenticator.of_call(SecuredCall(leaf(region, domain)))
-        assert (bearer.identity.domain, bearer.identity.principal) == (domain, "user:alice")
+        client = region.authenticator.of_call(SecuredCall(leaf(region, domain)))
+        assert (client.identity.domain, client.identity.principal) == (domain, "user:alice")
 
 
 def test_successors_of_the_own_authority_and_of_those_above_are_known_beside_them(
@@ -193,10 +193,10 @@ def test_no_certificate_is_refused(region: Region) -> None:
 
 
 async def test_a_call_that_goes_on_ends_with_its_certificate(region: Region) -> None:
-    bearer = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
-    region.now = bearer.not_after - timedelta(seconds=0.05)
+    client = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
+    region.now = client.not_after - timedelta(seconds=0.05)
     with pytest.raises(ClientRefused) as refused:
-        async with region.authenticator.standing(bearer):
+        async with region.authenticator.track(client):
             await asyncio.Event().wait()
     assert refused.value.reason == "CERTIFICATE_EXPIRED"
 
@@ -207,14 +207,14 @@ async def test_a_call_that_goes_on_ends_when_its_authority_is_withdrawn(region: 
     zone = region.authenticator.of_call(SecuredCall(leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
     own = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
     with pytest.raises(ClientRefused) as refused:  # noqa: PT012 what happens meanwhile ends it
-        async with region.authenticator.standing(own), region.authenticator.standing(zone):
+        async with region.authenticator.track(own), region.authenticator.track(zone):
             region.state_authority("edge-zone-a1")
             await asyncio.Event().wait()
     assert refused.value.reason == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
 async def test_a_call_that_goes_on_ends_when_a_further_check_refuses_it(region: Region) -> None:
-    bearer = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
+    client = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
     refused_names: set[str] = set()
 
     def check(found: Any) -> None:
@@ -223,16 +223,16 @@ async def test_a_call_that_goes_on_ends_when_a_further_check_refuses_it(region: 
 
     region.authenticator.checks.append(check)
     with pytest.raises(ClientRefused, match="made up here"):  # noqa: PT012 as above
-        async with region.authenticator.standing(bearer):
+        async with region.authenticator.track(client):
             refused_names.add("alice")
             region.authenticator.recheck()
             await asyncio.Event().wait()
 
 
 async def test_another_timeout_within_a_call_stays_one(region: Region) -> None:
-    bearer = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
+    client = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
     with pytest.raises(TimeoutError):
-        async with region.authenticator.standing(bearer), asyncio.timeout(0):
+        async with region.authenticator.track(client), asyncio.timeout(0):
             await asyncio.Event().wait()
 
 
@@ -308,8 +308,8 @@ def test_one_that_ended_must_be_of_the_known_authority_all_the_same(region: Regi
 def test_further_checks_are_made_of_what_is_sent(region: Region) -> None:
     """As of a revocation, which must end renewals, too."""
 
-    def refuse(bearer: Any) -> None:
-        raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "REVOKED", bearer.fingerprint)
+    def refuse(client: Any) -> None:
+        raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "REVOKED", client.fingerprint)
 
     node = leaf(region, "region-a", Kind.NODE, "n1")
     region.authenticator.checks.append(refuse)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.auth.methods import CONTRACT, METHODS
 from controller.auth.roles import Role
-from controller.auth.scope import Place
+from controller.auth.scope import ScopeRule
 
 SERVED = {
     f"/{service.full_name}/{method.name}": method
@@ -25,10 +25,16 @@ def test_a_write_needs_more_than_the_role_viewer() -> None:
 
 
 def test_a_request_that_names_a_domain_needs_the_role_there() -> None:
-    there = (Place.DOMAIN, Place.LISTED, Place.NAME_AND_DOMAIN, Place.PARENT, Place.UPDATED)
+    there = (
+        ScopeRule.DOMAIN,
+        ScopeRule.LISTED,
+        ScopeRule.NAME_AND_DOMAIN,
+        ScopeRule.PARENT,
+        ScopeRule.UPDATED,
+    )
     for name, method in SERVED.items():
         rule = METHODS[name]
         # An upload is admitted before its first request has come. Its handler checks the domain.
         names_domain = "domain" in method.input_type.fields_by_name and not method.client_streaming
         if names_domain and rule.role is not Role.ANYBODY:
-            assert rule.place in there, name
+            assert rule.scope in there, name

@@ -15,7 +15,7 @@ import pytest
 from controller.auth import oidc as module
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import check_client, current_client, serving
-from controller.auth.oidc import OidcAuthentication
+from controller.auth.oidc import OidcAuthenticator
 from controller.rpc.calls import caller_of
 from souverix.trust.identity import Kind
 from souverix.trust.tokens import ReloadedTokenKeys, TokenRules
@@ -52,7 +52,7 @@ class Listener:
         self.now = datetime.now(UTC)
         self.provider = Provider()
         self.keys = self.provider.write(directory / "jwks.json")
-        self.people = OidcAuthentication(
+        self.people = OidcAuthenticator(
             ReloadedTokenKeys(self.keys), RULES, "region-a", lambda: self.now
         )
 
@@ -122,7 +122,7 @@ async def test_a_call_that_goes_on_ends_with_its_token(listener: Listener) -> No
     bearer = listener.people.of_call(Call(shown(listener.token())))
     listener.now = bearer.not_after - timedelta(seconds=0.05)
     with pytest.raises(ClientRefused) as refused:
-        async with listener.people.standing(bearer):
+        async with listener.people.track(bearer):
             await asyncio.Event().wait()
     assert refused.value.reason == "TOKEN_EXPIRED"
 
@@ -137,16 +137,16 @@ async def test_a_key_that_is_taken_out_ends_the_calls_that_stand_on_it_and_no_ot
     listener.provider.write(listener.keys)
     following = asyncio.create_task(listener.people.run())
     async with asyncio.timeout(60):
-        while "keys of tokens replaced" not in caplog.text:  # noqa: ASYNC110 a log has no event
+        while "reloaded the OIDC signing keys" not in caplog.text:  # noqa: ASYNC110 a log has no event
             await asyncio.sleep(0.01)
     new = listener.people.of_call(Call(shown(listener.token(key_id="k2"))))
     with pytest.raises(ClientRefused) as refused:  # noqa: PT012 what happens meanwhile ends it
-        async with listener.people.standing(new), listener.people.standing(old):
+        async with listener.people.track(new), listener.people.track(old):
             del listener.provider.keys["k1"]
             listener.provider.write(listener.keys)
             await asyncio.Event().wait()
     assert refused.value.reason == "TOKEN_KEY_UNKNOWN"
-    async with listener.people.standing(new):
+    async with listener.people.track(new):
         await asyncio.sleep(0.05)
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
@@ -159,10 +159,10 @@ async def test_a_broken_file_changes_nothing_and_is_told_once(
     listener.keys.write_bytes(b"torn")
     following = asyncio.create_task(listener.people.run())
     async with asyncio.timeout(60):
-        while "keys of tokens cannot be read again" not in caplog.text:  # noqa: ASYNC110 as above
+        while "failed to reload the OIDC signing keys" not in caplog.text:  # noqa: ASYNC110 as above
             await asyncio.sleep(0.01)
     await asyncio.sleep(0.1)
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
-    assert caplog.text.count("keys of tokens cannot be read again") == 1
+    assert caplog.text.count("failed to reload the OIDC signing keys") == 1
     assert listener.people.of_call(Call(shown(listener.token())))

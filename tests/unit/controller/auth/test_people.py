@@ -12,9 +12,9 @@ import jwt
 import pytest
 
 from controller.auth.active_calls import ClientRefused
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
-from controller.auth.people import PeopleAuthentication
+from controller.auth.people import PeopleAuthenticator
 from souverix.trust.certificate_tokens import MAX_LIFE, sign_token
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
@@ -41,8 +41,8 @@ class Region:
         self.now = tree.made_at
         held = ReloadedCredentials(tree.controller("region-a"))
         state = controller_below(root_controller(), "region-a-control", "region-a").state
-        self.certificates = CertificateAuthentication(held, state, lambda: self.now)
-        self.people = PeopleAuthentication(self.certificates, None, "region-a", lambda: self.now)
+        self.certificates = CertificateAuthenticator(held, state, lambda: self.now)
+        self.people = PeopleAuthenticator(self.certificates, None, "region-a", lambda: self.now)
 
     def leaf(self, domain: str = "region-a", kind: Kind = Kind.USER) -> Credentials:
         return self.tree.leaf(domain, kind, "alice").read()

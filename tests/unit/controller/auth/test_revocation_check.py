@@ -135,7 +135,7 @@ def test_a_refusal_says_when_by_whom_and_why(watched: Watched) -> None:
         ClientRefused, match=r"node:n1 .* was revoked at .* by user:admin: lost"
     ) as refused:
         watched.call(shown)
-    assert refused.value.bearer is not None
+    assert refused.value.client is not None
     assert refused.value.metadata["revocation"].startswith(f"domains/{ZONE}/revocations/sha256-")
 
 
@@ -143,7 +143,7 @@ async def test_a_call_that_goes_on_ends_when_its_certificate_is_revoked(watched:
     mine, other = watched.call(watched.node()), watched.call(watched.node("n2"))
     authenticator = watched.region.authenticator
     with pytest.raises(ClientRefused) as refused:  # noqa: PT012 what happens meanwhile ends it
-        async with asyncio.timeout(60), authenticator.standing(other), authenticator.standing(mine):
+        async with asyncio.timeout(60), authenticator.track(other), authenticator.track(mine):
             watched.revoke(ZONE, fingerprint=mine.fingerprint)
             await asyncio.Event().wait()
     assert refused.value.reason == "CERTIFICATE_REVOKED"

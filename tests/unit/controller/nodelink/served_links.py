@@ -14,7 +14,7 @@ from typing import Any
 
 import grpc
 
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.revocation_check import RevocationCheck
 from controller.config.sections import (
     AgentsSection,
@@ -70,7 +70,7 @@ class Served:
     channel: grpc.aio.Channel
     port: int
     #: None without TLS.
-    authenticator: CertificateAuthentication | None
+    authenticator: CertificateAuthenticator | None
     certificates: CertificateTree | None
     forwarder: ScriptedForwarder
     revoked_callers: RevokedCallers
@@ -188,7 +188,7 @@ class Directory:
         revoked = RevokedCallerMonitor(replica.steady_clock.now_ms)
         if self.certificates is not None:
             held = ReloadedCredentials(self.certificates.controller(ROOT))
-            authenticator = CertificateAuthentication(
+            authenticator = CertificateAuthenticator(
                 held, replica.state, lambda: datetime.now(UTC) + self.later
             )
             authenticator.checks.append(RevocationCheck(replica.revocations).check)

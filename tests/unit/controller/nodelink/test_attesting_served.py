@@ -9,12 +9,12 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from federation.events.aspects import ATTESTATION
 from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.attestation.challenges import Challenges
 from controller.nodelink import attestation
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import ATTESTATION
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import Attester, extended, statement_message
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
@@ -334,8 +334,8 @@ async def test_a_clock_that_jumps_ahead_for_a_while_ends_no_verification(
     await until(lambda: state_of(served) == VERIFIED)
     true_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: true_ns() + 86_400_000_000_000)
-    sweep = Mock(wraps=served.replica.steady_clock.knows_past)
-    monkeypatch.setattr(served.replica.steady_clock, "knows_past", sweep)
+    sweep = Mock(wraps=served.replica.steady_clock.has_recovered)
+    monkeypatch.setattr(served.replica.steady_clock, "has_recovered", sweep)
     await until(lambda: sweep.call_count > 2)
     assert state_of(served) == VERIFIED
 

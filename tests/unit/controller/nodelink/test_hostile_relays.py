@@ -306,7 +306,7 @@ async def test_seals_outlast_a_renewal_of_the_controllers_certificate_and_a_move
     served: Served, tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     assert served.authenticator is not None
-    held, linked, leaves = served.authenticator.held, list[str](), list[bytes]()
+    held, linked, leaves = served.authenticator.credentials, list[str](), list[bytes]()
     carry = carrying(served, lambda request: [request])
 
     async def note(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:

@@ -373,8 +373,8 @@ async def test_a_node_behind_a_relay_is_left_when_its_certificate_ends_or_is_wit
     assert served.authenticator is not None
     withdrawn = fingerprint(short.leaf)
 
-    def check(bearer: Any) -> None:
-        if bearer.fingerprint == withdrawn:
+    def check(client: Any) -> None:
+        if client.fingerprint == withdrawn:
             raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "WITHDRAWN", "it was withdrawn")
 
     served.authenticator.checks.append(check)

@@ -9,7 +9,7 @@ import contextlib
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import (
     AuthoritySection,
     ControllerConfig,
@@ -35,28 +35,28 @@ DOMAIN = "edge-zone-a1"
 
 def held_by(
     files: TrustFiles, renewed_in: Path | None = None
-) -> tuple[HeldCertificates, CertificateAuthentication]:
+) -> tuple[HeldCertificates, CertificateAuthenticator]:
     directory = files.certificate.parent
     config = ControllerConfig(
         ControllerSection(f"{DOMAIN}-control", DOMAIN, directory),
         TrustSection(directory / "key.pem", "00" * 32),
         tls=TlsSection(str(directory)),
     )
-    authenticator = CertificateAuthentication(ReloadedCredentials(files), root_controller().state)
+    authenticator = CertificateAuthenticator(ReloadedCredentials(files), root_controller().state)
     renewal = None
     if renewed_in is not None:
         issuer = Issuer(AuthoritySection(str(directory)), DOMAIN, authenticator)
-        renewal = OwnRenewal(issuer, authenticator.held, renewed_in)
+        renewal = OwnRenewal(issuer, authenticator.credentials, renewed_in)
     return HeldCertificates(config, authenticator, renewal), authenticator
 
 
 def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
     held, _ = held_by(certificate_tree.controller(DOMAIN))
-    assert held.look()
+    assert held.current()
     config = ControllerConfig(
         ControllerSection("c", DOMAIN, Path()), TrustSection(Path("key.pem"), "00" * 32)
     )
-    assert HeldCertificates(config, None, None).look() == []
+    assert HeldCertificates(config, None, None).current() == []
 
 
 async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_are_known(
@@ -68,24 +68,24 @@ async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_ar
     person = certificate_tree.leaf(DOMAIN, Principal.USER, "alice")
     async with contextlib.AsyncExitStack() as calls:
         for files in (newer, older, person):
-            bearer = authenticator.of_certificate(to_pem([files.read().leaf]))
-            await calls.enter_async_context(authenticator.standing(bearer))
-        found = {each.subject: each for each in held.look()}
+            client = authenticator.of_certificate(to_pem([files.read().leaf]))
+            await calls.enter_async_context(authenticator.track(client))
+        found = {each.subject: each for each in held.current()}
     assert set(found) == {
         f"controllers/{DOMAIN}-control", f"authorities/{DOMAIN}", "authorities/region-a", "authorities/global",
         "roots/global", "nodes/n1",
     }  # fmt: skip
     assert found["nodes/n1"].not_after - datetime.now(UTC) > timedelta(hours=8)
-    assert "nodes/n1" not in {each.subject for each in held.look()}
+    assert "nodes/n1" not in {each.subject for each in held.current()}
 
 
 def test_a_directory_that_cannot_be_written_is_told_of_before_the_certificate_is_due(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     files = certificate_tree.controller(DOMAIN)
-    own = held_by(files, files.certificate.parent)[0].look()[0]
+    own = held_by(files, files.certificate.parent)[0].current()[0]
     assert own.problem == ""
-    own = held_by(files, tmp_path / "gone")[0].look()[0]
+    own = held_by(files, tmp_path / "gone")[0].current()[0]
     assert f"{tmp_path / 'gone'} cannot be written" in own.problem
 
 
@@ -99,7 +99,7 @@ async def test_a_certificate_that_ends_is_an_item_of_attention(
     held, _ = held_by(files)
     async with root_served(tmp_path / "root") as root:
         signals = Signals()
-        signals.provide(HeldCertificate, held.look)
+        signals.provide(HeldCertificate, held.current)
         feed = AttentionFeed(root.replica, list, signals)
         task = asyncio.create_task(feed.run())
         try:

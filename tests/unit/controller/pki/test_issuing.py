@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import AuthoritySection
 from controller.fleet.enrollment.errors import AuthorityNotHeld
 from controller.pki.issuing import Issuer
@@ -48,7 +48,7 @@ class Region:
         self.root = root_controller()
         controller = controller_below(self.root, "region-a-control", REGION)
         self.state = controller.state
-        authenticator = CertificateAuthentication(self.held, self.state, lambda: self.now)
+        authenticator = CertificateAuthenticator(self.held, self.state, lambda: self.now)
         self.issuer = Issuer(section, REGION, authenticator, lambda: self.now)
         self._controller = controller
 
@@ -125,15 +125,15 @@ def test_a_replaced_authority_issues_for_machines_once_the_controllers_own_is_of
 
 def test_a_successor_is_put_to_use_once_it_is_stated(region: Region) -> None:
     old = region.tree.authorities[REGION]
-    region.issuer.check_stated()
+    region.issuer.check_published()
     region.state_authorities(old)
-    region.issuer.check_stated()
+    region.issuer.check_published()
     new = authority_below(region.tree.authorities["global"], REGION, region.now)
     region.keep(new)
     with pytest.raises(AuthorityNotHeld, match="goes on by its present certificate"):
-        region.issuer.check_stated()
+        region.issuer.check_published()
     region.state_authorities(new, old)
-    region.issuer.check_stated()
+    region.issuer.check_published()
     # Its own certificate is of the old one still, and machines have theirs of the new one.
     assert region.issuer.has_replaced(region.held.current.leaf)
     assert region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")

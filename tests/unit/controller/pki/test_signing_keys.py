@@ -76,7 +76,7 @@ def test_a_replica_that_shares_the_file_follows_the_one_that_exchanged_it(
     succeed(region, master.prepare())
     follow(master, region)
 
-    standby.look()
+    standby.reload()
     follow(standby, region)
 
     assert standby.key_id == master.key_id
@@ -85,7 +85,7 @@ def test_a_replica_that_shares_the_file_follows_the_one_that_exchanged_it(
 def test_a_file_that_holds_no_key_is_no_key(path: Path) -> None:
     path.with_name("key.pem.next").write_text("nonsense")
     with pytest.raises(KeyUnreadable):
-        SigningKeys.load(path).look()
+        SigningKeys.load(path).reload()
 
 
 def test_a_key_without_a_file_cannot_be_followed(region: MemoryController) -> None:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from controller.auth.client_identity import CertificateAuthentication
+from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.access import certificates
 from controller.features.access.certificates import CertificateReloader
 from controller.readmodel.changes import Changes
@@ -42,7 +42,7 @@ async def followed(
 ) -> AsyncIterator[Followed]:
     monkeypatch.setattr(certificates, "LOOK_S", 0.01)
     held = ReloadedCredentials(certificate_tree.controller("global"))
-    authenticator = CertificateAuthentication(held, root_controller().state)
+    authenticator = CertificateAuthenticator(held, root_controller().state)
     server = grpc.aio.server()
     port = server.add_secure_port("127.0.0.1:0", ListenerTls(held).credentials())
     await server.start()

@@ -136,9 +136,9 @@ async def test_nothing_ends_before_the_past_is_known(
 ) -> None:
     monkeypatch.setattr("controller.replica.reconciler.LOOK_S", 0.01)
     known: list[bool] = []
-    controller.replica.steady_clock.knows_past = lambda: bool(known)
+    controller.replica.steady_clock.has_recovered = lambda: bool(known)
     patient = Copier(controller.replica)
-    patient.needs_past = True
+    patient.needs_recovery = True
     [subject] = await write(controller, "p1")
     async with running(controller, patient):
         await asyncio.sleep(0.1)

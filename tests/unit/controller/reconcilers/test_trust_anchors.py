@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from controller.app import running
-from controller.auth.client_identity import stated_authorities
+from controller.auth.client_identity import published_authorities
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.features.access.trust_anchors import TrustAnchors
@@ -54,7 +54,7 @@ class Top:
 
     def known(self, domain: str) -> list[str]:
         """Serial numbers of the stated certificates, in their order."""
-        stated = stated_authorities(self.replica.state, domain)
+        stated = published_authorities(self.replica.state, domain)
         return [f"{certificate.serial_number:x}" for certificate in stated]
 
     def statements(self) -> int:
@@ -129,12 +129,12 @@ async def test_at_the_start_a_file_that_cannot_be_used_is_an_error_that_names_it
     path = top.certificates.authority_file(ZONE)
     path.write_text("nothing")
     with pytest.raises(ConfigError, match=path.name):
-        await TrustAnchors(top.replica).state_all(top.replica.journal())
+        await TrustAnchors(top.replica).publish_all(top.replica.journal())
 
 
 async def test_what_is_stated_already_is_not_stated_again(top: Top) -> None:
     count = top.statements()
     top.keep(ZONE, top.authority(ZONE))
-    await asyncio.wait_for(TrustAnchors(top.replica).state_all(top.replica.journal()), 60)
+    await asyncio.wait_for(TrustAnchors(top.replica).publish_all(top.replica.journal()), 60)
     assert top.statements() == count
     assert len(parse_pem(top.certificates.authority_file(ZONE).read_bytes())) == 2

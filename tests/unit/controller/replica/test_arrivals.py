@@ -53,13 +53,15 @@ async def test_the_response_waits_until_its_events_are_in_effect_here(waiting: W
     response = policy_pb2.CreatePolicyResponse(
         receipt=receipt_of(waiting.region, write.sequence)
     ).SerializeToString()
-    awaited = asyncio.create_task(waiting.arrivals.awaited(CREATE, response, DEADLINE_S))
+    wait_for_write = asyncio.create_task(
+        waiting.arrivals.wait_for_write(CREATE, response, DEADLINE_S)
+    )
     await asyncio.sleep(0)
-    assert not awaited.done()
+    assert not wait_for_write.done()
 
     waiting.hear()
 
-    assert await awaited == response
+    assert await wait_for_write == response
 
 
 async def test_events_that_do_not_come_in_time_are_said_to_be_on_their_way(
@@ -70,7 +72,7 @@ async def test_events_that_do_not_come_in_time_are_said_to_be_on_their_way(
     for number in (write.sequence, write.sequence + 1):
         response.results.add(receipt=receipt_of(waiting.region, number))
 
-    told = await waiting.arrivals.awaited(BATCH, response.SerializeToString(), 0.0)
+    told = await waiting.arrivals.wait_for_write(BATCH, response.SerializeToString(), 0.0)
 
     results = node_pb2.BatchCreateNodesResponse.FromString(told).results
     assert [result.receipt.arrival_pending for result in results] == [True, True]
@@ -80,4 +82,4 @@ async def test_a_write_that_changed_nothing_is_not_awaited(waiting: Waiting) -> 
     response = policy_pb2.CreatePolicyResponse(
         receipt=receipt_pb2.WriteReceipt(domain=ROOT, controller="region-a-control")
     ).SerializeToString()
-    assert await waiting.arrivals.awaited(CREATE, response, None) == response
+    assert await waiting.arrivals.wait_for_write(CREATE, response, None) == response

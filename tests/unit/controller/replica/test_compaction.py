@@ -95,7 +95,7 @@ async def master(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 async def test_a_small_log_is_left_alone(master: Compacting) -> None:
     await master.write(3)
-    await master.compaction.look()
+    await master.compaction.run_once()
     assert master.log.segments == []
     storage = master.replica.log_storage
     assert storage is not None
@@ -105,7 +105,7 @@ async def test_a_small_log_is_left_alone(master: Compacting) -> None:
 async def test_within_the_budget_commits_are_archived_and_kept(master: Compacting) -> None:
     await master.write(20)
     await master.stored()
-    await master.compaction.look()
+    await master.compaction.run_once()
     assert 2 * SEGMENT_BYTES < master.kept_bytes() <= BUDGET_BYTES
     assert master.log.start == 0
 
@@ -114,7 +114,7 @@ async def test_beyond_the_budget_the_older_half_leaves_the_store(master: Compact
     await master.write(120)
     await master.stored()
     before = (await master.log.store.space()).file_bytes
-    await master.compaction.look()
+    await master.compaction.run_once()
 
     assert 0 < master.kept_bytes() <= BUDGET_BYTES * compaction.KEPT_SHARE
     assert master.log.start > 60
@@ -135,7 +135,7 @@ async def test_what_the_read_model_does_not_have_yet_stays(
     await master.write(120)
     await master.stored()
     monkeypatch.setattr(type(master.replica.store), "durable_to", 30)
-    await master.compaction.look()
+    await master.compaction.run_once()
     assert 0 < master.log.start <= 30
 
 
@@ -145,15 +145,15 @@ async def test_a_replica_that_is_behind_holds_the_log_up_to_a_bound(
     await master.write(50)
     await master.stored()
     await master.stored_log.note_archived("r2", 10)
-    await master.compaction.look()
+    await master.compaction.run_once()
     assert master.log.start <= 10
     held = master.log.start
 
     await master.write(compaction.MAX_HELD_BUDGETS * 50)
     await master.stored()
-    await master.compaction.look()
+    await master.compaction.run_once()
     assert master.log.start > held + 100
-    assert "replicas are left behind by compaction" in caplog.text
+    assert "compacting past replicas that have not archived the log" in caplog.text
 
 
 async def test_a_standby_archives_for_itself_and_never_trims(
@@ -165,11 +165,11 @@ async def test_a_standby_archives_for_itself_and_never_trims(
         await master.write(120)
         end = master.replica.state.next_offset
         await until(lambda: standby.replica.state.next_offset == end, "the standby's following")
-        await standby.compaction.look()
+        await standby.compaction.run_once()
         assert standby.log.start == 0
         assert await master.log.store.archived() == {"r2": standby.log.archived_to}
         await master.stored()
-        await master.compaction.look()
+        await master.compaction.run_once()
         assert master.log.start > 60
         assert await standby.all_offsets() == list(range(end))
     finally:
@@ -197,7 +197,7 @@ async def test_compaction_goes_on_after_a_failure(
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
-    assert "the log was not compacted" in caplog.text
+    assert "failed to compact the event log" in caplog.text
     assert await master.all_offsets() == list(range(master.replica.state.next_offset))
 
 
@@ -206,7 +206,7 @@ async def test_a_restart_without_the_read_model_replays_the_archive(
 ) -> None:
     await master.write(120)
     await master.stored()
-    await master.compaction.look()
+    await master.compaction.run_once()
     assert master.log.start > 0
     end = master.replica.state.next_offset
     await master.stop()

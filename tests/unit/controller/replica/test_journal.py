@@ -22,10 +22,10 @@ from controller.eventlog.errors import (
 from controller.eventlog.port import MAX_COMMIT_BYTES, MastershipLease
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import (
+    IDLE_ITERATIONS,
     MAX_PROPOSED_BYTES,
-    MAX_REQUESTS_A_COMMIT,
+    MAX_REQUESTS_PER_COMMIT,
     MAX_WAITING,
-    QUIET_TURNS,
     SLICE_S,
     Committed,
     Journal,
@@ -152,11 +152,11 @@ async def test_writes_that_keep_coming_do_not_put_a_commit_off_for_ever(bench: B
     async with asyncio.timeout(60):
         while not bench.log.waiting.is_set():
             following.append(asyncio.ensure_future(bench.write(len(following) + 1)))
-            for _ in range(QUIET_TURNS // 2):
+            for _ in range(IDLE_ITERATIONS // 2):
                 await asyncio.sleep(0)
     bench.log.gate.set()
     await gathered(first, *following)
-    assert len(following) < MAX_REQUESTS_A_COMMIT
+    assert len(following) < MAX_REQUESTS_PER_COMMIT
 
 
 def slowly(proposal: Proposal, number: int) -> int:

@@ -25,7 +25,7 @@ from controller.eventlog.port import Head
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from controller.replica import retention, shortening
 from controller.replica.retention import Retention
-from controller.replica.shortening import Job, carry_out
+from controller.replica.shortening import Job, run_job
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
@@ -72,7 +72,7 @@ async def archived(at: Compacting, count: int) -> list[Segment]:
     await at.write(1)
     await report(at, count)
     await at.stored()
-    await at.compaction.look()
+    await at.compaction.run_once()
     return at.log.only_archived()
 
 
@@ -83,7 +83,7 @@ def kept(at: Compacting, history: HistorySection | None = None) -> Retention:
 async def look(retained: Retention, days: int) -> None:
     """Does all that is due some days from now."""
     for passed_ms in (0, days * DAY_MS):
-        await retained.look(wall_clock_ms() + passed_ms, passed_ms)
+        await retained.run_once(wall_clock_ms() + passed_ms, passed_ms)
 
 
 async def test_replaced_reports_leave_the_archive(master: Compacting) -> None:
@@ -148,7 +148,7 @@ async def test_a_hold_for_an_unknown_domain_keeps_everything_and_is_told_again_a
     retained = on_hold(master, "zone-typo")
     assert not await retained.shorten_next(wall_clock_ms() + 500 * DAY_MS)
     for _ in range(2):
-        await retained.look(wall_clock_ms(), 0)
+        await retained.run_once(wall_clock_ms(), 0)
     assert caplog.text.count("names an unknown domain") == 2
 
 
@@ -158,7 +158,7 @@ async def test_a_replica_on_hold_keeps_the_files_that_others_have_shortened(
     monkeypatch.setattr(retention, "run_module", in_this_process)
     before = await archived(master, 150)
     directory = master.log.directory
-    carry_out(Job(str(directory.path), [file_name(before[0])], [], {}))
+    run_job(Job(str(directory.path), [file_name(before[0])], [], {}))
     await look(on_hold(master, "other"), 500)
     assert master.log.segments[0].level
     assert directory.file_of(before[0]).exists()
@@ -334,7 +334,7 @@ async def test_a_segment_replaces_its_parts_however_often_they_were_shortened(
     log = master.log
     for count in (1, 1, 2):
         names = [file_name(each) for each in log.segments[:count]]
-        carry_out(Job(str(log.directory.path), names, [], {}))
+        run_job(Job(str(log.directory.path), names, [], {}))
         await log.drop_replaced()
     assert {path.name for path in log.directory.path.iterdir()} == set(map(file_name, log.segments))
 
@@ -368,7 +368,7 @@ async def test_a_full_log_on_hold_keeps_its_complete_segments(
 
 async def in_this_process(_: str, stdin: bytes) -> bytes:
     """Does the work of the child process, which has the lowest priority and takes seconds on a busy machine."""
-    return b"%d" % carry_out(Job.from_json(stdin))
+    return b"%d" % run_job(Job.from_json(stdin))
 
 
 async def test_history_of_state_is_removed_although_its_segments_were_shortened_for_reports(
@@ -416,7 +416,7 @@ async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(master: Co
     before = await archived(master, 150)
     retained = kept(master)
     for day in range(8):
-        await retained.look(wall_clock_ms() + (3650 + day) * DAY_MS, day * DAY_MS)
+        await retained.run_once(wall_clock_ms() + (3650 + day) * DAY_MS, day * DAY_MS)
     assert master.log.only_archived() == before
 
 
@@ -440,7 +440,7 @@ async def test_a_lifted_hold_frees_what_it_kept_in_shortened_segments(
     lifted = kept(master)
     with master.log.directory.lock() or nullcontext():
         await look(lifted, 0)  # Only starts its clock.
-    await lifted.look(wall_clock_ms() + days * DAY_MS, days * DAY_MS)
+    await lifted.run_once(wall_clock_ms() + days * DAY_MS, days * DAY_MS)
     freed = list(master.log.segments)
     assert (
         sum(each.commit_bytes for each in freed if each.end <= before[2].end)

@@ -12,7 +12,7 @@ from controller.errors.exceptions import (
     OUTCOME_UNKNOWN,
     ForwardedStatus,
     JournalClosed,
-    NoWay,
+    NoRoute,
     ServiceError,
     WriteOutcomeUnknown,
 )
@@ -459,7 +459,7 @@ async def test_write_that_surely_was_not_made_elsewhere_may_be_made_here(
 async def test_write_to_which_a_link_further_on_is_down_is_made_here_under_autonomy(
     bench: Bench,
 ) -> None:
-    bench.link.up, bench.link.failure = {"edge-a1-control"}, NoWay("edge-a1-control", "between")
+    bench.link.up, bench.link.failure = {"edge-a1-control"}, NoRoute("edge-a1-control", "between")
     receipt = await bench.receipt(bench.call(domain="edge-a1", request_id="r1"))
     assert receipt.unconfirmed
     assert len(bench.link.sent) == 1
@@ -473,7 +473,7 @@ async def test_try_that_did_not_arrive_says_nothing_of_an_earlier_one(bench: Ben
     bench.link.up, bench.link.failure = {"edge-a1-control"}, UNKNOWN
     with pytest.raises(ServiceError):
         await bench.writer.execute(call)
-    for failure in (NoWay("edge-a1-control", "between"), NOT_SENT):
+    for failure in (NoRoute("edge-a1-control", "between"), NOT_SENT):
         bench.link.failure = failure
         with pytest.raises((AuthorityError, ServiceError)):
             await bench.writer.execute(call)

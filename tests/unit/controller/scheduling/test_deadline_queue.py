@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from controller.scheduling.deadline_queue import MAX_VOID, DeadlineQueue
+from controller.scheduling.deadline_queue import MAX_STALE_ENTRIES, DeadlineQueue
 
 
 def taken(turns: DeadlineQueue[str], now_s: float) -> list[str]:
@@ -47,12 +47,12 @@ def test_nodes_that_come_and_go_leave_a_bounded_number_of_times_behind() -> None
         [f"n{number}" for number in range(50)],
     )
     far_s = 1e9
-    for _ in range(20 * MAX_VOID):
+    for _ in range(20 * MAX_STALE_ENTRIES):
         node = chance.choice(nodes)
         turns.put(node, far_s + chance.random())
         if chance.random() < 0.9:
             turns.drop(node)
-        assert turns.noted <= 2 * len(nodes) + MAX_VOID + 1
+        assert turns.heap_size <= 2 * len(nodes) + MAX_STALE_ENTRIES + 1
     left = {node for node in nodes if node in turns}
     assert set(taken(turns, 2 * far_s)) == left
 

@@ -9,13 +9,13 @@ import pytest
 from controller.scheduling.time_slices import (
     BUSY_LOAD,
     BUSY_SHARE,
+    LOAD_WINDOW_S,
     LONGEST_REST_S,
     LONGEST_WAIT_S,
-    LOOK_S,
     SHARE,
     Calls,
+    JobLimiter,
     TimeSlices,
-    Turns,
 )
 
 #: The real one, for tests that let others run.
@@ -99,11 +99,11 @@ async def test_work_gives_way_to_calls_that_follow_one_another_though_each_takes
 class Asker:
     """Takes a turn and keeps it until it is told to end."""
 
-    def __init__(self, turns: Turns, begun: list[str], name: str) -> None:
+    def __init__(self, turns: JobLimiter, begun: list[str], name: str) -> None:
         self.end = asyncio.Event()
         self.task = asyncio.create_task(self._run(turns, begun, name))
 
-    async def _run(self, turns: Turns, begun: list[str], name: str) -> None:
+    async def _run(self, turns: JobLimiter, begun: list[str], name: str) -> None:
         async with turns:
             begun.append(name)
             await self.end.wait()
@@ -116,7 +116,7 @@ async def others_run() -> None:
 
 @pytest.mark.usefixtures("loop")
 async def test_turns_are_given_in_order_and_no_more_than_so_many_at_once() -> None:
-    turns, begun = Turns(2), list[str]()
+    turns, begun = JobLimiter(2), list[str]()
     askers = [Asker(turns, begun, name) for name in "abcd"]
     await others_run()
     assert begun == ["a", "b"]
@@ -130,29 +130,29 @@ async def test_turns_are_given_in_order_and_no_more_than_so_many_at_once() -> No
 
 
 async def test_a_turn_begins_when_the_loop_has_time_again(loop: Loop) -> None:
-    turns = Turns(2)
+    turns = JobLimiter(2)
     loop.load = 1.0
-    await loop.sleep(LOOK_S)
+    await loop.sleep(LOAD_WINDOW_S)
     loop.pauses.clear()
     loop.load = BUSY_LOAD - 0.01
     async with turns:
-        assert loop.pauses == [LOOK_S]
+        assert loop.pauses == [LOAD_WINDOW_S]
     async with turns:
-        assert loop.pauses == [LOOK_S]
+        assert loop.pauses == [LOAD_WINDOW_S]
 
 
 async def test_a_turn_is_put_off_for_a_bounded_time(loop: Loop) -> None:
-    turns = Turns(2)
+    turns = JobLimiter(2)
     loop.load = 1.0
-    await loop.sleep(LOOK_S)
+    await loop.sleep(LOAD_WINDOW_S)
     loop.pauses.clear()
     async with turns:
-        assert sum(loop.pauses) == pytest.approx(LONGEST_WAIT_S, abs=LOOK_S)
+        assert sum(loop.pauses) == pytest.approx(LONGEST_WAIT_S, abs=LOAD_WINDOW_S)
 
 
 @pytest.mark.usefixtures("loop")
 async def test_who_gives_up_waiting_leaves_its_turn_to_the_next() -> None:
-    turns, begun = Turns(1), list[str]()
+    turns, begun = JobLimiter(1), list[str]()
     first, second, third = (Asker(turns, begun, name) for name in "abc")
     await others_run()
     second.task.cancel()

@@ -16,7 +16,7 @@ from controller.config.sections import ParentSection
 from controller.fleet.facts import exists
 from controller.fleet.twin.domain import nodes_in
 from controller.replica.blobs import BlobStore
-from controller.sync.bundle.exporting import ExportOrder, exporting
+from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
@@ -140,7 +140,7 @@ async def carry(exporter: Place, importer: Place, directory: Path) -> int:
     """Carries all that a controller has for a neighbour there in a bundle. Returns the outcome of the import."""
     replica, now_ms = exporter.replica, int(time.time() * 1000)
     peer = peer_of(replica.config, replica.state, importer.controller)
-    order = ExportOrder(peer, now_ms, now_ms + 3_600_000, None, None, {})
+    order = ExportOptions(peer, now_ms, now_ms + 3_600_000, None, None, {})
     blobs = BlobStore(directory / "values")
     payloads = Payloads(PayloadStore(directory / "payloads", 2**30), None)
     async with exporting(replica, blobs, payloads, exporter.signer, order, directory) as export:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.sync.driver import MAX_BYTES, MAX_FRAMES, Outgoing, TooSlow
+from controller.sync.driver import MAX_BYTES, MAX_FRAMES, Outgoing, PeerTooSlow
 from souverix.internal.v1 import sync_pb2
 
 FRAME = sync_pb2.Frame(heartbeat=sync_pb2.Heartbeat())
@@ -23,7 +23,7 @@ async def test_more_frames_than_the_bound_are_refused_until_some_were_sent() -> 
     outgoing = Outgoing()
     for _ in range(MAX_FRAMES):
         outgoing.put(FRAME)
-    with pytest.raises(TooSlow, match="too slowly"):
+    with pytest.raises(PeerTooSlow, match="too slowly"):
         outgoing.put(FRAME)
     await outgoing.get()
     outgoing.put(FRAME)
@@ -32,7 +32,7 @@ async def test_more_frames_than_the_bound_are_refused_until_some_were_sent() -> 
 async def test_more_bytes_than_the_bound_are_refused_until_some_were_sent() -> None:
     outgoing = Outgoing()
     outgoing.put(FRAME, MAX_BYTES)
-    with pytest.raises(TooSlow):
+    with pytest.raises(PeerTooSlow):
         outgoing.put(FRAME, 1)
     outgoing.put(FRAME)
     await outgoing.get()

@@ -209,7 +209,7 @@ async def test_what_comes_while_the_log_has_no_room_is_taken_later_in_the_same_s
     session = zone.links.parent
     with patch.object(top.log, "append", side_effect=LogUnavailable("the disk is full")):
         await zone.write("zone", "late")
-        await until(lambda: "what a peer sends waits for the log" in caplog.text, "a refusal")
+        await until(lambda: "sync paused: event log unavailable" in caplog.text, "a refusal")
         assert not top.knows("zone", "late")
     await until(lambda: top.knows("zone", "late"), "what was written meanwhile")
     assert zone.links.parent is session

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from controller.eventlog.etcd.errors import AccessRefused, Compacted, EtcdRefused
-from controller.eventlog.etcd.watch import _Following
+from controller.eventlog.etcd.watch import _WatchState
 from souverix.etcdrpc import etcdrpc_pb2 as pb
 
 
-def following(start_revision: int) -> _Following:
-    return _Following(b"key", b"", start_revision)
+def following(start_revision: int) -> _WatchState:
+    return _WatchState(b"key", b"", start_revision)
 
 
-def resumes_at(watch: _Following) -> int:
+def resumes_at(watch: _WatchState) -> int:
     return watch.create_request().create_request.start_revision
 
 

@@ -361,7 +361,7 @@ def test_a_node_that_takes_no_command_is_sent_none_linked_or_not() -> None:
 
 
 def test_nothing_is_ended_or_sent_again_while_its_outcome_may_still_come_back() -> None:
-    ignorant = Deliverer(TOKEN, NOW_MS, lambda: 0.0, knows_past=False)
+    ignorant = Deliverer(TOKEN, NOW_MS, lambda: 0.0, has_recovered=False)
     ignorant.step(LinkOpened("n1", "zone"), NOW_MS)
     assert ignorant.step(seen(command()), NOW_MS) == []
     fresh = replace(command(command_id="c2"), stamp_ms=NOW_MS)
@@ -371,5 +371,5 @@ def test_nothing_is_ended_or_sent_again_while_its_outcome_may_still_come_back() 
 
 
 def test_a_cancel_waits_until_it_is_known_what_became_of_a_command() -> None:
-    ignorant = Deliverer(TOKEN, None, lambda: 0.0, knows_past=False)
+    ignorant = Deliverer(TOKEN, None, lambda: 0.0, has_recovered=False)
     assert ignorant.step(seen(command(), cancel=True), NOW_MS) == []

@@ -15,7 +15,7 @@ from controller.config.sections import ChildSection
 from controller.errors.exceptions import ServiceError
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore
-from controller.sync.bundle.exporting import ExportOrder, exporting
+from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
@@ -68,7 +68,7 @@ class Gap:
         """
         replica, now_ms = self.top.replica, int(time.time() * 1000) + ahead_ms
         peer = peer_of(replica.config, replica.state, ZONE_CONTROL)
-        order = ExportOrder(peer, now_ms, now_ms + DAY_MS, None, None, {})
+        order = ExportOptions(peer, now_ms, now_ms + DAY_MS, None, None, {})
         blobs = BlobStore(self.directory / "values")
         payloads = payloads_in(self.directory / "payloads")
         export = exporting(replica, blobs, payloads, self.top.signer, order, self.directory)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from controller.eventlog.errors import LogUnavailable
-from controller.replica.kept_record import KeptRecord
+from controller.replica.durable_record import DurableRecord
 from tests.unit.controller.replica.test_compaction import Compacting, master
 
 __all__ = ["master"]
@@ -14,7 +14,7 @@ __all__ = ["master"]
 async def test_a_record_is_not_written_again_while_the_store_is_known_to_have_it(
     master: Compacting,
 ) -> None:
-    record = KeptRecord(master.log, master.replica.journal(), "webhook/oncall")
+    record = DurableRecord(master.log, master.replica.journal(), "webhook/oncall")
     outcomes = [None, LogUnavailable("no answer"), None]
     with patch.object(master.log, "keep", side_effect=outcomes) as keep:
         for content in (b"a", b"a", b"b", b"a", b"a"):

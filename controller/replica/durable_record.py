@@ -12,7 +12,7 @@ from controller.replica.journal import Journal
 _log = logging.getLogger(__name__)
 
 
-class KeptRecord:
+class DurableRecord:
     """One record, for one mastership."""
 
     def __init__(self, log: Log, journal: Journal, name: str) -> None:
@@ -44,6 +44,6 @@ class KeptRecord:
             if str(error) != self._logged_error:
                 self._logged_error = str(error)
                 _log.warning(
-                    "a record for the next master was not stored",
+                    "failed to persist a record for the next master",
                     extra={"record": self._name, "error": self._logged_error},
                 )
