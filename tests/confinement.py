@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Collection, Iterator
+import os
+import socket
+import subprocess
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NoReturn
 
 import grpc
 import pytest
@@ -14,33 +16,23 @@ from tests import memory_channel
 from tools.lab import layout as local_layout
 from tools.lab import processes as local_processes
 
-#: Audit events of Python: https://docs.python.org/3/library/audit_events.html
-REFUSED = frozenset(
-    {
-        "os.exec",
-        "os.fork",
-        "os.forkpty",
-        "os.posix_spawn",
-        "os.system",
-        "socket.bind",
-        "socket.connect",
-        "subprocess.Popen",
-    }
+#: The ways to open a socket or start a process. An audit hook would see them too, but slows down every test.
+REFUSED = (
+    (os, ("execv", "execve", "fork", "forkpty", "posix_spawn", "posix_spawnp", "system")),
+    (socket.socket, ("bind", "connect", "connect_ex")),
+    (subprocess.Popen, ("__init__",)),
 )
 RULE = "a test that opens a socket or starts a process takes the fixture `outside`"
 
-_is_confined = False
 _refused: list[str] = []
 
 
-def _audit(event: str, arguments: tuple[Any, ...]) -> None:
-    if _is_confined and event in REFUSED:
-        _refused.append(f"{event}{arguments}")
-        raise PermissionError(f"{event}: {RULE}")
+def _refusing(name: str) -> Callable[..., NoReturn]:
+    def refuse(*arguments: Any, **_: Any) -> NoReturn:
+        _refused.append(f"{name}{arguments[1:]}")
+        raise PermissionError(f"{name}: {RULE}")
 
-
-# An audit hook cannot be removed, so it is installed once.
-sys.addaudithook(_audit)
+    return refuse
 
 
 def _free_port(taken: Collection[int]) -> int:
@@ -58,7 +50,6 @@ def confined(patch: pytest.MonkeyPatch) -> Iterator[None]:
     """Runs the block without access to sockets and processes. Fails if the block tried to use them, even if it
     handled the error.
     """
-    global _is_confined
     patch.setattr(grpc.aio, "server", memory_channel.MemoryServer)
     patch.setattr(grpc.aio, "insecure_channel", memory_channel.MemoryChannel)
     patch.setattr(grpc, "insecure_channel", memory_channel.BlockingChannel)
@@ -68,10 +59,10 @@ def confined(patch: pytest.MonkeyPatch) -> Iterator[None]:
     for module in (local_processes, local_layout):
         patch.setattr(module, "free_port", _free_port)
     _refused.clear()
-    _is_confined = True
-    try:
+    with patch.context() as refusals:
+        for owner, names in REFUSED:
+            for name in names:
+                refusals.setattr(owner, name, _refusing(name))
         yield
-    finally:
-        _is_confined = False
     if _refused:
         pytest.fail(f"{RULE}; this one tried: {', '.join(_refused)}", pytrace=False)

@@ -29,11 +29,8 @@ DEADLINE_S = 120.0
 
 _PR_SET_PDEATHSIG = 1
 
-#: What the programs import only when they use it. Each start would load it again: half a second for a controller.
-_LOADED_LATER = ("controller.app", "souverix.cli.commands.fleet_files", "grpc._channel")
-
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["__main__", *PROGRAMS, *_LOADED_LATER])
+_context.set_forkserver_preload(["__main__", __name__, "tests.preloaded"])
 
 
 class ForkedProcess:
@@ -125,6 +122,7 @@ def _become(
     module: str, arguments: Sequence[str], environment: Mapping[str, str], out: Path, errors: Path
 ) -> None:
     """Runs a program in the process that was forked for it."""
+    assert "tests.preloaded" in sys.modules, "the fork server ignores an `ImportError`"
     os.setpgid(0, 0)
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     for path, descriptor in ((out, 1), (errors, 2)):
