@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.e2e.test_console import showing
+from tests.e2e.consoles import showing
 from tests.varied_fleet import varied_fleet
 from tools.lab.browser import PHONE, WIDE, chromium
 

@@ -20,7 +20,7 @@ from controller.eventlog.port import MAX_COMMIT_BYTES, CommitAt, Head, Mastershi
 from controller.eventlog.sqlite_log import SqliteLog
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from tests.contract.conftest import NONCE, OpenLog
-from tests.contract.test_log_contract import PATIENCE_S, TTL_S, append_all, follow_until, read_all
+from tests.contract.log_steps import PATIENCE_S, TTL_S, append_all, follow_until, read_all
 
 COMMITS = [f"commit {number} ".encode() * (1 + number % 7) for number in range(25)]
 NUMBERED = list(enumerate(COMMITS))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from contextlib import aclosing
 
 import pytest
 
@@ -12,41 +11,13 @@ from controller.eventlog.errors import CommitTooLarge, Fenced, HeadMoved
 from controller.eventlog.port import (
     EMPTY_HASH,
     MAX_COMMIT_BYTES,
-    CommitAt,
     Head,
-    Log,
     Mastership,
     hash_after,
 )
 from controller.eventlog.witness import Continuity, Witness, check_continuity
 from tests.contract.conftest import NONCE, NewLog, OpenLog
-
-TTL_S = 2.0
-PATIENCE_S = 60.0
-
-
-async def append_all(log: Log, mastership: Mastership, head: Head, commits: list[bytes]) -> Head:
-    for commit in commits:
-        head = await log.append(mastership, head, commit)
-    return head
-
-
-async def read_all(log: Log, max_bytes: int) -> list[CommitAt]:
-    commits: list[CommitAt] = []
-    while page := await log.read(len(commits), max_bytes):
-        commits += page
-    return commits
-
-
-async def follow_until(log: Log, first_offset: int, end: int) -> list[CommitAt]:
-    """All that follow yields from `first_offset` up to, and without, `end`."""
-    seen: list[CommitAt] = []
-    async with aclosing(log.follow(first_offset)) as tail:
-        async for commits in tail:
-            seen += commits
-            if seen[-1][0] >= end - 1:
-                return seen
-    raise AssertionError("the tail ended")
+from tests.contract.log_steps import PATIENCE_S, TTL_S, append_all, follow_until, read_all
 
 
 async def test_a_new_log_is_empty_and_bears_the_given_nonce(open_log: OpenLog) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from controller.eventlog.errors import Fenced
 from tests.contract.conftest import OpenLog
-from tests.contract.test_log_contract import TTL_S
+from tests.contract.log_steps import TTL_S
 
 
 async def test_a_record_is_read_by_other_replicas_and_replaced_by_the_next(

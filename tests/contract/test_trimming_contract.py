@@ -12,7 +12,7 @@ import pytest
 from controller.eventlog.errors import Fenced, HeadMoved, Trimmed
 from controller.eventlog.port import EMPTY_HASH, MAX_COMMIT_BYTES, Head, Mastership, StoredLog
 from tests.contract.conftest import NONCE, NewLog, OpenLog
-from tests.contract.test_log_contract import PATIENCE_S, TTL_S, append_all, follow_until
+from tests.contract.log_steps import PATIENCE_S, TTL_S, append_all, follow_until
 
 POLL_S = 0.02
 COMMITS = [f"commit {number}".encode() for number in range(10)]

@@ -14,7 +14,7 @@ import pytest
 
 from souverix.v1 import attention_pb2, connectivity_pb2, node_pb2
 from tests.e2e.ctl import Ctl
-from tests.e2e.test_spectrum import CONNECTIVITY, AgentsByProxy
+from tests.e2e.proxied_agents import CONNECTIVITY, AgentsByProxy
 from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

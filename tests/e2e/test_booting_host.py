@@ -17,7 +17,7 @@ from souverix.console.main import main as console_main
 from souverix.trust.identity import Kind
 from tests import forked_programs
 from tests.processes import free_port
-from tests.unit.console.test_settings import write_settings
+from tests.unit.console.settings_files import write_settings
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 

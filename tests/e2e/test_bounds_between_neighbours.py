@@ -11,8 +11,8 @@ import pytest
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.v1 import node_pb2
+from tests.e2e.consoles import showing
 from tests.e2e.ctl import Ctl
-from tests.e2e.test_console import showing
 from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import linked_zone

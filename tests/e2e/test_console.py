@@ -18,6 +18,7 @@ import pytest
 from souverix.client import Client, Context
 from souverix.console.pages.domains import MAX_ROWS
 from souverix.v1 import domain_pb2
+from tests.e2e.consoles import showing
 from tests.e2e.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -60,18 +61,6 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         ctl("rollout", "start", ROLLOUT, "--target-version", "2.0")
         with showing(ctl) as address:
             yield Running(federation, ctl, address)
-
-
-@contextmanager
-def showing(ctl: Ctl) -> Iterator[str]:
-    """Runs the console, and gives the address that it prints."""
-    process = ctl.start("console")
-    assert process.stdout is not None
-    try:
-        yield process.stdout.readline().strip()
-    finally:
-        process.kill()
-        process.communicate()
 
 
 def test_only_the_person_with_the_key_gets_in(running: Running) -> None:

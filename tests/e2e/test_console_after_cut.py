@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tests.e2e.consoles import console_of
 from tests.e2e.ctl import Ctl
-from tests.e2e.test_console_nodes import console_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy

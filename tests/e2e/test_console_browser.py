@@ -10,8 +10,8 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, ViewportSize, expect
 
+from tests.e2e.consoles import showing
 from tests.e2e.ctl import Ctl
-from tests.e2e.test_console import showing
 from tests.varied_fleet import (
     HARBOUR,
     MINE,

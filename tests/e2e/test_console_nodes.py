@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import html
-import re
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import dataclass
 
-import httpx
 import pytest
 
 from souverix.trust.identity import Kind
+from tests.e2e.consoles import Person, console_of
 from tests.e2e.ctl import Ctl
-from tests.e2e.test_console import showing
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
-from tools.lab.waiting import DEADLINE_S, wait_until
+from tools.lab.waiting import wait_until
 
 TOP, ZONE = "global", "zone"
 GATEWAY = "gateway"
@@ -30,43 +27,6 @@ CONNECTIVITY = """
 autonomous_after_s = 1.0
 replay_backlog = 2
 """
-
-
-class Person:
-    """Somebody with a browser."""
-
-    def __init__(self, browser: httpx.Client) -> None:
-        self._browser = browser
-
-    def read(self, page: str) -> str:
-        return text_of(self._browser.get(page))
-
-    def ask(self, action: str, **form: str) -> str:
-        """Opens an action, and returns what it would do."""
-        return text_of(self._browser.get(f"/do/{action}", params=form))
-
-    def do(self, action: str, **form: str) -> str:
-        """Confirms an action, and returns the page that follows."""
-        asked = self._browser.get(f"/do/{action}", params=form).text
-        inputs = dict(re.findall(r'<input [^>]*name="(\w+)"[^>]* value="([^"]*)"', asked))
-        proposed = {name: html.unescape(value) for name, value in inputs.items()}
-        sent = {**proposed, "reason": "a test", **form}
-        return text_of(self._browser.post(f"/do/{action}", data=sent))
-
-
-def text_of(page: httpx.Response) -> str:
-    """What a person reads on a page."""
-    return " ".join(html.unescape(re.sub(r"<[^>]+>", " ", page.text)).split())
-
-
-@contextmanager
-def console_of(ctl: Ctl) -> Iterator[Person]:
-    """Somebody who has opened a console of their own."""
-    with showing(ctl) as address:
-        host = address.partition("?")[0]
-        with httpx.Client(base_url=host, follow_redirects=True, timeout=DEADLINE_S) as browser:
-            browser.get(address)
-            yield Person(browser)
 
 
 @dataclass

@@ -10,8 +10,8 @@ import httpx
 import pytest
 
 from souverix.v1 import domain_pb2
+from tests.e2e.consoles import showing
 from tests.e2e.ctl import Ctl
-from tests.e2e.test_console import showing
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy, linked_zone

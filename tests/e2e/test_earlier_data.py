@@ -26,7 +26,7 @@ from souverix.v1 import (
 )
 from tests import earlier_release
 from tests.e2e.ctl import Ctl
-from tests.e2e.test_earlier_release import TOP, ZONE, linked_nodes, ping
+from tests.e2e.earlier_fleet import TOP, ZONE, linked_nodes, ping
 from tests.earlier_release import MixedFederation
 from tools.lab.clients import Clients
 from tools.lab.layout import DomainPlan

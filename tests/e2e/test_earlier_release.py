@@ -1,5 +1,4 @@
-"""The present release beside the last one: in either order, in one log, and on the way back (docs/how-to/upgrade.md).
-"""
+"""The present release beside the last one: in either order, in one log, and on the way back (docs/how-to/upgrade.md)."""
 
 from __future__ import annotations
 
@@ -10,10 +9,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from souverix.v1 import command_pb2, node_pb2, rollout_pb2
+from souverix.v1 import node_pb2, rollout_pb2
 from tests import earlier_release
+from tests.e2e.consoles import showing
 from tests.e2e.ctl import Ctl
-from tests.e2e.test_console import showing
+from tests.e2e.earlier_fleet import TOP, ZONE, linked_nodes, ping
 from tests.earlier_release import MixedFederation
 from tools.lab.clients import PRINCIPAL, STEADY_LEASE_TTL_S, Clients
 from tools.lab.layout import DomainPlan
@@ -23,9 +23,6 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
 if earlier_release.missing():
     pytest.skip("this clone is shallow, and has no earlier releases", allow_module_level=True)
-
-TOP = DomainPlan("global", kind="global", level="global", log="sqlite")
-ZONE = DomainPlan("zone", "global", log="sqlite")
 
 
 @pytest.fixture(scope="module")
@@ -43,27 +40,6 @@ def restart(federation: MixedFederation, domain: str, *, earlier: bool) -> None:
     federation.start_controller(domain)
     federation.wait_for_master(domain)
     federation.wait_for_authority(domain)
-
-
-def linked_nodes(controller: Clients) -> set[str]:
-    reply = controller.stub.ListNodes(node_pb2.ListNodesRequest(), timeout=DEADLINE_S)
-    return {node.id for node in reply.nodes}
-
-
-def ping(controller: Clients, *nodes: str) -> None:
-    """Sends a command to nodes, and waits until all have answered."""
-    request = command_pb2.IssueCommandRequest(
-        targets=command_pb2.Targets(nodes=nodes),
-        action=command_pb2.Action(ping=command_pb2.Ping()),
-    )
-    command = controller.stub.IssueCommand(request, timeout=DEADLINE_S, metadata=PRINCIPAL).command
-    done = command_pb2.DELIVERY_STATE_SUCCEEDED
-    wait_until(
-        lambda: (
-            {d.node for d in controller.deliveries(command.name) if d.state == done} == set(nodes)
-        ),
-        f"the answers of {nodes}",
-    )
 
 
 def test_agents_and_relays_of_the_last_release_stay_connected(

@@ -14,8 +14,8 @@ import pytest
 
 from controller.rpc.past import MAX_PAST_NODES
 from souverix.v1 import node_pb2
+from tests.e2e.consoles import showing
 from tests.e2e.ctl import Ctl
-from tests.e2e.test_console import showing
 from tools.lab.clients import PRINCIPAL, Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

@@ -14,13 +14,13 @@ import pytest
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 from souverix.v1 import connectivity_pb2, domain_pb2, lifecycle_pb2, node_pb2
+from tests.e2e.proxied_agents import CONNECTIVITY, ZONE, AgentsByProxy
 from tools.lab.clients import PRINCIPAL, Clients, reason_of
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.link_proxy import LinkProxy
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-ZONE = "edge-zone-a1"
 NODE = "a1-gw-1"
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
@@ -29,24 +29,9 @@ RETURNING = connectivity_pb2.CONNECTIVITY_MODE_RETURNING
 REPLAYING = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
 ACTIVE = lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
 
-#: Short, so that a cut shows within the test; a backlog of two reports is a replay.
-CONNECTIVITY = """
-[connectivity]
-autonomous_after_s = 1.0
-replay_backlog = 2
-"""
 
 #: So that a backlog gathers within the test.
 OFTEN = ("--report-interval", "0.3", "--max-report-age", "0.01")
-
-
-class AgentsByProxy(LocalFederation):
-    """A federation whose agents of the zone dial through a proxy."""
-
-    agents_dial = ""
-
-    def server(self, domain: str) -> str:
-        return self.agents_dial if domain == ZONE else super().server(domain)
 
 
 @dataclass(frozen=True)

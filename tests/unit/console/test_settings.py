@@ -9,25 +9,9 @@ from click.testing import CliRunner
 
 from souverix.console.main import EXIT_CONFIG, main
 from souverix.console.settings import load_settings
+from tests.unit.console.settings_files import write_settings
 
-LOCAL = "127.0.0.1:8443"
 TLS = '[tls]\ncertificate = "console.pem"\nkey = "console.key"\n'
-
-
-def write_settings(
-    directory: Path,
-    listen: str = LOCAL,
-    public_url: str = "https://console.example.net",
-    issuer: str = "https://login.example.net/realms/fleet",
-    more: str = "",
-) -> Path:
-    file = directory / "console.toml"
-    file.write_text(
-        f'listen = "{listen}"\npublic_url = "{public_url}"\n'
-        '[controller]\naddresses = ["c1.example.net:7443"]\nca = "roots.pem"\n'
-        f'[sign_in]\nissuer = "{issuer}"\nclient_id = "souverix-console"\n{more}'
-    )
-    return file
 
 
 def test_other_hosts_can_reach_it_by_tls_only(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from souverix.client import AsyncClient, ClientError, Context
 from souverix.console.app import Console, Renderer
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2, policy_pb2
-from tests.unit.controller.test_printed_lines import ROOT, ZONE, Operated
+from tests.unit.controller.operated import ROOT, ZONE, Operated
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import DEADLINE_S
 

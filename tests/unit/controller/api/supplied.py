@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Iterator
 from typing import Any
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from souverix.v1 import artifact_pb2
+from federation.events.aspects import INVENTORY
+from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
 from tests.unit.controller.api.served import Served
+from tests.unit.controller.fleet.supply.signers import NOW_MS
 from tools.lab.waiting import until
 
 NAME = "domains/global/artifacts/rempart-1-4-7"
@@ -66,3 +69,26 @@ def bom(count: int = 3) -> bytes:
     ]
     document = {"bomFormat": "CycloneDX", "specVersion": "1.6", "components": components}
     return json.dumps(document).encode()
+
+
+async def report(
+    root: Served, node: str, document: bytes | None, sequence: int = 1, *, held: bool = True
+) -> str:
+    """A node of the root's domain with an SBOM, as a report of its agent leaves it."""
+    inventory = observation_pb2.Inventory(hostname=f"{node}-{sequence}")
+    inventory.observe_time.FromMilliseconds(NOW_MS + sequence)
+    digest = ""
+    if document is not None:
+        digest = f"sha256:{hashlib.sha256(document).hexdigest()}"
+        inventory.blobs.add(name="sbom", digest=digest, size_bytes=len(document))
+        if held:
+            await root.blobs.put(digest, document, "global")
+    if sequence == 1:
+        request = node_pb2.CreateNodeRequest(
+            domain="global", node_id=node, spec=node_pb2.NodeSpec()
+        )
+        await root.stub.CreateNode(request)
+    await root.replica.journal().submit(
+        lambda p: p.write("global", f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}")
+    )
+    return digest

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -28,70 +27,33 @@ from souverix.v1 import (
     attention_pb2,
     audit_pb2,
     authority_pb2,
-    connectivity_pb2,
     domain_pb2,
     node_pb2,
     policy_pb2,
 )
 from tests.federation_fixture import ROOT, MemoryController
+from tests.unit.controller.api.attention_steps import (
+    DISCONNECTED,
+    LIVE,
+    acknowledging,
+    create,
+    items,
+    items_when,
+    link,
+    marking,
+    report,
+)
 from tests.unit.controller.api.served import Served, refusal
-from tools.lab.waiting import DEADLINE_S, until
+from tools.lab.waiting import DEADLINE_S
 
 ALICE = (("souverix-principal", "user:alice"),)
-DISCONNECTED = connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
-LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 OPEN = attention_pb2.ATTENTION_STATE_OPEN
 SNOOZED = attention_pb2.ATTENTION_STATE_SNOOZED
-
-
-async def create(root: Served, *nodes: str, domain: str = ROOT) -> None:
-    for node in nodes:
-        request = node_pb2.CreateNodeRequest(node_id=node, domain=domain)
-        await root.stub.CreateNode(request)
-
-
-async def report(root: Served, node: str, aspect: str, body: Any, domain: str = ROOT) -> None:
-    key = Key(domain, f"nodes/{node}", aspect)
-    await root.replica.journal().submit(lambda p: p.write(*key, body, principal="controller:x"))
-
-
-async def link(root: Served, node: str, mode: int, domain: str = ROOT, ago_s: int = 60) -> None:
-    body = connectivity_pb2.LinkState(mode=mode, reason="agent_stopped")  # type: ignore[arg-type]
-    body.since.CopyFrom(timestamp(time.time_ns() // 1_000_000 - ago_s * 1000))
-    await report(root, node, "link_state", body, domain)
-
-
-async def items(root: Served, **asked: Any) -> list[attention_pb2.AttentionItem]:
-    reply = await root.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(**asked))
-    return list(reply.items)
-
-
-async def items_when(
-    root: Served, condition: Callable[[list[attention_pb2.AttentionItem]], bool], **asked: Any
-) -> list[attention_pb2.AttentionItem]:
-    """Lists until the items are as awaited."""
-    found: list[attention_pb2.AttentionItem] = []
-
-    async def holds() -> bool:
-        found[:] = await items(root, **asked)
-        return condition(found)
-
-    await until(holds, "the items")
-    return found
 
 
 async def the_item(root: Served) -> attention_pb2.AttentionItem:
     (item,) = await items_when(root, lambda found: len(found) == 1)
     return item
-
-
-def acknowledging(item: attention_pb2.AttentionItem, **fields: Any) -> Any:
-    return marking(item.name, **{"reason": "on it", **fields})
-
-
-def marking(name: str = "attention/0123456789abcdef", **fields: Any) -> Any:
-    fields.setdefault("state", attention_pb2.ATTENTION_STATE_ACKNOWLEDGED)
-    return attention_pb2.MarkAttentionItemRequest(name=name, **fields)
 
 
 def forged(place: str) -> str:

@@ -31,7 +31,7 @@ from tests.unit.controller.api.neighbours import (
 )
 from tests.unit.controller.api.served import refusal
 from tests.unit.controller.api.supplied import bom
-from tests.unit.controller.sync.test_blobs import acknowledged, observe
+from tests.unit.controller.sync.blob_steps import acknowledged, observe
 from tests.unit.controller.sync.tree import Place, PlayedChild, tree_in
 from tools.lab.waiting import DEADLINE_S, until
 

@@ -30,6 +30,7 @@ from souverix.payloads.transfers import Payloads
 from souverix.trust.channels import open_channel
 from souverix.v1 import audit_pb2, controller_pb2, policy_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.api.bundle_results import result_of
 from tests.unit.controller.enrolling import DOMAIN, enrolling, laid_out
 from tests.unit.controller.gated_log import GatedLog
 from tests.unit.controller.live_controllers import LiveController, federation_in
@@ -113,12 +114,6 @@ def brought(stub: Any, data: bytes) -> Any:
         for at in range(0, len(data), size)
     ]
     return stub.ImportBundle(iter(requests), timeout=DEADLINE_S)
-
-
-async def result_of(call: Any) -> controller_pb2.ImportResult:
-    *_, last = [reply async for reply in call]
-    result: controller_pb2.ImportResult = last.result
-    return result
 
 
 def received(zone: LiveController) -> int:

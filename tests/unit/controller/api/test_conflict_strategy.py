@@ -13,7 +13,7 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.clock import stamp_of
 from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, domain_pb2, policy_pb2
-from tests.unit.controller.api.test_conflicts import POLICY, Pair, pair_in
+from tests.unit.controller.api.conflicting_pair import POLICY, Pair, pair_in
 from tests.unit.controller.live_controllers import LiveController, as_caller, federation_in
 from tools.lab.waiting import until
 

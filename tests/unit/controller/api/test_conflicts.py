@@ -15,65 +15,23 @@ from controller.fleet.facts import timestamp
 from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFound, WrongState
 from federation.events import aspects
 from federation.events.aspects import DESIRED_STATE, PLACEMENT
-from federation.events.clock import stamp_of
 from federation.events.identifiers import Key
 from federation.events.merge import etag_of
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2
+from tests.unit.controller.api.conflicting_pair import POLICY, Pair, pair_in
 from tests.unit.controller.live_controllers import (
-    Federation,
-    LiveController,
     as_caller,
     federation_in,
 )
-from tools.lab.waiting import until
 
 OPEN = conflict_pb2.CONFLICT_STATE_OPEN
-POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
-
-
-class Pair:
-    """A zone that is master-of-record of its domain, and the root above it, which wrote there too."""
-
-    def __init__(self, top: LiveController, zone: LiveController) -> None:
-        self.top, self.zone = top, zone
-
-    async def disagree(
-        self, key: Key = POLICY, upper: Any = None, lower: Any = None
-    ) -> conflict_pb2.Conflict:
-        """Both write while cut off from each other, the zone last, then meet; the conflict, as the zone recorded it."""
-        stamp = stamp_of(time.time_ns() // 1_000_000)
-        upper = upper or policy_pb2.PolicySpec(version="from-above")
-        lower = lower or policy_pb2.PolicySpec(version="from-zone")
-        await self.top.write(key, upper, "user:up", stamp=stamp)
-        await self.zone.write(key, lower, "user:low", stamp=stamp + 1)
-        await self.zone.receive_from(self.top)
-        conflict_id = self.zone.state.conflicts.open_keys[key]
-        await until(lambda: conflict_id in self.zone.state.conflicts.recorded, "the record")
-        await self.top.receive_from(self.zone)
-        return await self.get(self.zone, f"conflicts/{conflict_id}")
-
-    async def get(self, at: LiveController, name: str) -> conflict_pb2.Conflict:
-        reply = await at.federation.get_conflict(
-            conflict_pb2.GetConflictRequest(name=name), as_caller()
-        )
-        conflict: conflict_pb2.Conflict = reply.conflict
-        return conflict
 
 
 @pytest.fixture
 async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
     async with federation_in(tmp_path) as federation:
         yield await pair_in(federation)
-
-
-async def pair_in(federation: Federation, autonomy: authority_pb2.Autonomy | None = None) -> Pair:
-    top = await federation.start_root()
-    zone = await federation.start_below(
-        top, "edge-zone-a1-control", "edge-zone-a1", autonomy=autonomy
-    )
-    await top.receive_from(zone)
-    return Pair(top, zone)
 
 
 def restore(conflict: conflict_pb2.Conflict, controller: str, **fields: Any) -> Any:

@@ -13,7 +13,7 @@ from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
 from souverix.node.host.sbom import sbom_value
 from souverix.v1 import artifact_pb2, observation_pb2
 from tests.unit.controller.api.served import Served, refusal
-from tests.unit.controller.api.test_supply_queries import report
+from tests.unit.controller.api.supplied import report
 from tools.lab.waiting import DEADLINE_S
 
 NODE = "host-1"

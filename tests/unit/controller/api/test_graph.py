@@ -9,53 +9,17 @@ from typing import Any
 import grpc
 import pytest
 
-from souverix.v1 import authority_pb2, domain_pb2, graph_pb2, node_pb2
-from tests.federation_fixture import ROOT
+from souverix.v1 import authority_pb2, graph_pb2
+from tests.unit.controller.api.graph_steps import (
+    MEDIA,
+    MEMBER,
+    SIGNALING,
+    between,
+    create,
+    fleet_of,
+)
 from tests.unit.controller.api.served import Served, refusal, zone_served
 from tools.lab.waiting import DEADLINE_S
-
-SIGNALING = graph_pb2.EDGE_TYPE_SIGNALING
-MEDIA = graph_pb2.EDGE_TYPE_MEDIA
-MEMBER = graph_pb2.EDGE_TYPE_MEMBER
-CLUSTER = domain_pb2.DOMAIN_KIND_CLUSTER
-
-
-async def add_domain(served: Served, domain: str, parent: str = ROOT, **spec: Any) -> None:
-    await served.stub.CreateDomain(
-        domain_pb2.CreateDomainRequest(
-            domain_id=domain, spec=domain_pb2.DomainSpec(parent=parent, **spec)
-        )
-    )
-
-
-async def add_node(served: Served, node: str, domain: str, **spec: Any) -> None:
-    await served.stub.CreateNode(
-        node_pb2.CreateNodeRequest(node_id=node, domain=domain, spec=node_pb2.NodeSpec(**spec))
-    )
-
-
-async def fleet_of(served: Served) -> None:
-    """global ── region-a ── zone-1 (n1, n2), zone-2 (n3); cluster-x (no nodes)."""
-    await add_domain(served, "region-a")
-    for zone in ("zone-1", "zone-2"):
-        await add_domain(served, zone, "region-a")
-    await add_domain(served, "cluster-x", "region-a", kind=CLUSTER)
-    for node, zone in (("n1", "zone-1"), ("n2", "zone-1"), ("n3", "zone-2")):
-        await add_node(served, node, zone)
-
-
-def between(
-    start: str, end: str, type_: int = SIGNALING, **more: Any
-) -> graph_pb2.RelationshipSpec:
-    return graph_pb2.RelationshipSpec(from_node=start, to_node=end, type=type_, **more)  # type: ignore[arg-type]
-
-
-async def create(
-    served: Served, spec: graph_pb2.RelationshipSpec, **fields: Any
-) -> graph_pb2.Relationship:
-    request = graph_pb2.CreateRelationshipRequest(spec=spec, **fields)
-    created: graph_pb2.Relationship = (await served.stub.CreateRelationship(request)).relationship
-    return created
 
 
 @pytest.mark.parametrize(

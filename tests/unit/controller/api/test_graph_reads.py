@@ -16,8 +16,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, graph_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT, controller_below
-from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
-from tests.unit.controller.api.test_graph import (
+from tests.unit.controller.api.graph_steps import (
     CLUSTER,
     MEDIA,
     MEMBER,
@@ -25,19 +24,13 @@ from tests.unit.controller.api.test_graph import (
     between,
     create,
     fleet_of,
+    link,
 )
+from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
 
 BYPASS = graph_pb2.EDGE_TYPE_BYPASS
 OK, DEGRADED = graph_pb2.EDGE_HEALTH_STATE_OK, graph_pb2.EDGE_HEALTH_STATE_DEGRADED
 DOWN, UNKNOWN = graph_pb2.EDGE_HEALTH_STATE_DOWN, graph_pb2.EDGE_HEALTH_STATE_UNKNOWN
-
-
-async def link(served: Served, node: str, domain: str, mode: str, relay: str = "") -> None:
-    state = connectivity_pb2.LinkState(mode=f"CONNECTIVITY_MODE_{mode}", relay=relay)
-    state.since.FromMilliseconds(1_700_000_000_000)
-    await served.replica.journal().submit(
-        lambda p: p.write(domain, f"nodes/{node}", LINK_STATE, state, principal="controller:x")
-    )
 
 
 async def around(served: Served, root: str = "", **fields: Any) -> graph_pb2.GetGraphResponse:

@@ -10,9 +10,8 @@ import pytest
 
 from controller.features.graph import watches as graph_watches
 from souverix.v1 import graph_pb2
+from tests.unit.controller.api.graph_steps import between, create, fleet_of, link
 from tests.unit.controller.api.served import Served, refusal
-from tests.unit.controller.api.test_graph import between, create, fleet_of
-from tests.unit.controller.api.test_graph_reads import link
 
 Steps = AsyncIterator[graph_pb2.WatchGraphResponse]
 

@@ -33,6 +33,7 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
+from tests.unit.controller.api.conflicting_pair import pair_in
 from tests.unit.controller.api.neighbours import (
     ADMIN,
     ALICE,
@@ -45,7 +46,6 @@ from tests.unit.controller.api.neighbours import (
     start_enforcing,
 )
 from tests.unit.controller.api.served import refusal
-from tests.unit.controller.api.test_conflicts import pair_in
 from tests.unit.controller.live_controllers import as_caller, federation_in
 from tests.unit.controller.sync.tree import Place, tree_in
 from tools.lab.waiting import until

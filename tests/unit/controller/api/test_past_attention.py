@@ -11,8 +11,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.rpc import past as node_past
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2
-from tests.unit.controller.api.served import Served, refusal
-from tests.unit.controller.api.test_attention import (
+from tests.unit.controller.api.attention_steps import (
     DISCONNECTED,
     LIVE,
     acknowledging,
@@ -22,6 +21,7 @@ from tests.unit.controller.api.test_attention import (
     link,
     report,
 )
+from tests.unit.controller.api.served import Served, refusal
 
 ANY_STATE = [attention_pb2.ATTENTION_STATE_OPEN, attention_pb2.ATTENTION_STATE_ACKNOWLEDGED]
 

@@ -13,6 +13,7 @@ from controller.features.supply.payloads import PayloadMethods
 from souverix.payloads.errors import PayloadAbsent, PayloadUnavailable
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, payload_pb2
+from tests.unit.controller.api.bundle_results import result_of
 from tests.unit.controller.api.neighbours import (
     ADMIN,
     ALICE,
@@ -23,7 +24,6 @@ from tests.unit.controller.api.neighbours import (
     neighbours,
     start_enforcing,
 )
-from tests.unit.controller.api.test_bundles import result_of
 from tests.unit.controller.sync.tree import Place, tree_in
 from tools.lab.waiting import until
 

@@ -13,6 +13,7 @@ from controller.features.rollouts.run import Run
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.reconcilers.node_steps import create, submit
 from tests.unit.controller.reconcilers.rollout_steps import (
     NAME,
     V2,
@@ -22,7 +23,6 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     until_shown,
     updating,
 )
-from tests.unit.controller.reconcilers.test_lifecycle import create, submit
 from tools.lab.waiting import until
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 import grpc
@@ -12,96 +12,24 @@ import pytest
 
 from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import (
-    CertificateAuthenticator,
     check_client,
     current_client,
     is_secured,
     serving,
 )
 from controller.rpc.calls import caller_of
-from federation.events.aspects import CERTIFICATE_AUTHORITY
-from souverix.internal.v1 import facts_pb2
 from souverix.trust.authority import Authority
 from souverix.trust.certificates import to_der
-from souverix.trust.files import Credentials, ReloadedCredentials
+from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree, authority_below
-from tests.federation_fixture import MemoryController, controller_below, root_controller
-
-
-class SecuredCall:
-    """What a gRPC context says of a TLS connection."""
-
-    def __init__(self, shown: Credentials | None) -> None:
-        self._shown = shown
-
-    def auth_context(self) -> dict[str, list[bytes]]:
-        found = {"transport_security_type": [b"ssl"]}
-        if self._shown is not None:
-            found["x509_pem_cert"] = [
-                self._shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"
-            ]
-        return found
-
-    def peer(self) -> str:
-        return "ipv4:192.0.2.7:4711"
-
-    def time_remaining(self) -> None:
-        return None
-
-    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        return (("souverix-principal", "user:admin"),)
-
-
-class Region:
-    """Bearers of region-a's controller, with a clock that stands until it is moved."""
-
-    def __init__(self, tree: CertificateTree) -> None:
-        self.tree = tree
-        self.now = tree.made_at
-        self.root = root_controller()
-        self.controller = controller_below(self.root, "region-a-control", "region-a")
-        self.held = ReloadedCredentials(tree.controller("region-a"))
-        self.authenticator = CertificateAuthenticator(
-            self.held, self.controller.state, lambda: self.now
-        )
-
-    def state_authority(
-        self, domain: str, *certificates: Any, by: MemoryController | None = None
-    ) -> None:
-        """A parent's statement, as bootstrap makes it."""
-        writer = by or self.controller
-        fact = facts_pb2.CertificateAuthority(
-            domain=domain, certificates=[to_der(c) for c in certificates]
-        )
-        writer.submit(
-            lambda p: p.write(
-                domain, f"domains/{domain}", CERTIFICATE_AUTHORITY, fact, principal="user:test"
-            )
-        )
-        if writer.last_applied is not None:
-            self.authenticator.note(writer.last_applied)
-
-    def refusal(self, shown: Credentials | None) -> str:
-        with pytest.raises(ClientRefused) as refused:
-            self.authenticator.of_call(SecuredCall(shown))
-        return refused.value.reason
+from tests.federation_fixture import controller_below
+from tests.unit.controller.auth.secured_calls import Region, SecuredCall, leaf
 
 
 @pytest.fixture
 def region(certificate_tree: CertificateTree) -> Region:
     return Region(certificate_tree)
-
-
-def leaf(
-    region: Region,
-    domain: str,
-    kind: Kind = Kind.USER,
-    name: str = "alice",
-    life: timedelta | None = None,
-    at: datetime | None = None,
-) -> Credentials:
-    return region.tree.leaf(domain, kind, name, life=life, at=at).read()
 
 
 def test_members_of_the_own_domain_and_of_those_above_are_known(region: Region) -> None:

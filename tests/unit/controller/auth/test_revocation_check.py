@@ -22,7 +22,7 @@ from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import MemoryController, controller_below
-from tests.unit.controller.auth.test_client_identity import Region, SecuredCall, leaf
+from tests.unit.controller.auth.secured_calls import Region, SecuredCall, leaf
 
 ZONE = "edge-zone-a1"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from controller.features.backup.drill import rehearse
 from controller.features.backup.making import BackupMaker, BackupSources
 from souverix.formats.backup.reader import BackupReader
-from tests.unit.controller.backup.test_making import OWN, sources
+from tests.unit.controller.backup.backup_sources import OWN, sources
 from tests.unit.controller.written_config import ROOT
 
 __all__ = ["sources"]

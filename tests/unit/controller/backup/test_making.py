@@ -3,58 +3,20 @@
 from __future__ import annotations
 
 import io
-import uuid
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
-
 from controller.config.sections import (
     BackupSection,
-    ControllerConfig,
-    ControllerSection,
-    TrustSection,
 )
-from controller.eventlog.port import NONCE_BYTES, Log
-from controller.eventlog.sqlite_log import SqliteLog
 from controller.features.backup.making import BackupMaker, BackupSources
-from controller.pki.signing import Ed25519Signer
-from controller.replica.blobs import BlobStore
-from controller.replica.replica import Replica
-from controller.sync.links import Links
 from souverix.formats.backup.reader import BackupReader
-from souverix.payloads.files import KEPT, PayloadStore
+from souverix.payloads.files import KEPT
 from souverix.trust.documents import sha256_digest
 from souverix.trust.keys import EncryptionKey
+from tests.unit.controller.backup.backup_sources import OTHER, OWN, append, sources
 
-OWN, OTHER = EncryptionKey.generate(), EncryptionKey.generate()
-
-
-@pytest.fixture
-async def sources(tmp_path: Path) -> AsyncIterator[BackupSources]:
-    """A replica that does not run, with three commits."""
-    signer = Ed25519Signer.generate()
-    signer.save(tmp_path / "key.pem")
-    config = ControllerConfig(
-        ControllerSection("a-control", "a", tmp_path),
-        TrustSection(tmp_path / "key.pem", signer.public_key.hex()),
-        backup=BackupSection(encrypt_to=OWN.public_key().public_bytes_raw().hex()),
-    )
-    log = SqliteLog(tmp_path / "log.sqlite", uuid.uuid4().hex)
-    await log.open(bytes(NONCE_BYTES))
-    await append(log, b"one", b"two", b"three")
-    replica = Replica(config, log, signer, Links())
-    payloads = PayloadStore(tmp_path / "payloads", 1 << 20)
-    yield BackupSources(replica, BlobStore(tmp_path / "values"), payloads, None)
-    await log.close()
-
-
-async def append(log: Log, *commits: bytes) -> None:
-    lease = await log.campaign("r1", 1.0)
-    for commit in commits:
-        await log.append(lease.mastership, await log.head(), commit)
-    await lease.release()
+__all__ = ["sources"]
 
 
 async def members(maker: BackupMaker, key: EncryptionKey | None) -> dict[str, bytes]:

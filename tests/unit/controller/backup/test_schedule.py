@@ -17,7 +17,7 @@ from controller.features.backup.schedule import BackupSchedule
 from controller.replica.blobs import BlobStore
 from controller.scheduling.tasks import end
 from souverix.payloads.files import PayloadStore
-from tests.unit.controller.replica.test_compaction import Compacting, master
+from tests.unit.controller.replica.compacting import Compacting, master
 from tools.lab.waiting import until
 
 __all__ = ["master"]

@@ -16,15 +16,13 @@ from controller.replica.configured_log import open_log
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.files import PayloadStore
-from tests.unit.controller.replica.test_compaction import Compacting
-from tests.unit.controller.replica.test_retention import (
+from tests.unit.controller.replica.archive_steps import (
     DAY_MS,
     archived,
     few_at_once,
     kept,
-    master,
-    small_segments,
 )
+from tests.unit.controller.replica.compacting import Compacting, master, small_segments
 
 __all__ = ["few_at_once", "master", "small_segments"]
 

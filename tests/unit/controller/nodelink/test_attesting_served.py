@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from functools import partial
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -16,83 +15,37 @@ from controller.nodelink import attestation
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import ATTESTATION
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.agent_proofs import Attester, extended, statement_message
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.attestation_steps import (
+    ATTESTER,
+    CHANGED,
+    FAILED,
+    VERIFIED,
+    attested,
+    challenge_to,
+    demand,
+    expect,
+    recorded,
+    said_by,
+    state_of,
+    statement,
+)
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
-from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served
+from tests.unit.controller.nodelink.served_links import Directory, Served
 from tests.unit.node.made_up import NODE, running_agent
 from tools.lab.waiting import until
 
-VERIFIED = supply_chain_pb2.INTEGRITY_STATE_VERIFIED
-FAILED = supply_chain_pb2.INTEGRITY_STATE_FAILED
 UNKNOWN = supply_chain_pb2.INTEGRITY_STATE_UNKNOWN
 EXPIRED = supply_chain_pb2.INTEGRITY_STATE_EXPIRED
 
 QUARANTINED = lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
-
-SOUND, CHANGED = b"\x01" * 32, b"\x02" * 32
-
-ATTESTER = Ed25519Signer.generate()
 
 
 @pytest.fixture(autouse=True)
 def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     """What runs out is looked for often: nobody here waits for seconds."""
     monkeypatch.setattr("controller.nodelink.attestation.SWEEP_S", 0.1)
-
-
-async def expect(
-    controller: Served,
-    *pinned: str,
-    on_failure: attestation_pb2.FailureAction = attestation_pb2.FAILURE_ACTION_ATTENTION,
-    **fields: Any,
-) -> None:
-    spec = attestation_pb2.AttestationPolicySpec(
-        pinned_registers=pinned, on_failure=on_failure, **fields
-    )
-    await controller.stub.UpdateAttestationPolicy(
-        attestation_pb2.UpdateAttestationPolicyRequest(
-            policy={"name": f"domains/{ROOT}/attestation-policy", "spec": spec}
-        )
-    )
-
-
-async def challenge_to(agent: ScriptedAgent) -> bytes:
-    frame = await agent.hear("attestation_challenge")
-    assert frame.fence.controller == CONTROLLER
-    return bytes(frame.attestation_challenge.nonce)
-
-
-def statement(
-    nonce: bytes,
-    node: str,
-    source: str,
-    run: str,
-    digest: bytes = SOUND,
-    key: Ed25519Signer = ATTESTER,
-) -> nodelink_pb2.AttestationStatement:
-    said = nodelink_pb2.AttestationStatement(
-        nonce=nonce, scheme="ed25519", public_key=key.public_key
-    )
-    said.time.GetCurrentTime()
-    register = said.registers.add(name="program", value=extended([digest]))
-    register.events.add(name="main.py", digest=digest)
-    said.signature = key.sign(statement_message(said, Attester(CONTROLLER, node, source, run)))
-    return said
-
-
-def said_by(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.AttestationStatement:
-    return statement(nonce, agent.node, agent.source, agent.run, **fields)
-
-
-def recorded(controller: Served, node: str = "n1") -> Any:
-    return controller.body(ROOT, f"nodes/{node}", "attestation")
-
-
-def state_of(controller: Served, node: str = "n1") -> int:
-    entry = recorded(controller, node)
-    return int(entry.state) if entry is not None else 0
 
 
 def refusals(controller: Served) -> list[audit_pb2.AuditRecord]:
@@ -102,19 +55,6 @@ def refusals(controller: Served) -> list[audit_pb2.AuditRecord]:
         if (record := item.write.body()).action == "node.attest"
         and record.outcome == audit_pb2.AUDIT_OUTCOME_DENIED
     ]
-
-
-async def attested(controller: Served, digest: bytes = SOUND) -> ScriptedAgent:
-    """A node that has attested once, and was found as it said."""
-    agent = ScriptedAgent(controller)
-    await agent.greet()
-    await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=digest))
-    await until(lambda: state_of(controller))
-    return agent
-
-
-async def demand(controller: Served, node: str = "n1") -> None:
-    await controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=f"nodes/{node}"))
 
 
 async def test_a_node_is_challenged_when_it_comes_and_its_first_values_are_believed(

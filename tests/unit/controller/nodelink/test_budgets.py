@@ -19,9 +19,9 @@ from souverix.agent.v1.nodelink_pb2 import Report
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.report_steps import inventory, reports_written
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, batch_of
 from tests.unit.controller.nodelink.served_links import Directory, Served, recorded_of
-from tests.unit.controller.nodelink.test_reports_served import inventory, reports_written
 from tools.lab.waiting import until
 
 #: A burst of about ten of the events below, and one more in 100 seconds.

@@ -12,9 +12,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import refusal
-from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import Directory, Served
-from tests.unit.controller.nodelink.test_commands_served import (
+from tests.unit.controller.nodelink.command_steps import (
     asking,
     deliveries,
     issue,
@@ -22,6 +20,8 @@ from tests.unit.controller.nodelink.test_commands_served import (
     read,
     result,
 )
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
+from tests.unit.controller.nodelink.served_links import Directory, Served
 from tools.lab.waiting import until
 
 PENDING = command_pb2.DELIVERY_STATE_PENDING

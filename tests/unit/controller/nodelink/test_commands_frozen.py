@@ -15,9 +15,9 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.command_steps import PENDING, issue
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.nodelink.served_links import Served
-from tests.unit.controller.nodelink.test_commands_served import PENDING, issue
 
 
 @pytest.mark.parametrize(

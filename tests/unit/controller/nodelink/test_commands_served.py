@@ -7,7 +7,6 @@ from typing import Any
 
 import grpc
 import pytest
-from google.protobuf.duration_pb2 import Duration
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.command.delivery import Target
@@ -20,59 +19,26 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import refusal
+from tests.unit.controller.nodelink.command_steps import (
+    AT_MOST_ONCE,
+    EXPIRED,
+    PENDING,
+    SUCCEEDED,
+    asking,
+    deliveries,
+    issue,
+    lasting,
+    reached,
+    read,
+    result,
+)
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.nodelink.served_links import Served
 from tools.lab.waiting import until
 
-PENDING = command_pb2.DELIVERY_STATE_PENDING
 DISPATCHED = command_pb2.DELIVERY_STATE_DISPATCHED
-SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
-EXPIRED = command_pb2.DELIVERY_STATE_EXPIRED
 CANCELLED = command_pb2.DELIVERY_STATE_CANCELLED
 REJECTED = command_pb2.DELIVERY_STATE_REJECTED
-AT_MOST_ONCE = command_pb2.DELIVERY_SEMANTICS_AT_MOST_ONCE
-
-
-def asking(*nodes: str, **fields: Any) -> command_pb2.IssueCommandRequest:
-    action = command_pb2.Action(ping=command_pb2.Ping(payload="hello"))
-    targets = command_pb2.Targets(nodes=nodes)
-    return command_pb2.IssueCommandRequest(**{"targets": targets, "action": action, **fields})
-
-
-def lasting(seconds: float) -> Duration:
-    ttl = Duration()
-    ttl.FromMilliseconds(int(seconds * 1000))
-    return ttl
-
-
-async def issue(controller: Served, *nodes: str, **fields: Any) -> Any:
-    return (await controller.stub.IssueCommand(asking(*nodes, **fields))).command
-
-
-async def read(controller: Served, name: str) -> Any:
-    request = command_pb2.GetCommandRequest(name=name)
-    return (await controller.stub.GetCommand(request)).command
-
-
-async def deliveries(controller: Served, name: str) -> list[Any]:
-    request = command_pb2.ListDeliveriesRequest(name=name)
-    return list((await controller.stub.ListDeliveries(request)).deliveries)
-
-
-async def reached(controller: Served, name: str, state: int, node: str = "n1") -> Any:
-    """The delivery once it is in a state."""
-    async with asyncio.timeout(60):
-        while True:
-            for delivery in await deliveries(controller, name):
-                if delivery.node == node and delivery.state == state:
-                    return delivery
-            await asyncio.sleep(0.02)
-
-
-def result(command_id: str, **output: Any) -> nodelink_pb2.CommandResult:
-    given = Struct()
-    given.update(output)
-    return nodelink_pb2.CommandResult(command_id=command_id, state=SUCCEEDED, output=given)
 
 
 async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(

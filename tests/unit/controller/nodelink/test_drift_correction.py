@@ -12,38 +12,14 @@ from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2
+from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.drift_steps import CORRECT, correct, declare_version, write
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
 from tests.unit.controller.nodelink.served_links import Directory, Served
 
-CORRECT = domain_pb2.DRIFT_CORRECTION_CORRECT
 REPORT = domain_pb2.DRIFT_CORRECTION_REPORT
 QUIET_S = 0.3
-
-
-async def correct(
-    controller: Served, correction: Any = CORRECT, domain: str = ROOT, parent: str = ""
-) -> None:
-    spec = domain_pb2.DomainSpec(parent=parent, drift_correction=correction)
-    await write(controller, f"domains/{domain}", domain, domain_spec=spec)
-
-
-async def declare_version(controller: Served, version: str, **configuration: Any) -> None:
-    """Writes the root's policy."""
-    spec = policy_pb2.PolicySpec(version=f"policy-{version}", target_version=version)
-    if configuration:
-        spec.configuration.update(configuration)
-    existence = facts_pb2.Existence(exists=True)
-    await write(controller, "policies/base", existence=existence, policy=spec)
-
-
-async def write(controller: Served, subject: str, domain: str = ROOT, **aspects: Any) -> None:
-    def decide(proposal: Proposal) -> None:
-        for aspect, body in aspects.items():
-            proposal.write(domain, subject, aspect, body, principal="user:test")
-
-    await controller.submit(decide)
 
 
 async def move(controller: Served, transition: Trigger, **details: Any) -> None:

@@ -26,15 +26,15 @@ from souverix.trust.identity import Kind
 from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
-from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served
-from tests.unit.controller.nodelink.test_commands_served import (
+from tests.unit.controller.nodelink.command_steps import (
     EXPIRED,
     SUCCEEDED,
     issue,
     lasting,
     reached,
 )
-from tests.unit.controller.nodelink.test_real_agent import fact, give_way
+from tests.unit.controller.nodelink.real_agents import fact, give_way
+from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served
 from tests.unit.node.made_up import NODE, command, running_agent
 from tests.unit.node.scripted_controller import fence
 from tools.lab.waiting import until

@@ -11,9 +11,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.agent_proofs import extended
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, report
-from tests.unit.controller.nodelink.served_links import Served
-from tests.unit.controller.nodelink.test_attesting_served import (
+from tests.unit.controller.nodelink.attestation_steps import (
     CHANGED,
     FAILED,
     SOUND,
@@ -26,8 +24,10 @@ from tests.unit.controller.nodelink.test_attesting_served import (
     said_by,
     state_of,
 )
-from tests.unit.controller.nodelink.test_commands_served import issue
-from tests.unit.controller.nodelink.test_drift_correction import correct, declare_version, write
+from tests.unit.controller.nodelink.command_steps import issue
+from tests.unit.controller.nodelink.drift_steps import correct, declare_version, write
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, report
+from tests.unit.controller.nodelink.served_links import Served
 from tools.lab.waiting import until
 
 

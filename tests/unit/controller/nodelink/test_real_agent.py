@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
-from typing import Any
 
 from google.protobuf.struct_pb2 import Struct
 
 from controller.nodelink.reports import chunks_of
 from souverix.v1 import command_pb2, connectivity_pb2
-from tests.federation_fixture import ROOT
-from tests.unit.controller.nodelink.served_links import Directory, Served
-from tests.unit.controller.nodelink.test_commands_served import (
+from tests.unit.controller.nodelink.command_steps import (
     AT_MOST_ONCE,
     SUCCEEDED,
     deliveries,
@@ -20,14 +16,12 @@ from tests.unit.controller.nodelink.test_commands_served import (
     reached,
     read,
 )
+from tests.unit.controller.nodelink.real_agents import fact, give_way
+from tests.unit.controller.nodelink.served_links import Directory
 from tests.unit.node.made_up import NODE, running_agent
 from tools.lab.waiting import until
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
-
-
-def fact(controller: Served, aspect: str) -> Any:
-    return controller.body(ROOT, f"nodes/{NODE}", aspect)
 
 
 async def test_an_agent_enrolls_reports_itself_and_carries_out_commands(tmp_path: Path) -> None:
@@ -73,16 +67,3 @@ async def test_an_agent_follows_its_controller_to_the_next_master(tmp_path: Path
         await reached(second, after.name, SUCCEEDED, NODE)
         # The first master sends it again if the answer takes some seconds. The second must not.
         assert (await deliveries(second, before.name))[0].attempts == done.attempts
-
-
-async def give_way(first: Served, second: Served) -> None:
-    """Makes `second` the master in place of `first`."""
-    first.service.stop()
-    first.replica.lease_valid = lambda: False  # type: ignore[method-assign]
-    first.replica.log.campaign = _never  # type: ignore[method-assign]
-    await first.log.leases[-1].release()
-    await until(lambda: second.service.link_manager.is_serving)
-
-
-async def _never(candidate: str, ttl_s: float) -> Any:
-    await asyncio.Event().wait()

@@ -7,7 +7,6 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from federation.events.aspects import INVENTORY
 
 import controller.nodelink.reports as under_test
 from controller.nodelink.report_events import highest_report
@@ -18,10 +17,12 @@ from controller.nodelink.reports import (
     chunks_of,
 )
 from controller.replica.blobs import StoreFull
+from federation.events.aspects import INVENTORY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.report_steps import inventory, reports_written
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.nodelink.served_links import Directory, Served
 from tools.lab.waiting import until
@@ -30,29 +31,9 @@ PROTOCOL_ERROR = nodelink_pb2.LINK_END_PROTOCOL_ERROR
 CHUNKS = (b"debian packages", b"python packages")
 
 
-def inventory(*chunks: bytes, hostname: str = "edge-7") -> observation_pb2.Inventory:
-    parts = [observation_pb2.BlobChunk(digest=sha256_digest(c), size_bytes=len(c)) for c in chunks]
-    value = observation_pb2.BlobRef(
-        name="packages",
-        digest=sha256_digest(b"".join(chunks)),
-        size_bytes=sum(map(len, chunks)),
-        chunks=parts,
-    )
-    return observation_pb2.Inventory(hostname=hostname, blobs=[value])
-
-
 def version_of(controller: Served) -> str:
     body = controller.body(ROOT, "nodes/n1", "actual_state")
     return str(body.reported_version) if body is not None else ""
-
-
-def reports_written(controller: Served) -> int:
-    """Events of n1's reports in the log's streams of state and telemetry."""
-    return sum(
-        held.received
-        for stream, held in controller.replica.state.streams.items()
-        if stream.lane.name == "TELEMETRY"
-    )
 
 
 async def linked(controller: Served, source: str = "s1") -> tuple[ScriptedAgent, Any]:

@@ -25,9 +25,9 @@ from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.command_steps import deliveries, issue, reached
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.nodelink.served_links import Directory, Served, key_of
-from tests.unit.controller.nodelink.test_commands_served import deliveries, issue, reached
 from tools.lab.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("outside")

@@ -29,8 +29,8 @@ from souverix.v1 import audit_pb2, connectivity_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
+from tests.unit.controller.api.attention_steps import create, link
 from tests.unit.controller.api.served import Served, root_served
-from tests.unit.controller.api.test_attention import create, link
 from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import Any
-
 import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
@@ -15,10 +12,10 @@ from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import NodeSummary
-from controller.readmodel.totals import DISTRIBUTIONS, ENUMS, SUMMED
 from federation.state.state import Applied
 from tests.examples import examples
-from tests.unit.controller.readmodel.fleets import DOMAINS, RandomFleet
+from tests.unit.controller.readmodel.column_checks import check_totals, contents
+from tests.unit.controller.readmodel.fleets import RandomFleet
 
 
 class Followed:
@@ -44,10 +41,6 @@ class Followed:
             pass
 
 
-def contents(columns: NodeColumns) -> dict[str, NodeSummary | None]:
-    return {columns.ids.id_of(row): columns.summary(row) for row in columns.rows()}
-
-
 @examples(40)
 @given(seed=st.integers(0, 10_000), begun_after=st.integers(0, 60), pauses=st.integers(1, 30))
 def test_live_columns_are_those_rebuilt_from_the_log(
@@ -71,22 +64,6 @@ def test_live_columns_are_those_rebuilt_from_the_log(
     assert contents(followed.live.columns) == contents(rebuilt.columns)
     assert followed.live.freshness().pending == 0
     check_totals(followed.live.columns)
-
-
-def check_totals(columns: NodeColumns) -> None:
-    """Sums kept in step are those counted from the rows."""
-    for domains in (*((d,) for d in DOMAINS), DOMAINS):
-        codes = [columns.values["domain"].known(domain) for domain in domains]
-        sums = columns.totals.of([code for code in codes if code])
-        held = [s for s in contents(columns).values() if s is not None and s.domain in domains]
-        assert sums.nodes == len(held)
-        for name in ENUMS:
-            counts: Counter[Any] = Counter(getattr(summary, name) for summary in held)
-            assert {v: n for v, n in enumerate(sums.by(name)) if n} == counts
-        for name in SUMMED:
-            assert sums.total(name) == sum(getattr(summary, name) for summary in held)
-        for name in DISTRIBUTIONS:
-            assert sums.distributions[name] == Counter(getattr(s, name) for s in held)
 
 
 def test_a_policy_makes_nodes_below_be_read_again_and_tells_of_those_that_changed() -> None:

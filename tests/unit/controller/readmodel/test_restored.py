@@ -33,8 +33,8 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
 from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
+from tests.unit.controller.readmodel.column_checks import check_totals, contents
 from tests.unit.controller.readmodel.fleets import RandomFleet
-from tests.unit.controller.readmodel.test_live_columns import check_totals, contents
 
 
 class Life:

@@ -19,7 +19,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
-from tests.unit.controller.reconcilers.test_lifecycle import create, submit
+from tests.unit.controller.reconcilers.node_steps import create, submit
 from tools.lab.waiting import DEADLINE_S, until
 
 OK = node_pb2.RUNTIME_HEALTH_OK

@@ -21,7 +21,7 @@ from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
-from tests.unit.controller.reconcilers.test_lifecycle import create, move, stage, submit
+from tests.unit.controller.reconcilers.node_steps import create, move, stage, submit
 from tools.lab.waiting import until
 
 LIFECYCLE = Key(ROOT, "nodes/n1", aspects.LIFECYCLE)

@@ -6,10 +6,9 @@ import asyncio
 import contextlib
 import dataclasses
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -17,22 +16,26 @@ from controller.config.sections import DomainLifecycleSection, LifecycleSection
 from controller.errors.exceptions import JournalClosed
 from controller.features.lifecycle.reconciler import LifecycleReconciler
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import Asked, transit
-from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
-from federation.events.identifiers import Key
+from federation.events.aspects import LIFECYCLE
 from federation.writes.proposal import Proposal
-from souverix.internal.v1 import facts_pb2
-from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
+from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.reconcilers.node_steps import (
+    appear,
+    create,
+    link,
+    move,
+    report,
+    stage,
+    submit,
+)
 from tools.lab.waiting import until
 
 AT_ONCE = LifecycleSection(degrade_after_s=0.05, recover_after_s=0.05)
 PATIENT = LifecycleSection(degrade_after_s=3600, recover_after_s=3600)
-LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
 REPLAYING = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
-OK = node_pb2.RUNTIME_HEALTH_OK
 DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
 
 
@@ -54,55 +57,6 @@ async def moving(controller: Served, section: LifecycleSection) -> AsyncIterator
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-
-
-async def submit(controller: Served, *decisions: Callable[[Proposal], None]) -> None:
-    """Commits what all of them draft, in one commit."""
-
-    def decide(proposal: Proposal) -> None:
-        for each in decisions:
-            each(proposal)
-
-    await controller.replica.journal().submit(decide)
-
-
-def create(proposal: Proposal, node: str) -> None:
-    provisioning = lifecycle_pb2.LifecycleState(phase=Stage.PROVISIONING.phase)
-    for aspect, body in (
-        ("existence", facts_pb2.Existence(exists=True)),
-        ("placement", facts_pb2.Placement(domain=ROOT, epoch=1)),
-        ("lifecycle", provisioning),
-    ):
-        proposal.write(ROOT, f"nodes/{node}", aspect, body, principal="user:test")
-
-
-def link(proposal: Proposal, node: str, mode: Any = LIVE) -> None:
-    state = connectivity_pb2.LinkState(mode=mode, reason="first_contact")
-    proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
-
-
-def report(proposal: Proposal, node: str, health: Any = OK) -> None:
-    state = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=health))
-    proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}")
-
-
-def appear(proposal: Proposal, node: str, health: Any = OK) -> None:
-    create(proposal, node)
-    link(proposal, node)
-    report(proposal, node, health)
-
-
-def move(proposal: Proposal, node: str, transition: Trigger, **brought: Any) -> None:
-    key = Key(ROOT, f"nodes/{node}", LIFECYCLE)
-    winner = proposal.winner(key)
-    asked = Asked(transition, "by hand", decided_by="user:alice", **brought)
-    entered = transit(winner.body() if winner else None, asked, proposal.wall_ms)
-    proposal.write(*key, entered, principal="user:alice")
-
-
-def stage(controller: Served, node: str = "n1") -> Stage:
-    winner = controller.replica.state.winner(Key(ROOT, f"nodes/{node}", LIFECYCLE))
-    return stage_of(winner.body() if winner is not None else None)
 
 
 def went(controller: Served, node: str = "n1") -> list[Stage]:

@@ -19,7 +19,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
-from tests.unit.controller.reconcilers.test_lifecycle import appear, move, report, stage, submit
+from tests.unit.controller.reconcilers.node_steps import appear, move, report, stage, submit
 from tools.lab.waiting import until
 
 FAILED = node_pb2.RUNTIME_HEALTH_FAILED

@@ -22,6 +22,7 @@ from souverix.v1 import (
 )
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.reconcilers.node_steps import submit
 from tests.unit.controller.reconcilers.rollout_steps import (
     NAME,
     V2,
@@ -35,7 +36,6 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     update,
     updating,
 )
-from tests.unit.controller.reconcilers.test_lifecycle import submit
 from tools.lab.waiting import until
 
 

@@ -21,6 +21,7 @@ from souverix.v1 import (
 )
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served
+from tests.unit.controller.reconcilers.node_steps import submit
 from tests.unit.controller.reconcilers.rollout_steps import (
     NAME,
     OK,
@@ -34,7 +35,6 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     until_shown,
     updating,
 )
-from tests.unit.controller.reconcilers.test_lifecycle import submit
 from tools.lab.waiting import until
 
 

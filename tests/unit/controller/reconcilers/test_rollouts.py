@@ -25,6 +25,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import advice_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal, root_served
+from tests.unit.controller.reconcilers.node_steps import submit
 from tests.unit.controller.reconcilers.rollout_steps import (
     FAILED,
     NAME,
@@ -42,7 +43,6 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     update,
     updating,
 )
-from tests.unit.controller.reconcilers.test_lifecycle import submit
 from tools.lab.waiting import until
 
 

@@ -3,94 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import os
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from controller.config.sections import ControllerConfig, ControllerSection, TrustSection
-from controller.eventlog.archive import archived_log
-from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
-from controller.eventlog.sqlite_log import SqliteLog
-from controller.pki.signing import Ed25519Signer
 from controller.replica import compaction
-from controller.replica.compaction import Compaction
-from controller.replica.replica import Replica
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
-from souverix.v1 import policy_pb2
-from tests.unit.controller.replica.test_replica import NoLinks
+from tests.unit.controller.replica.compacting import (
+    BUDGET_BYTES,
+    SEGMENT_BYTES,
+    Compacting,
+    master,
+    small_segments,
+)
 from tools.lab.waiting import DEADLINE_S, until
 
-SEGMENT_BYTES = 16 * 1024
-BUDGET_BYTES = 4 * SEGMENT_BYTES
-SIGNER = Ed25519Signer.generate()
-
-
-@pytest.fixture(autouse=True)
-def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archived_log, "SEGMENT_BYTES", SEGMENT_BYTES)
-    monkeypatch.setattr(compaction, "SEGMENT_BYTES", SEGMENT_BYTES)
-    monkeypatch.setattr(compaction, "LOOK_S", 0.01)
-    monkeypatch.setattr(compaction, "RETRY_S", 0.01)
-
-
-class Compacting:
-    """A replica, and its compaction as a test has it look."""
-
-    def __init__(self, directory: Path, name: str, limit_bytes: int | None = None) -> None:
-        data_dir = directory / name
-        config = ControllerConfig(
-            ControllerSection("zone-control", "zone", data_dir, replica=name),
-            TrustSection(directory / "key.pem", SIGNER.public_key.hex()),
-        )
-        self.stored_log = SqliteLog(directory / "log.sqlite", "test")
-        archive = ArchiveDirectory(data_dir / "archive")
-        self.log = ArchivedLog(self.stored_log, archive, limit_bytes)
-        self.replica = Replica(config, self.log, SIGNER, NoLinks())
-        self.compaction = Compaction(self.replica, self.log, BUDGET_BYTES)
-        self.life = asyncio.create_task(self.replica.run())
-
-    async def write(self, count: int = 1) -> None:
-        """Commits of some 2 KB, which do not compress."""
-        for _ in range(count):
-            body = policy_pb2.PolicySpec(version=os.urandom(1024).hex())
-            await self.replica.journal().submit(
-                lambda p, body=body: p.write("zone", "policies/p", POLICY, body, principal="u")  # type: ignore[misc]
-            )
-
-    async def stored(self) -> None:
-        """Waits until the read model is durable."""
-        replica = self.replica
-        await until(
-            lambda: replica.store.durable_to == replica.state.next_offset, "a durable read model"
-        )
-
-    async def stop(self) -> None:
-        self.life.cancel()
-        await asyncio.gather(self.life, return_exceptions=True)
-        await self.log.close()
-
-    def kept_bytes(self) -> int:
-        return sum(segment.commit_bytes for segment in self.log.in_both())
-
-    async def all_offsets(self) -> list[int]:
-        read: list[int] = []
-        while page := await self.log.read(len(read), 1 << 20):
-            read += [offset for offset, _ in page]
-        return read
-
-
-@pytest.fixture
-async def master(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Compacting]:
-    monkeypatch.setattr("controller.readmodel.store.store.WRITE_INTERVAL_S", 0.01)
-    made = Compacting(tmp_path, "r1")
-    await asyncio.wait_for(made.replica.replayed(), DEADLINE_S)
-    await until(lambda: made.replica.is_master, "mastership")
-    yield made
-    await made.stop()
+__all__ = ["master", "small_segments"]
 
 
 async def test_a_small_log_is_left_alone(master: Compacting) -> None:

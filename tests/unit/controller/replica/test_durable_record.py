@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from controller.eventlog.errors import LogUnavailable
 from controller.replica.durable_record import DurableRecord
-from tests.unit.controller.replica.test_compaction import Compacting, master
+from tests.unit.controller.replica.compacting import Compacting, master
 
 __all__ = ["master"]
 

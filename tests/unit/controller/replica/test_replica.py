@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from controller.auth.caller import Caller
 from controller.config.sections import (
     ControllerConfig,
     ControllerSection,
@@ -25,23 +24,10 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2
 from tests.unit.controller.gated_log import GatedLog, Stands
+from tests.unit.controller.replica.no_links import NoLinks
 from tools.lab.waiting import DEADLINE_S, until
 
 SIGNER = Ed25519Signer.generate()
-
-
-class NoLinks:
-    def link_up(self, controller: str) -> bool:
-        return False
-
-    def in_sync_since_s(self, controller: str) -> float | None:
-        return None
-
-    def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
-        return None
-
-    async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
-        raise AssertionError(f"nothing is forwarded to {controller} here")
 
 
 class ObservedLog(GatedLog):

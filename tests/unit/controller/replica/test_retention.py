@@ -19,7 +19,6 @@ from controller.config.history import DomainHistorySection, HistorySection
 from controller.config.sections import ConfigError
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import file_name
-from controller.eventlog.archive.segment import Segment
 from controller.eventlog.errors import HashUnknown, LogCorrupt, LogUnavailable
 from controller.eventlog.port import Head
 from controller.eventlog.witness import Continuity, Witness, check_continuity
@@ -31,7 +30,13 @@ from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, node_pb2
 from tests.processes import free_port
-from tests.unit.controller.replica.test_compaction import (
+from tests.unit.controller.replica.archive_steps import (
+    DAY_MS,
+    archived,
+    few_at_once,
+    kept,
+)
+from tests.unit.controller.replica.compacting import (
     SEGMENT_BYTES,
     Compacting,
     master,
@@ -39,45 +44,13 @@ from tests.unit.controller.replica.test_compaction import (
 )
 from tools.lab.waiting import DEADLINE_S, until
 
-__all__ = ["master", "small_segments"]
+__all__ = ["few_at_once", "master", "small_segments"]
 
 pytestmark = pytest.mark.usefixtures("outside")
 
-DAY_MS = 86_400_000
-NODES = 5
 
 #: Attempts to connect to a service that starts, with growing pauses between them: a minute.
 STARTING_TRIES = 8
-
-
-@pytest.fixture(autouse=True)
-def few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "SEGMENTS_AT_ONCE", 3)
-
-
-async def report(at: Compacting, count: int) -> None:
-    """Commits reports of some nodes, of 2 KB each."""
-    for number in range(count):
-        state = node_pb2.ActualState(reported_version=f"{number} " + "x" * 2048)
-        node = f"nodes/n{number % NODES}"
-        await at.replica.journal().submit(
-            lambda p, node=node, state=state: p.write(  # type: ignore[misc]
-                "zone", node, ACTUAL_STATE, state, principal="node"
-            )
-        )
-
-
-async def archived(at: Compacting, count: int) -> list[Segment]:
-    """Has a replica write reports until there are archived segments. Returns them."""
-    await at.write(1)
-    await report(at, count)
-    await at.stored()
-    await at.compaction.run_once()
-    return at.log.only_archived()
-
-
-def kept(at: Compacting, history: HistorySection | None = None) -> Retention:
-    return Retention(at.replica, at.log, history or HistorySection())
 
 
 async def look(retained: Retention, days: int) -> None:

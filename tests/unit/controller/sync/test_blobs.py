@@ -11,45 +11,17 @@ import pytest
 from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.owners import Owned
 from controller.sync import blobs
-from federation.events.aspects import DOMAIN_SPEC, INVENTORY
-from federation.events.identifiers import Key, Lane, Origin, StreamId
+from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import child_limit_pb2, domain_pb2, observation_pb2
+from souverix.v1 import child_limit_pb2, domain_pb2
+from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
 from tests.unit.controller.sync.tree import Place, Tree
 from tools.lab.waiting import until
-
-
-def store_of(place: Place) -> BlobStore:
-    """The controller's store, as its process uses it."""
-    return BlobStore(place.config.controller.data_dir / "values")
 
 
 def path_of(place: Place, digest: str) -> Path:
     name = digest.partition(":")[2]
     return place.config.controller.data_dir / "values" / name[:2] / name
-
-
-async def observe(place: Place, node: str, *chunks: bytes, stored: bool = True) -> StreamId:
-    """Commits an inventory that names these chunks; the stream it stands in."""
-    value = observation_pb2.BlobRef(name="packages", digest="sha256:whole")
-    for data in chunks:
-        value.chunks.add(digest=sha256_digest(data), size_bytes=len(data))
-        if stored:
-            await store_of(place).put(sha256_digest(data), data, place.domain)
-    inventory = observation_pb2.Inventory(blobs=[value])
-    await place.replica.journal().submit(
-        lambda p: p.write(
-            place.domain, f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}"
-        )
-    )
-    origin = Origin(place.controller, place.replica.incarnation)
-    return StreamId(place.domain, origin, Lane.TELEMETRY)
-
-
-def acknowledged(place: Place, stream: StreamId) -> int:
-    """How far the parent acknowledged a stream to this controller."""
-    parent = place.links.parent
-    return parent.session.acked.get(stream, 0) if parent is not None else 0
 
 
 async def test_chunks_come_with_the_event_and_then_it_is_acknowledged(pair: Tree) -> None:
@@ -148,12 +120,6 @@ async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
     await until(lambda: acknowledged(region, stream) == 1, "the top's acknowledgement")
     assert looked == [digest]
     assert await store_of(tree["global"]).get(digest) == b"just in time"
-
-
-async def describe(place: Place, spec: domain_pb2.DomainSpec) -> None:
-    """Writes the description of the controller's own domain."""
-    key = Key(place.domain, f"domains/{place.domain}", DOMAIN_SPEC)
-    await place.replica.journal().submit(lambda p: p.write(*key, spec, principal="user:a"))
 
 
 async def test_chunks_beyond_the_limit_of_a_child_wait_until_it_is_raised(

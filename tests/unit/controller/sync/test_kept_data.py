@@ -19,7 +19,7 @@ from souverix.internal.v1 import sync_pb2
 from souverix.payloads.files import PayloadStore
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import audit_pb2, backup_pb2, data_policy_pb2, domain_pb2, node_pb2
-from tests.unit.controller.sync.test_blobs import acknowledged, describe, observe, store_of
+from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
 from tests.unit.controller.sync.tree import PRINCIPAL, Place, Tree
 from tools.lab.waiting import DEADLINE_S, until
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from controller.features.graph.traversal import Affected, affected_by
 from controller.fleet.vertices import Edge
 from tests.unit.controller.fleet.graph.graphs import edge, inwards, outwards
-from tests.unit.controller.fleet.graph.test_traversal import EDGES
+from tests.unit.controller.fleet.graph.random_graphs import EDGES
 
 
 def impact(edges: set[Edge], *failing: str, depth: int = 32) -> list[Affected]:

@@ -8,14 +8,7 @@ from hypothesis import strategies as st
 from controller.features.graph.traversal import around
 from controller.fleet.vertices import Edge
 from tests.unit.controller.fleet.graph.graphs import both_ways, edge, outwards
-
-VERTICES = "abcdefgh"
-EDGES = st.sets(
-    st.builds(edge, st.sampled_from(VERTICES), st.sampled_from(VERTICES)).filter(
-        lambda e: e.start != e.end
-    ),
-    max_size=24,
-)
+from tests.unit.controller.fleet.graph.random_graphs import EDGES
 
 
 def naive_distances(edges: set[Edge], root: str, depth: int, *, directed: bool) -> dict[str, int]:

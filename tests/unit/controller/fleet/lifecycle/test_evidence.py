@@ -18,32 +18,13 @@ from controller.fleet.lifecycle.evidence import (
     moves_at_once,
 )
 from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, Trigger, stage_of
-from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
+from souverix.v1 import node_pb2
+from tests.unit.controller.fleet.lifecycle.known_nodes import FAILED, OK, known
 
 T = Trigger
-OK = node_pb2.RUNTIME_HEALTH_OK
 DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
-FAILED = node_pb2.RUNTIME_HEALTH_FAILED
 HEALTHS: list[Any] = [None, *node_pb2.RuntimeHealth.values(), 99]
 BY_HEALTH: dict[str, Any] = {"decided_by": "controller:c", "previous_phase": Stage.ACTIVE.phase}
-
-
-def known(
-    stage: Stage,
-    mode: Any = Mode.LIVE,
-    health: Any = OK,
-    stamps: tuple[int, int, int] = (1, 2, 3),
-    **recorded: Any,
-) -> NodeFacts:
-    """Facts by stage, mode and health; `stamps` are those of stage, link and report."""
-    link = connectivity_pb2.LinkState(mode=mode, reason="first_contact")
-    report, report_stamp = node_pb2.ActualState(), 0
-    if health is not None:
-        runtime = node_pb2.RuntimeState(health=health, health_reason="disk full")
-        report = node_pb2.ActualState(reported_version="1.2.3", runtime=runtime)
-        report_stamp = stamps[2]
-    state = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, **recorded)
-    return NodeFacts(state, stamps[0], 1, link, stamps[1], report, report_stamp)
 
 
 def at_once(facts: NodeFacts, **automation: Any) -> list[Trigger]:

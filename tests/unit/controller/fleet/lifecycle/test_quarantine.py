@@ -12,7 +12,7 @@ from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.quarantine import DRIFT_AFTER_S, Breach, quarantine, tolerated_s
 from controller.fleet.lifecycle.stages import Stage
 from souverix.v1 import domain_pb2
-from tests.unit.controller.fleet.lifecycle.test_evidence import FAILED, OK, known
+from tests.unit.controller.fleet.lifecycle.known_nodes import FAILED, OK, known
 
 RULES = domain_pb2.QuarantineRules(drift_score=20, failed_after=timedelta(minutes=30))
 

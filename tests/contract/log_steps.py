@@ -1,0 +1,39 @@
+"""Appends to a log, reads it and follows it."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+
+from controller.eventlog.port import (
+    CommitAt,
+    Head,
+    Log,
+    Mastership,
+)
+
+TTL_S = 2.0
+PATIENCE_S = 60.0
+
+
+async def append_all(log: Log, mastership: Mastership, head: Head, commits: list[bytes]) -> Head:
+    for commit in commits:
+        head = await log.append(mastership, head, commit)
+    return head
+
+
+async def read_all(log: Log, max_bytes: int) -> list[CommitAt]:
+    commits: list[CommitAt] = []
+    while page := await log.read(len(commits), max_bytes):
+        commits += page
+    return commits
+
+
+async def follow_until(log: Log, first_offset: int, end: int) -> list[CommitAt]:
+    """All that follow yields from `first_offset` up to, and without, `end`."""
+    seen: list[CommitAt] = []
+    async with aclosing(log.follow(first_offset)) as tail:
+        async for commits in tail:
+            seen += commits
+            if seen[-1][0] >= end - 1:
+                return seen
+    raise AssertionError("the tail ended")

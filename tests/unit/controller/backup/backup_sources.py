@@ -1,0 +1,53 @@
+"""A replica with a log, blobs and payloads to back up."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from controller.config.sections import (
+    BackupSection,
+    ControllerConfig,
+    ControllerSection,
+    TrustSection,
+)
+from controller.eventlog.port import NONCE_BYTES, Log
+from controller.eventlog.sqlite_log import SqliteLog
+from controller.features.backup.making import BackupSources
+from controller.pki.signing import Ed25519Signer
+from controller.replica.blobs import BlobStore
+from controller.replica.replica import Replica
+from controller.sync.links import Links
+from souverix.payloads.files import PayloadStore
+from souverix.trust.keys import EncryptionKey
+
+OWN, OTHER = EncryptionKey.generate(), EncryptionKey.generate()
+
+
+@pytest.fixture
+async def sources(tmp_path: Path) -> AsyncIterator[BackupSources]:
+    """A replica that does not run, with three commits."""
+    signer = Ed25519Signer.generate()
+    signer.save(tmp_path / "key.pem")
+    config = ControllerConfig(
+        ControllerSection("a-control", "a", tmp_path),
+        TrustSection(tmp_path / "key.pem", signer.public_key.hex()),
+        backup=BackupSection(encrypt_to=OWN.public_key().public_bytes_raw().hex()),
+    )
+    log = SqliteLog(tmp_path / "log.sqlite", uuid.uuid4().hex)
+    await log.open(bytes(NONCE_BYTES))
+    await append(log, b"one", b"two", b"three")
+    replica = Replica(config, log, signer, Links())
+    payloads = PayloadStore(tmp_path / "payloads", 1 << 20)
+    yield BackupSources(replica, BlobStore(tmp_path / "values"), payloads, None)
+    await log.close()
+
+
+async def append(log: Log, *commits: bytes) -> None:
+    lease = await log.campaign("r1", 1.0)
+    for commit in commits:
+        await log.append(lease.mastership, await log.head(), commit)
+    await lease.release()

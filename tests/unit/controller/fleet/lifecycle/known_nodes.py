@@ -1,0 +1,33 @@
+"""What a controller knows about a node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.lifecycle.evidence import (
+    NodeFacts,
+)
+from controller.fleet.lifecycle.stages import Stage
+from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
+
+OK = node_pb2.RUNTIME_HEALTH_OK
+FAILED = node_pb2.RUNTIME_HEALTH_FAILED
+
+
+def known(
+    stage: Stage,
+    mode: Any = Mode.LIVE,
+    health: Any = OK,
+    stamps: tuple[int, int, int] = (1, 2, 3),
+    **recorded: Any,
+) -> NodeFacts:
+    """Facts by stage, mode and health; `stamps` are those of stage, link and report."""
+    link = connectivity_pb2.LinkState(mode=mode, reason="first_contact")
+    report, report_stamp = node_pb2.ActualState(), 0
+    if health is not None:
+        runtime = node_pb2.RuntimeState(health=health, health_reason="disk full")
+        report = node_pb2.ActualState(reported_version="1.2.3", runtime=runtime)
+        report_stamp = stamps[2]
+    state = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, **recorded)
+    return NodeFacts(state, stamps[0], 1, link, stamps[1], report, report_stamp)

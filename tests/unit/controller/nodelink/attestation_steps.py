@@ -1,0 +1,87 @@
+"""Demands attestation, and answers challenges as an agent does."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from controller.pki.signing import Ed25519Signer
+from souverix.agent.v1 import nodelink_pb2
+from souverix.trust.agent_proofs import Attester, extended, statement_message
+from souverix.v1 import attestation_pb2, supply_chain_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
+from tests.unit.controller.nodelink.served_links import CONTROLLER, Served
+from tools.lab.waiting import until
+
+VERIFIED = supply_chain_pb2.INTEGRITY_STATE_VERIFIED
+FAILED = supply_chain_pb2.INTEGRITY_STATE_FAILED
+
+SOUND, CHANGED = b"\x01" * 32, b"\x02" * 32
+
+ATTESTER = Ed25519Signer.generate()
+
+
+async def expect(
+    controller: Served,
+    *pinned: str,
+    on_failure: attestation_pb2.FailureAction = attestation_pb2.FAILURE_ACTION_ATTENTION,
+    **fields: Any,
+) -> None:
+    spec = attestation_pb2.AttestationPolicySpec(
+        pinned_registers=pinned, on_failure=on_failure, **fields
+    )
+    await controller.stub.UpdateAttestationPolicy(
+        attestation_pb2.UpdateAttestationPolicyRequest(
+            policy={"name": f"domains/{ROOT}/attestation-policy", "spec": spec}
+        )
+    )
+
+
+async def challenge_to(agent: ScriptedAgent) -> bytes:
+    frame = await agent.hear("attestation_challenge")
+    assert frame.fence.controller == CONTROLLER
+    return bytes(frame.attestation_challenge.nonce)
+
+
+def statement(
+    nonce: bytes,
+    node: str,
+    source: str,
+    run: str,
+    digest: bytes = SOUND,
+    key: Ed25519Signer = ATTESTER,
+) -> nodelink_pb2.AttestationStatement:
+    said = nodelink_pb2.AttestationStatement(
+        nonce=nonce, scheme="ed25519", public_key=key.public_key
+    )
+    said.time.GetCurrentTime()
+    register = said.registers.add(name="program", value=extended([digest]))
+    register.events.add(name="main.py", digest=digest)
+    said.signature = key.sign(statement_message(said, Attester(CONTROLLER, node, source, run)))
+    return said
+
+
+def said_by(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.AttestationStatement:
+    return statement(nonce, agent.node, agent.source, agent.run, **fields)
+
+
+def recorded(controller: Served, node: str = "n1") -> Any:
+    return controller.body(ROOT, f"nodes/{node}", "attestation")
+
+
+def state_of(controller: Served, node: str = "n1") -> int:
+    entry = recorded(controller, node)
+    return int(entry.state) if entry is not None else 0
+
+
+async def attested(controller: Served, digest: bytes = SOUND) -> ScriptedAgent:
+    """A node that has attested once, and was found as it said."""
+    agent = ScriptedAgent(controller)
+    await agent.greet()
+    await agent.say(attestation=said_by(agent, await challenge_to(agent), digest=digest))
+    await until(lambda: state_of(controller))
+    return agent
+
+
+async def demand(controller: Served, node: str = "n1") -> None:
+    await controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=f"nodes/{node}"))

@@ -1,0 +1,28 @@
+"""Runs a real agent in the process of a test."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from tests.federation_fixture import ROOT
+from tests.unit.controller.nodelink.served_links import Served
+from tests.unit.node.made_up import NODE
+from tools.lab.waiting import until
+
+
+def fact(controller: Served, aspect: str) -> Any:
+    return controller.body(ROOT, f"nodes/{NODE}", aspect)
+
+
+async def give_way(first: Served, second: Served) -> None:
+    """Makes `second` the master in place of `first`."""
+    first.service.stop()
+    first.replica.lease_valid = lambda: False  # type: ignore[method-assign]
+    first.replica.log.campaign = _never  # type: ignore[method-assign]
+    await first.log.leases[-1].release()
+    await until(lambda: second.service.link_manager.is_serving)
+
+
+async def _never(candidate: str, ttl_s: float) -> Any:
+    await asyncio.Event().wait()

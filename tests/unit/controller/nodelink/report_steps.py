@@ -1,0 +1,27 @@
+"""Reports of an agent, and what is written of them."""
+
+from __future__ import annotations
+
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import observation_pb2
+from tests.unit.controller.nodelink.served_links import Served
+
+
+def inventory(*chunks: bytes, hostname: str = "edge-7") -> observation_pb2.Inventory:
+    parts = [observation_pb2.BlobChunk(digest=sha256_digest(c), size_bytes=len(c)) for c in chunks]
+    value = observation_pb2.BlobRef(
+        name="packages",
+        digest=sha256_digest(b"".join(chunks)),
+        size_bytes=sum(map(len, chunks)),
+        chunks=parts,
+    )
+    return observation_pb2.Inventory(hostname=hostname, blobs=[value])
+
+
+def reports_written(controller: Served) -> int:
+    """Events of n1's reports in the log's streams of state and telemetry."""
+    return sum(
+        held.received
+        for stream, held in controller.replica.state.streams.items()
+        if stream.lane.name == "TELEMETRY"
+    )

@@ -1,0 +1,34 @@
+"""A federation that an operator reaches with the command line."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from controller.replica.replica import Replica
+from federation.events.identifiers import Key
+from souverix.cli.errors import ExitCode
+from tests.unit.cli.scripted import Ran, ctl
+from tools.lab.layout import DomainPlan
+
+ZONE = "edge-a1"
+ADMIN, OPERATOR = "user:root", "user:bob"
+ROOT = DomainPlan("global", kind="global", level="global", log="sqlite")
+
+
+class Operated:
+    """A controller that holds people to roles, and one who operates a zone of it."""
+
+    def __init__(self, replica: Replica, address: str) -> None:
+        self.replica = replica
+        self._server = ("--server", address)
+
+    async def run(self, *words: str, by: str = OPERATOR) -> Ran:
+        return await ctl(*words, *self._server, "--principal", by)
+
+    async def done(self, *words: str) -> None:
+        ran = await self.run(*words, by=ADMIN)
+        assert ran.exit_code == ExitCode.OK, ran.err
+
+    async def write(self, subject: str, aspect: str, body: Any) -> None:
+        key = Key(ZONE, subject, aspect)
+        await self.replica.journal().submit(lambda p: p.write(*key, body, principal="node:x"))

@@ -1,0 +1,68 @@
+"""Drafts the events of a node: its creation, its link, its reports and its moves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
+from controller.fleet.lifecycle.transitions import Asked, transit
+from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.api.served import Served
+
+LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
+OK = node_pb2.RUNTIME_HEALTH_OK
+
+
+async def submit(controller: Served, *decisions: Callable[[Proposal], None]) -> None:
+    """Commits what all of them draft, in one commit."""
+
+    def decide(proposal: Proposal) -> None:
+        for each in decisions:
+            each(proposal)
+
+    await controller.replica.journal().submit(decide)
+
+
+def create(proposal: Proposal, node: str) -> None:
+    provisioning = lifecycle_pb2.LifecycleState(phase=Stage.PROVISIONING.phase)
+    for aspect, body in (
+        ("existence", facts_pb2.Existence(exists=True)),
+        ("placement", facts_pb2.Placement(domain=ROOT, epoch=1)),
+        ("lifecycle", provisioning),
+    ):
+        proposal.write(ROOT, f"nodes/{node}", aspect, body, principal="user:test")
+
+
+def link(proposal: Proposal, node: str, mode: Any = LIVE) -> None:
+    state = connectivity_pb2.LinkState(mode=mode, reason="first_contact")
+    proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
+
+
+def report(proposal: Proposal, node: str, health: Any = OK) -> None:
+    state = node_pb2.ActualState(runtime=node_pb2.RuntimeState(health=health))
+    proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, state, principal=f"node:{node}")
+
+
+def appear(proposal: Proposal, node: str, health: Any = OK) -> None:
+    create(proposal, node)
+    link(proposal, node)
+    report(proposal, node, health)
+
+
+def move(proposal: Proposal, node: str, transition: Trigger, **brought: Any) -> None:
+    key = Key(ROOT, f"nodes/{node}", LIFECYCLE)
+    winner = proposal.winner(key)
+    asked = Asked(transition, "by hand", decided_by="user:alice", **brought)
+    entered = transit(winner.body() if winner else None, asked, proposal.wall_ms)
+    proposal.write(*key, entered, principal="user:alice")
+
+
+def stage(controller: Served, node: str = "n1") -> Stage:
+    winner = controller.replica.state.winner(Key(ROOT, f"nodes/{node}", LIFECYCLE))
+    return stage_of(winner.body() if winner is not None else None)

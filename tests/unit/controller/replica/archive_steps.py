@@ -1,0 +1,48 @@
+"""Fills the archive of a replica, and reads what retention has kept."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.config.history import HistorySection
+from controller.eventlog.archive.segment import Segment
+from controller.replica import retention
+from controller.replica.retention import Retention
+from federation.events.aspects import ACTUAL_STATE
+from souverix.v1 import node_pb2
+from tests.unit.controller.replica.compacting import (
+    Compacting,
+)
+
+DAY_MS = 86_400_000
+NODES = 5
+
+
+@pytest.fixture(autouse=True)
+def few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "SEGMENTS_AT_ONCE", 3)
+
+
+async def report(at: Compacting, count: int) -> None:
+    """Commits reports of some nodes, of 2 KB each."""
+    for number in range(count):
+        state = node_pb2.ActualState(reported_version=f"{number} " + "x" * 2048)
+        node = f"nodes/n{number % NODES}"
+        await at.replica.journal().submit(
+            lambda p, node=node, state=state: p.write(  # type: ignore[misc]
+                "zone", node, ACTUAL_STATE, state, principal="node"
+            )
+        )
+
+
+async def archived(at: Compacting, count: int) -> list[Segment]:
+    """Has a replica write reports until there are archived segments. Returns them."""
+    await at.write(1)
+    await report(at, count)
+    await at.stored()
+    await at.compaction.run_once()
+    return at.log.only_archived()
+
+
+def kept(at: Compacting, history: HistorySection | None = None) -> Retention:
+    return Retention(at.replica, at.log, history or HistorySection())
