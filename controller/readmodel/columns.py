@@ -8,16 +8,15 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from operator import attrgetter
+from operator import attrgetter, le
 from typing import Any, Generic, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S
 from controller.readmodel.drift_cache import ALONE, DIGEST_BYTES, Basis, Comparison, DomainInputs
 from controller.readmodel.ids import FIRST_ROWS, GROWTH, IdIndex
-from controller.readmodel.node_summary import NEVER, NO_RELEASE, TIMES, NodeSummary
+from controller.readmodel.node_summary import COLUMNS, NodeSummary
 from controller.readmodel.totals import Totals
 
 V = TypeVar("V", bound=Hashable)
@@ -78,60 +77,17 @@ Rows = slice | npt.NDArray[np.int64]
 
 #: Columns that hold numbers directly, by field of `NodeSummary`: type and empty value.
 NUMBERS: dict[str, tuple[Any, float]] = {
-    "kind": (np.uint8, 0),
-    "mode": (np.uint8, 0),
-    "phase": (np.uint8, 0),
-    "health": (np.uint8, 0),
-    "drift_state": (np.uint8, 0),
-    "drift_severity": (np.uint8, 0),
-    "drift_unknown": (np.uint8, 0),
-    "drift_score": (np.float64, 0.0),
-    "drift_objects": (np.uint32, 0),
-    "drift_waived": (np.uint32, 0),
-    "mode_since_ms": (np.int64, NEVER),
-    "unchanged_until_ms": (np.int64, NEVER),
-    "clock_ahead_s": (np.int32, 0),
-    "create_ms": (np.int64, NEVER),
-    "update_ms": (np.int64, NEVER),
-    "unconfirmed": (np.bool_, False),
-    "conflicted": (np.bool_, False),
-    "incident": (np.bool_, False),
-    "integrity": (np.uint8, 0),
-    "attested_until_ms": (np.int64, NEVER),
-    "serial_hash": (np.int64, 0),
-    "update_stuck": (np.bool_, False),
-    "battery_pct": (np.uint8, 100),
-    "usual_update_s": (np.uint16, DEFAULT_UPDATE_S),
+    column.name: (column.number.dtype, column.empty) for column in COLUMNS if column.number
 }
 
 #: Columns that hold codes of interned values, with the empty value of each.
-INTERNED: dict[str, Any] = {
-    "domain": "",
-    "region": "",
-    "zone": "",
-    "component_type": "",
-    "tags": (),
-    "labels": (),
-    "lifecycle_state": "",
-    "release": NO_RELEASE,
-    "policy": "",
-    "target_version": "",
-    "effective_version": "",
-    "constraints": b"",
-    "governing_policy": "",
-    "batch_id": "",
-    "main_component": "",
-}
+INTERNED: dict[str, Any] = {column.name: column.empty for column in COLUMNS if not column.number}
 
 #: Columns that tell what a row was computed from.
 BASIS: dict[str, Any] = {"inputs": f"S{DIGEST_BYTES}", "domain_inputs": np.int32}
 
 #: Values of the column "stale": the node must be compared again, or read again.
 COMPARE, READ = 1, 2
-
-_LARGEST_TIME = 2**63 - 1
-_LARGEST_COUNT = 2**32 - 1
-_LARGEST_ENUM = 2**8 - 1
 
 _NO_ROWS = np.empty(0, np.int64)
 
@@ -396,31 +352,25 @@ class NodeColumns:
 _numbers_of = attrgetter(*NUMBERS)
 _interned_of = attrgetter(*INTERNED)
 
-_COUNTS = ("drift_objects", "drift_waived")
-_ENUMS = ("kind", "mode", "phase", "health")
-_times_of, _counts_of, _enums_of = (attrgetter(*names) for names in (TIMES, _COUNTS, _ENUMS))
+#: The columns of integers, each with its range, and whether it holds an enum.
+_RANGES = {
+    column.name: (int(limits.min), int(limits.max), column.number.is_enum)
+    for column in COLUMNS
+    if column.number and np.issubdtype(column.number.dtype, np.integer)
+    for limits in [np.iinfo(column.number.dtype)]
+}
+_integers_of = attrgetter(*_RANGES)
+_MINIMA, _MAXIMA, _ = zip(*_RANGES.values(), strict=True)
 
 
 def _bounded(summary: NodeSummary) -> NodeSummary:
     """Limits the numbers of a summary to what the columns can hold. Peers can send any value."""
-    times, enums = _times_of(summary), _enums_of(summary)
-    if (
-        min(times) >= NEVER
-        and max(times) <= _LARGEST_TIME
-        and min(enums) >= 0
-        and max(enums) <= _LARGEST_ENUM
-        and max(_counts_of(summary)) <= _LARGEST_COUNT
-    ):
+    values = _integers_of(summary)
+    if all(map(le, _MINIMA, values)) and all(map(le, values, _MAXIMA)):
         return summary
-    changed: dict[str, Any] = {
-        name: min(max(getattr(summary, name), NEVER), _LARGEST_TIME)
-        for name in TIMES
-        if not NEVER <= getattr(summary, name) <= _LARGEST_TIME
+    bounded: dict[str, Any] = {
+        name: 0 if is_enum else min(max(value, least), most)
+        for (name, (least, most, is_enum)), value in zip(_RANGES.items(), values, strict=True)
+        if not least <= value <= most
     }
-    for name in _COUNTS:
-        if getattr(summary, name) > _LARGEST_COUNT:
-            changed[name] = _LARGEST_COUNT
-    for name in _ENUMS:
-        if not 0 <= getattr(summary, name) <= _LARGEST_ENUM:
-            changed[name] = 0
-    return summary._replace(**changed)
+    return summary._replace(**bounded)

@@ -19,8 +19,9 @@ from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.fleet.twin.domain import live_subtree
 from controller.fleet.twin.effective import PolicyAt, effective_state_of_all
 from controller.fleet.twin.freshness import Freshness
+from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.node_summary import NEVER, NO_RELEASE, Release
+from controller.readmodel.node_summary import NO_RELEASE, Release
 from federation.state.state import State
 from souverix.v1 import domain_pb2, drift_pb2
 

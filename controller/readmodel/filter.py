@@ -1,7 +1,7 @@
 """Compiles the text of a filter into one condition over the columns.
 
-An unset field has the empty value of its type. Missing times, durations and labels match no comparison except `!=`,
-which is always the opposite of `=`.
+An unset field has the empty value of its type. Missing times, durations, optional numbers and labels match no
+comparison except `!=`, which is always the opposite of `=`.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED, CachedPredicate, Rows
-from controller.readmodel.fields import KNOWN, Field, Kind, field_of
+from controller.readmodel.fields import KNOWN, field_of
 from controller.readmodel.filter_syntax import (
     ORDERINGS,
     Comparison,
@@ -32,7 +33,7 @@ from controller.readmodel.filter_syntax import (
     version_test,
 )
 from controller.readmodel.ids import IdIndex
-from controller.readmodel.node_summary import NEVER, hash_of
+from controller.readmodel.node_summary import hash_of
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.errors import InvalidWrite
 from souverix.formatting import enum_prefix
@@ -102,34 +103,35 @@ def condition_of(given: Comparison) -> Filter:
     if given.operator == ":" and given.value == _ANY and not given.quoted:
         return _has_value(field, key)
     if not given.operator:
-        if field.kind is not Kind.FLAG:
+        if field.type is not FieldType.FLAG:
             raise refused(
                 given.value_position,
-                f'expected =, !=, <, <=, >, >= or ":" after {".".join(given.path)}, which is {field.kind.value}',
+                f'expected =, !=, <, <=, >, >= or ":" after {".".join(given.path)}, which is {field.type.value}',
             )
         return lambda at, rows: at.column(field.column, rows).copy()
     if given.operator == "!=":
-        return none_of(_BINDERS[field.kind](field, key, given, "="))
-    return _BINDERS[field.kind](field, key, given, given.operator)
+        return none_of(_BINDERS[field.type](field, key, given, "="))
+    return _BINDERS[field.type](field, key, given, given.operator)
 
 
 def _has_value(field: Field, key: str) -> Filter:
     """Returns the condition that a value is present: the comparison with `:*`."""
     if key:
         return _of_values(field, lambda labels: any(name == key for name, _ in labels))
-    if field.kind is Kind.ID:
+    if field.type is FieldType.ID:
         return all_of(())
     if field.column in INTERNED:
         return _of_values(field, bool)
-    missing = NEVER if field.kind in (Kind.TIME, Kind.DURATION) else 0
+    missing = NEVER if field.type in (FieldType.TIME, FieldType.DURATION) else field.empty
     return lambda at, rows: at.column(field.column, rows) != missing
 
 
-def _only_equality(given: Comparison, kind: Kind, *allowed: str) -> None:
+def _only_equality(given: Comparison, field_type: FieldType, *allowed: str) -> None:
     if given.operator not in allowed:
         raise refused(
             given.position,
-            f"{'.'.join(given.path)} is {kind.value}: it is compared by {', '.join(allowed)}, not by {given.operator}",
+            f"{'.'.join(given.path)} is {field_type.value}: "
+            f"it is compared by {', '.join(allowed)}, not by {given.operator}",
         )
 
 
@@ -144,8 +146,8 @@ def _wrong_value(given: Comparison, expected: str) -> InvalidWrite:
 
 
 def _enum(field: Field, _: str, given: Comparison, sign: str) -> Filter:
-    names = {value.name: value.number for value in field.enum_type.values}
-    prefix = enum_prefix(field.enum_type)
+    names = {value.name: value.number for value in field.descriptor.enum_type.values}
+    prefix = enum_prefix(field.descriptor.enum_type)
     word = given.value.upper()
     number = names.get(word, names.get(prefix + word))
     if number is None:
@@ -155,7 +157,7 @@ def _enum(field: Field, _: str, given: Comparison, sign: str) -> Filter:
 
 
 def _hashed(field: Field, _: str, given: Comparison, sign: str) -> Filter:
-    _only_equality(given, field.kind, *_EQUALITIES)
+    _only_equality(given, field.type, *_EQUALITIES)
     if "*" in given.value:
         raise _wrong_value(given, "the whole text, without wildcards")
     return _compared(field.column, sign, hash_of(given.value))
@@ -166,11 +168,18 @@ def _number(field: Field, _: str, given: Comparison, sign: str) -> Filter:
         number = float(given.value)
     except ValueError as error:
         raise _wrong_value(given, "a number") from error
-    return _compared(field.column, sign, number)
+    matches = _compared(field.column, sign, number)
+    if not (field.copied and field.descriptor.has_presence):
+        return matches
+    is_set = _has_value(field, "")
+    compare: Callable[[Any, Any], Any] = ORDERINGS.get(sign, operator.eq)
+    if field.unset_as is not None and compare(field.unset_as, number):
+        return any_of([matches, none_of(is_set)])
+    return all_of([matches, is_set])
 
 
 def _flag(field: Field, _: str, given: Comparison, sign: str) -> Filter:
-    _only_equality(given, field.kind, *_EQUALITIES)
+    _only_equality(given, field.type, *_EQUALITIES)
     word = given.value.lower()
     if word not in ("true", "false"):
         raise _wrong_value(given, "true or false")
@@ -273,14 +282,14 @@ def _version(field: Field, _: str, given: Comparison, sign: str) -> Filter:
 
 
 def _tags(field: Field, _: str, given: Comparison, __: str) -> Filter:
-    _only_equality(given, field.kind, ":")
+    _only_equality(given, field.type, ":")
     test = text_test(given.value, "=")
     return _of_values(field, lambda tags: any(map(test, tags)))
 
 
 def _labels(field: Field, key: str, given: Comparison, sign: str) -> Filter:
     if not key:
-        _only_equality(given, field.kind, ":")
+        _only_equality(given, field.type, ":")
         names = text_test(given.value, "=")
         return _of_values(field, lambda labels: any(names(name) for name, _ in labels))
     test = text_test(given.value, sign)
@@ -349,18 +358,18 @@ def _like(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
     return rows
 
 
-_BINDERS: dict[Kind, Callable[[Field, str, Comparison, str], Filter]] = {
-    Kind.ID: _id,
-    Kind.TEXT: _text,
-    Kind.VERSION: _version,
-    Kind.ENUM: _enum,
-    Kind.HASHED: _hashed,
-    Kind.NUMBER: _number,
-    Kind.FLAG: _flag,
-    Kind.TIME: _time,
-    Kind.DURATION: _duration,
-    Kind.TAGS: _tags,
-    Kind.LABELS: _labels,
+_BINDERS: dict[FieldType, Callable[[Field, str, Comparison, str], Filter]] = {
+    FieldType.ID: _id,
+    FieldType.TEXT: _text,
+    FieldType.VERSION: _version,
+    FieldType.ENUM: _enum,
+    FieldType.HASHED: _hashed,
+    FieldType.NUMBER: _number,
+    FieldType.FLAG: _flag,
+    FieldType.TIME: _time,
+    FieldType.DURATION: _duration,
+    FieldType.TAGS: _tags,
+    FieldType.LABELS: _labels,
 }
 
 

@@ -12,7 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.connectivity.spectrum import Mode
-from controller.readmodel.fields import Kind, field_of
+from controller.readmodel.column_types import FieldType
+from controller.readmodel.fields import field_of
 from controller.readmodel.filter import Mask
 from controller.readmodel.filter_syntax import Comparison, parse_filter
 from controller.readmodel.snapshot import Snapshot
@@ -25,7 +26,14 @@ from souverix.v1 import drift_pb2
 VALUES_A_SLICE = 1_000
 
 #: Kinds of fields with few distinct values. Others, such as times, would give a group for each node.
-_GROUPED = (Kind.TEXT, Kind.VERSION, Kind.ENUM, Kind.FLAG, Kind.TAGS, Kind.LABELS)
+_GROUPED = (
+    FieldType.TEXT,
+    FieldType.VERSION,
+    FieldType.ENUM,
+    FieldType.FLAG,
+    FieldType.TAGS,
+    FieldType.LABELS,
+)
 
 #: Values that need no quotes in a filter, and characters that need a backslash within quotes.
 _PLAIN = re.compile(r"[\w.-]+", re.ASCII)
@@ -66,8 +74,8 @@ class Grouping:
             found = field_of(parsed.path) if isinstance(parsed, Comparison) else None
         if (
             found is None
-            or found[0].kind not in _GROUPED
-            or (found[0].kind is Kind.LABELS and not found[1])
+            or found[0].type not in _GROUPED
+            or (found[0].type is FieldType.LABELS and not found[1])
         ):
             raise InvalidField(
                 "group_by",
@@ -117,15 +125,15 @@ class Grouping:
     def _values(self, at: Snapshot, code: int) -> tuple[str | None, ...]:
         """Returns the values that a code stands for. None: there is none. Only tags can be several."""
         field = self._field
-        if field.kind is Kind.FLAG:
+        if field.type is FieldType.FLAG:
             return ("true" if code else "false",)
-        if field.kind is Kind.ENUM:
-            is_known = code and code in field.enum_type.values_by_number
-            return (enum_name(field.enum_type, code) if is_known else None,)
+        if field.type is FieldType.ENUM:
+            is_known = code and code in field.descriptor.enum_type.values_by_number
+            return (enum_name(field.descriptor.enum_type, code) if is_known else None,)
         value: Any = at.columns.values[field.column].values[code]
-        if field.kind is Kind.TAGS:
+        if field.type is FieldType.TAGS:
             return value or (None,)
-        if field.kind is Kind.LABELS:
+        if field.type is FieldType.LABELS:
             return (next((text for name, text in value if name == self._label), None),)
         return ((value if field.part is None else value[field.part]) or None,)
 
@@ -134,7 +142,7 @@ class Grouping:
             return f"NOT {self._name}:*"
         if not _PLAIN.fullmatch(value):
             value = '"' + _SPECIAL.sub(r"\\\g<0>", value) + '"'
-        sign = ":" if self._field.kind is Kind.TAGS else " = "
+        sign = ":" if self._field.type is FieldType.TAGS else " = "
         return f"{self._name}{sign}{value}"
 
 

@@ -11,7 +11,9 @@ from __future__ import annotations
 import hashlib
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from functools import reduce
+from operator import attrgetter, itemgetter
+from typing import Annotated, Any, Final, NamedTuple
 
 from controller.fleet.attestation.record import state_in
 from controller.fleet.facts import (
@@ -28,6 +30,18 @@ from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S, usual_update_s
 from controller.fleet.twin.connectivity import unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import NODE_ASPECTS, NodeAt, any_unconfirmed
+from controller.readmodel.column_types import (
+    NEVER,
+    EnumNumber,
+    Field,
+    FieldType,
+    Int32,
+    Int64,
+    UInt8,
+    UInt16,
+    UInt32,
+    columns_of,
+)
 from controller.readmodel.drift_cache import (
     ALONE,
     Basis,
@@ -57,10 +71,7 @@ from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import node_pb2
 
 #: Increase this whenever the same facts lead to another summary, for instance after a change of the drift rules.
-SUMMARY_VERSION = 4
-
-#: Marks an unknown time.
-NEVER = -(2**63)
+SUMMARY_VERSION = 5
 
 #: Largest difference of a node's clock that is kept. It is 68 years, and far beyond any limit.
 MAX_AHEAD_S = 2**31 - 1
@@ -70,67 +81,100 @@ Release = tuple[str, str, str]
 
 NO_RELEASE: Release = ("", "", "")
 
-#: Fields of a summary that hold times. They can be `NEVER`.
-TIMES = (
-    "mode_since_ms", "unchanged_until_ms", "create_ms", "update_ms", "attested_until_ms",
-)  # fmt: skip
+#: Names and values, sorted.
+Labels = tuple[tuple[str, str], ...]
+
+_VERSION = FieldType.VERSION
 
 
 class NodeSummary(NamedTuple):
-    """One node. Times are milliseconds since the epoch, or `NEVER`."""
+    """One node. Each field declares a column (see `column_types.py`). Times are ms since the epoch, or `NEVER`."""
 
-    domain: str
-    kind: int = 0
-    region: str = ""
-    zone: str = ""
-    component_type: str = ""
-    tags: tuple[str, ...] = ()
-    labels: tuple[tuple[str, str], ...] = ()
-    mode: int = 0
-    mode_since_ms: int = NEVER
-    phase: int = 0
-    lifecycle_state: str = ""
-    health: int = 0
-    #: The release that the node reports.
-    release: Release = NO_RELEASE
+    domain: Annotated[str, Field("domain")]
+    kind: Annotated[EnumNumber, Field("spec.kind", "kind", copied=True)] = 0
+    region: Annotated[str, Field("spec.region", "region", copied=True)] = ""
+    zone: Annotated[str, Field("spec.zone", "zone", copied=True)] = ""
+    component_type: Annotated[str, Field("spec.component_type", "component_type", copied=True)] = ""
+    tags: Annotated[tuple[str, ...], Field("spec.tags", "tags", compared_as=FieldType.TAGS)] = ()
+    labels: Annotated[Labels, Field("spec.labels", "labels", compared_as=FieldType.LABELS)] = ()
+    mode: Annotated[EnumNumber, Field("connectivity.link.mode", "mode", copied=True)] = 0
+    mode_since_ms: Annotated[Int64, Field("connectivity.link.since", "mode_since")] = NEVER
+    phase: Annotated[EnumNumber, Field("lifecycle.phase", "phase", copied=True)] = 0
+    lifecycle_state: Annotated[str, Field("lifecycle.state", "state", copied=True)] = ""
+    health: Annotated[EnumNumber, Field("actual_state.runtime.health", "health", copied=True)] = 0
+    release: Annotated[
+        Release,
+        Field("actual_state.reported_version", "version", compared_as=_VERSION, part=0),
+        Field("actual_state.config_hash", "config_hash", part=1),
+        Field("actual_state.policy_version", "policy_version", compared_as=_VERSION, part=2),
+    ] = NO_RELEASE
     #: Declared for this node itself, not by a policy.
-    policy: str = ""
-    target_version: str = ""
+    policy: Annotated[str, Field("desired_state.policy", "desired_policy", copied=True)] = ""
+    target_version: Annotated[
+        str,
+        Field(
+            "desired_state.target_version", "declared_version", compared_as=_VERSION, copied=True
+        ),
+    ] = ""
     #: From here to `drift_unknown`: the fields of `Comparison`.
-    effective_version: str = ""
+    effective_version: Annotated[
+        str,
+        Field(
+            "effective_desired_state.desired_state.target_version",
+            "target_version",
+            compared_as=_VERSION,
+        ),
+    ] = ""
     constraints: bytes = b""
-    governing_policy: str = ""
-    drift_state: int = 0
-    drift_score: float = 0.0
-    drift_severity: int = 0
-    drift_objects: int = 0
-    drift_waived: int = 0
-    drift_unknown: int = 0
+    governing_policy: Annotated[
+        str, Field("governing_policy", "policy", compared_as=FieldType.TEXT)
+    ] = ""
+    drift_state: Annotated[EnumNumber, Field("drift.state")] = 0
+    drift_score: Annotated[float, Field("drift.score", "score")] = 0.0
+    drift_severity: Annotated[EnumNumber, Field("drift.severity", "severity")] = 0
+    drift_objects: Annotated[UInt32, Field("drift.drifting_object_count", "drift_objects")] = 0
+    drift_waived: Annotated[UInt32, Field("drift.waived_objects")] = 0
+    drift_unknown: UInt8 = 0
     #: Until when the last report describes the node, as `controller/fleet/twin/connectivity.py` says.
-    unchanged_until_ms: int = NEVER
+    unchanged_until_ms: Int64 = NEVER
     #: How far the node's clock was ahead when its last report took effect, in whole seconds away from zero.
-    clock_ahead_s: int = 0
-    create_ms: int = NEVER
-    update_ms: int = NEVER
-    unconfirmed: bool = False
-    conflicted: bool = False
+    clock_ahead_s: Int32 = 0
+    create_ms: Annotated[Int64, Field("create_time")] = NEVER
+    update_ms: Annotated[Int64, Field("update_time")] = NEVER
+    unconfirmed: Annotated[bool, Field("unconfirmed")] = False
+    conflicted: Annotated[bool, Field("conflicted", compared_as=FieldType.FLAG)] = False
     #: The node has an unresolved incident, or reports of it were dropped at some time.
     incident: bool = False
     #: The recorded state. `Snapshot` computes whether it has expired.
-    integrity: int = 0
-    attested_until_ms: int = NEVER
-    #: When time alone can change the drift, as in `NodeDrift`. `sys.maxsize` means never.
+    integrity: Annotated[
+        EnumNumber, Field("trust.runtime_attestation.integrity_state", "attestation integrity")
+    ] = 0
+    attested_until_ms: Annotated[
+        Int64, Field("trust.runtime_attestation.expire_time", "attested_until")
+    ] = NEVER
+    #: When time alone can change the drift, as in `NodeDrift`. `sys.maxsize` means never. Few nodes have such a time,
+    #: so this is no column.
     valid_until_ms: int = sys.maxsize
-    #: Of the registered hardware. Serial numbers are kept as hashes, because all of them are distinct.
-    serial_hash: int = 0
-    batch_id: str = ""
+    #: Serial numbers are kept as hashes, because all of them are distinct.
+    serial_hash: Annotated[
+        Int64, Field("spec.hardware.serial", "hardware.serial", compared_as=FieldType.HASHED)
+    ] = 0
+    batch_id: Annotated[str, Field("spec.hardware.batch_id", "hardware.batch_id", copied=True)] = ""
     #: The last update of a component failed, and the previous version could not be put back.
     update_stuck: bool = False
-    #: 100 without a battery.
-    battery_pct: int = 100
-    usual_update_s: int = DEFAULT_UPDATE_S
+    #: 255 if it is not reported. That is above every limit, so a node without a battery is never held back.
+    battery_pct: Annotated[
+        UInt8,
+        Field(
+            "actual_state.runtime.battery_pct", "battery", copied=True, at_most=100, unset_as=100
+        ),
+    ] = 255
+    usual_update_s: UInt16 = DEFAULT_UPDATE_S
     #: The component to which the node's version belongs; empty if it is not known.
     main_component: str = ""
+
+
+COLUMNS: Final = [column for column in columns_of(NodeSummary) if column.name != "valid_until_ms"]
 
 
 def hash_of(text: str) -> int:
@@ -157,7 +201,7 @@ def summarise(
     else:
         drift = analyzer.drift_of(at)
         compared, valid_until_ms = comparison_of(drift), drift.valid_until_ms
-    fields = _declared(bodies) | _reported(bodies) | _times(facts, domain, subject, winners, bodies)
+    fields = _copied(bodies) | _derived(bodies) | _times(facts, domain, subject, winners, bodies)
     return NodeSummary(
         domain=domain,
         unconfirmed=any_unconfirmed(facts, domain, winners),
@@ -211,49 +255,61 @@ _READ_ASPECTS = frozenset({
 })  # fmt: skip
 
 
-def _declared(bodies: dict[str, Any]) -> dict[str, Any]:
+#: The aspects that are parts of `souverix.v1.Node` as they are, by their path in it.
+_PARTS: Final[dict[str, str]] = {
+    "spec.": NODE_SPEC,
+    "desired_state.": DESIRED_STATE,
+    "actual_state.": ACTUAL_STATE,
+    "lifecycle.": LIFECYCLE,
+    "connectivity.link.": LINK_STATE,
+}
+
+
+def _reader(field: Field) -> tuple[str, str, Callable[[Any], Any]]:
+    """Returns the column of a copied field, its aspect, and a function that reads it from a value of that aspect."""
+    (prefix,) = (prefix for prefix in _PARTS if field.path.startswith(prefix))
+    path = field.path.removeprefix(prefix)
+    if not field.descriptor.has_presence and field.at_most is None:
+        return field.column, _PARTS[prefix], attrgetter(path)
+    *parents, name = path.split(".")
+
+    def read(body: Any) -> Any:
+        message = reduce(getattr, parents, body)
+        if field.descriptor.has_presence and not message.HasField(name):
+            return field.empty
+        value = getattr(message, name)
+        return value if field.at_most is None else min(value, field.at_most)
+
+    return field.column, _PARTS[prefix], read
+
+
+_READERS: Final = [_reader(field) for column in COLUMNS for field in column.fields if field.copied]
+
+
+def _copied(bodies: dict[str, Any]) -> dict[str, Any]:
+    return {column: read(bodies[aspect]) for column, aspect, read in _READERS if aspect in bodies}
+
+
+def _derived(bodies: dict[str, Any]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    spec, desired = bodies.get(NODE_SPEC), bodies.get(DESIRED_STATE)
+    spec, actual = bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)
+    incident, attested = bodies.get(RETURN_INCIDENT), bodies.get(ATTESTATION)
     if spec is not None:
-        fields.update(
-            kind=spec.kind,
-            region=spec.region,
-            zone=spec.zone,
-            component_type=spec.component_type,
-            tags=tuple(sorted(set(spec.tags))),
-            labels=tuple(sorted(spec.labels.items())),
-            serial_hash=hash_of(spec.hardware.serial),
-            batch_id=spec.hardware.batch_id,
-        )
-    if desired is not None:
-        fields.update(policy=desired.policy, target_version=desired.target_version)
-    return fields
-
-
-def _reported(bodies: dict[str, Any]) -> dict[str, Any]:
-    fields: dict[str, Any] = {}
-    actual, lifecycle = bodies.get(ACTUAL_STATE), bodies.get(LIFECYCLE)
-    link, attested = bodies.get(LINK_STATE), bodies.get(ATTESTATION)
+        fields["tags"] = tuple(sorted(set(spec.tags)))
+        fields["labels"] = tuple(sorted(spec.labels.items()))
+        fields["serial_hash"] = hash_of(spec.hardware.serial)
     if actual is not None:
-        release = (actual.reported_version, actual.config_hash, actual.policy_version)
-        fields.update(release=release, health=actual.runtime.health)
-        if actual.runtime.HasField("battery_pct"):
-            fields["battery_pct"] = min(actual.runtime.battery_pct, 100)
+        fields["release"] = (actual.reported_version, actual.config_hash, actual.policy_version)
         if actual.components:
             fields["usual_update_s"] = usual_update_s(actual)
             last = (update for each in actual.components for update in each.updates[:1])
             fields["update_stuck"] = any(u.state == node_pb2.UPDATE_STATE_STUCK for u in last)
-    if lifecycle is not None:
-        fields.update(phase=lifecycle.phase, lifecycle_state=lifecycle.state)
-    if link is not None:
-        fields.update(mode=link.mode)
-    incident = bodies.get(RETURN_INCIDENT)
-    if incident is not None:
-        fields.update(incident=not incident.HasField("resolve_time"))
-    if DROPPED_REPORTS in bodies:
-        fields.update(incident=True)
+    if DROPPED_REPORTS in bodies or (
+        incident is not None and not incident.HasField("resolve_time")
+    ):
+        fields["incident"] = True
     if attested is not None:
-        fields.update(integrity=int(state_in(attested)))
+        fields["integrity"] = int(state_in(attested))
         if attested.HasField("expire_time"):
             fields["attested_until_ms"] = attested.expire_time.ToMilliseconds()
     return fields
@@ -290,15 +346,21 @@ def _seconds_ahead(made_ms: int, came_ms: int) -> int:
     return min(seconds, MAX_AHEAD_S) * (1 if ahead_ms > 0 else -1)
 
 
-#: Fields that are the same in the summary and in its stored form.
-_ALIKE = (
-    "kind", "region", "zone", "component_type", "tags", "mode", "phase", "lifecycle_state",
-    "health", "policy", "target_version", "effective_version", "governing_policy", "drift_state",
-    "drift_score", "drift_severity", "drift_objects", "drift_waived", "drift_unknown",
-    "unconfirmed", "conflicted", "incident", "integrity", "serial_hash", "batch_id",
-    "update_stuck", "battery_pct", "constraints", "usual_update_s", "clock_ahead_s", "main_component",
-)  # fmt: skip
+#: Fields whose stored form differs. `pack` and `unpack` convert them.
+_CONVERTED = ("domain", "tags", "labels", "release")
 
+_PLAIN = [name for name in NodeSummary._fields if name not in _CONVERTED]
+_plain_of = attrgetter(*_PLAIN)
+
+#: Plain fields that are stored only if they differ from their default: name, default, and index in `_PLAIN`.
+_OPTIONAL = [
+    (name, NodeSummary._field_defaults[name], index)
+    for index, name in enumerate(_PLAIN)
+    if snapshot_pb2.StoredSummary.DESCRIPTOR.fields_by_name[name].has_presence
+]
+
+#: Puts the values of plain fields, followed by those of converted ones, into the order of a summary.
+_in_order = itemgetter(*map([*_PLAIN, *_CONVERTED].index, NodeSummary._fields))
 
 _STORED = [(field.name, field.number) for field in snapshot_pb2.StoredSummary.DESCRIPTOR.fields]
 _RULES = repr((SUMMARY_VERSION, NodeSummary._fields, _STORED))
@@ -311,14 +373,13 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
     """Returns the stored form of a summary, or b"" for a node that does not exist."""
     if summary is None:
         return b""
-    fields: dict[str, Any] = {name: getattr(summary, name) for name in _ALIKE}
-    for name in TIMES:
-        if getattr(summary, name) != NEVER:
-            fields[name] = getattr(summary, name)
-    if summary.valid_until_ms != sys.maxsize:
-        fields["valid_until_ms"] = summary.valid_until_ms
+    fields = dict(zip(_PLAIN, _plain_of(summary), strict=True))
+    for name, default, _ in _OPTIONAL:
+        if fields[name] == default:
+            del fields[name]
     version, config_hash, policy_version = summary.release
     return snapshot_pb2.StoredSummary(
+        tags=summary.tags,
         labels=[text for label in summary.labels for text in label],
         reported_version=version,
         config_hash=config_hash,
@@ -333,48 +394,17 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
 
 def unpack(domain: str, data: bytes) -> tuple[NodeSummary, Basis]:
     """Returns the summary from its stored form. Raises `DecodeError`."""
-    m = snapshot_pb2.StoredSummary.FromString(data)
-    labels = m.labels
-    summary = NodeSummary(
+    stored = snapshot_pb2.StoredSummary.FromString(data)
+    labels = stored.labels
+    values = [
+        *_plain_of(stored),
         domain,
-        m.kind,
-        m.region,
-        m.zone,
-        m.component_type,
-        tuple(m.tags),
+        tuple(stored.tags),
         tuple(zip(labels[::2], labels[1::2], strict=True)) if labels else (),
-        m.mode,
-        m.mode_since_ms if m.HasField("mode_since_ms") else NEVER,
-        m.phase,
-        m.lifecycle_state,
-        m.health,
-        (m.reported_version, m.config_hash, m.policy_version),
-        m.policy,
-        m.target_version,
-        m.effective_version,
-        m.constraints,
-        m.governing_policy,
-        m.drift_state,
-        m.drift_score,
-        m.drift_severity,
-        m.drift_objects,
-        m.drift_waived,
-        m.drift_unknown,
-        m.unchanged_until_ms if m.HasField("unchanged_until_ms") else NEVER,
-        m.clock_ahead_s,
-        m.create_ms if m.HasField("create_ms") else NEVER,
-        m.update_ms if m.HasField("update_ms") else NEVER,
-        m.unconfirmed,
-        m.conflicted,
-        m.incident,
-        m.integrity,
-        m.attested_until_ms if m.HasField("attested_until_ms") else NEVER,
-        m.valid_until_ms if m.HasField("valid_until_ms") else sys.maxsize,
-        m.serial_hash,
-        m.batch_id,
-        m.update_stuck,
-        m.battery_pct,
-        m.usual_update_s,
-        m.main_component,
-    )
-    return summary, Basis(DomainInputs(m.policies, m.admissions, m.gated), m.inputs)
+        (stored.reported_version, stored.config_hash, stored.policy_version),
+    ]
+    for name, default, index in _OPTIONAL:
+        if not values[index] and not stored.HasField(name):
+            values[index] = default
+    domain_inputs = DomainInputs(stored.policies, stored.admissions, stored.gated)
+    return NodeSummary._make(_in_order(values)), Basis(domain_inputs, stored.inputs)

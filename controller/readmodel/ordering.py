@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_left
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.twin.versions import prerelease_key, read_version
+from controller.readmodel.column_types import NEVER, Field, FieldType
 from controller.readmodel.columns import INTERNED
-from controller.readmodel.fields import BY_NAME, KNOWN, Field, Kind
-from controller.readmodel.node_summary import NEVER
+from controller.readmodel.fields import BY_NAME, KNOWN
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
 
@@ -56,7 +57,7 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
                 field="order_by",
             )
         field = BY_NAME.get(words[0])
-        if field is None or field.kind in (Kind.TAGS, Kind.LABELS, Kind.HASHED):
+        if field is None or field.type in (FieldType.TAGS, FieldType.LABELS, FieldType.HASHED):
             raise InvalidWrite(
                 f"order_by: {words[0][:80]!r} is no field with an order; the fields are {KNOWN} without tags, labels "
                 "and hardware.serial",
@@ -65,9 +66,9 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
         if field.column in ("synced_ms", "stale_ms"):
             # Both grow between two pages while a node is linked.
             descending ^= field.column == "stale_ms"
-            field = field._replace(column="unchanged_until_ms")
+            field = replace(field, column="unchanged_until_ms")
         found.append(OrderField(field, descending))
-        if field.kind is Kind.ID:
+        if field.type is FieldType.ID:
             break
     if len(found) > MAX_FIELDS:
         raise InvalidWrite(f"order_by names more than {MAX_FIELDS} fields", field="order_by")
@@ -78,8 +79,8 @@ def next_rows(
     at: Snapshot, fits: _Mask, order: tuple[OrderField, ...], after: Place | None, most: int
 ) -> _Rows:
     """Returns at most `most` matching rows after a place, in order."""
-    descending = bool(order) and order[-1].field.kind is Kind.ID and order[-1].descending
-    keys = [each for each in order if each.field.kind is not Kind.ID]
+    descending = bool(order) and order[-1].field.type is FieldType.ID and order[-1].descending
+    keys = [each for each in order if each.field.type is not FieldType.ID]
     if not keys:
         return _by_id(at, fits, after[-1] if after else None, most, descending=descending)
     columns = [_sort_key(at, each) for each in keys]
@@ -93,7 +94,7 @@ def place_of(at: Snapshot, row: int, order: tuple[OrderField, ...]) -> Place:
     rows = np.array([row])
     place: Place = []
     for field, _ in order:
-        if field.kind is not Kind.ID:
+        if field.type is not FieldType.ID:
             held = at.column(field.column, rows)[0].item()
             place.append(_value(at, field, held) if field.column in at.columns.values else held)
     return [*place, at.columns.ids.id_of(row)]
@@ -105,7 +106,7 @@ def read_place(encoded: str, order: tuple[OrderField, ...]) -> Place:
         place = json.loads(encoded)
     except ValueError:
         place = None
-    keys = [each.field for each in order if each.field.kind is not Kind.ID]
+    keys = [each.field for each in order if each.field.type is not FieldType.ID]
     if (
         not isinstance(place, list)
         or len(place) != len(keys) + 1
@@ -171,7 +172,7 @@ def _ranks(at: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], list[Any]
 
 def _value_key(field: Field, value: str) -> Any:
     """Returns the sort key of a value. Versions sort by precedence, after texts that are no versions."""
-    if field.kind is not Kind.VERSION:
+    if field.type is not FieldType.VERSION:
         return value
     version = read_version(value)
     if version is None:

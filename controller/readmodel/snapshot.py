@@ -12,8 +12,8 @@ import numpy.typing as npt
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.lifecycle.stages import Stage
 from controller.fleet.twin.connectivity import PRESENT_MS
+from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, NodeColumns, Rows
-from controller.readmodel.node_summary import NEVER
 
 ALL_ROWS = slice(None)
 

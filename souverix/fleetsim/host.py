@@ -7,9 +7,10 @@ import time
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from souverix.node.clock import duration
 from souverix.node.host.measurements import Register, text_part
 from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
-from souverix.v1 import observation_pb2, supply_chain_pb2
+from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2
 
 GIB = 1024**3
 
@@ -107,6 +108,6 @@ class SyntheticHost:
             Register("firmware", (text_part("bios_version", self._model[1]),)),
         ]
 
-    def uptime_s(self) -> float | None:
-        """Seconds since the simulated boot."""
-        return max(time.time() - self._boot_s, 0.0)
+    def runtime(self) -> node_pb2.RuntimeState:
+        """The time since the simulated boot."""
+        return node_pb2.RuntimeState(uptime=duration(max(time.time() - self._boot_s, 0.0)))

@@ -28,7 +28,7 @@ from controller.eventlog.etcd_layout import Layout
 from souverix.fleetsim.host import SyntheticHost
 from souverix.internal.v1 import event_pb2
 from souverix.node.agent import Agent
-from souverix.node.clock import US_PER_S, Clock
+from souverix.node.clock import US_PER_S, Clock, duration
 from souverix.node.settings import Settings
 from souverix.node.storage.statedir import Database, in_memory
 from souverix.v1 import controller_pb2, lifecycle_pb2, node_pb2
@@ -91,9 +91,11 @@ class Node(SyntheticHost):
             self._describe,
         )
 
-    def uptime_s(self) -> float:
+    def runtime(self) -> node_pb2.RuntimeState:
         """See `Host`."""
-        return (self._date.now_us - self._started_us) / US_PER_S
+        return node_pb2.RuntimeState(
+            uptime=duration((self._date.now_us - self._started_us) / US_PER_S)
+        )
 
     def look(self) -> None:
         """Looks at the host once. Now and then, there is something new."""

@@ -35,10 +35,11 @@ from controller.fleet.twin.node import (
     find_node,
 )
 from controller.fleet.twin.updates import fill_update_history
+from controller.readmodel.column_types import NEVER
 from controller.readmodel.drift_cache import UNKNOWN_FIELDS
 from controller.readmodel.filter import Mask, all_of, compile_filter
 from controller.readmodel.live_columns import ViewFreshness
-from controller.readmodel.node_summary import NEVER, NodeSummary
+from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.ordering import next_rows, parse_order, place_of, read_place
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import freshness_of, required_node

@@ -38,8 +38,8 @@ class Host(Protocol):
         """The hardware as the firmware describes it, or None."""
         ...
 
-    def uptime_s(self) -> float | None:
-        """Seconds since the host was started, or None if unknown."""
+    def runtime(self) -> node_pb2.RuntimeState:
+        """What the host measures of itself, without its health. Unknown values are absent. Called in the event loop."""
         ...
 
     def registers(self) -> list[Register]:

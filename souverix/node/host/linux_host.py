@@ -13,11 +13,13 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from souverix.node.clock import duration
 from souverix.node.host.measurements import Register, file_part, program_register, text_part
 from souverix.node.host.packages import DebianPackage, Packages, parse_dpkg_status, python_packages
-from souverix.v1 import observation_pb2, supply_chain_pb2
+from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2
 
 SECTOR_BYTES = 512
 """Unit of /sys/block/*/size, whatever the sector size of the device."""
@@ -81,12 +83,9 @@ class LinuxHost:
         )
         return hardware if hardware.ByteSize() else None
 
-    def uptime_s(self) -> float | None:
-        """Seconds since boot, with the time in suspend (proc_uptime(5))."""
-        try:
-            return float(self._text("proc/uptime").split()[0])
-        except (IndexError, ValueError):
-            return None
+    def runtime(self) -> node_pb2.RuntimeState:
+        """What the host measures of itself now."""
+        return node_pb2.RuntimeState(uptime=self._uptime())
 
     def registers(self) -> list[Register]:
         """What runs from the firmware up to the agent, as far as a program can see it."""
@@ -106,6 +105,13 @@ class LinuxHost:
         """Short files as the parts of a register, without surrounding whitespace."""
         parts = [text_part(file, self._text(f"{directory}/{file}")) for file in files]
         return Register(register, tuple(parts))
+
+    def _uptime(self) -> Duration | None:
+        """The time since boot, with the time in suspend (proc_uptime(5))."""
+        try:
+            return duration(float(self._text("proc/uptime").split()[0]))
+        except (IndexError, ValueError):
+            return None
 
     def _cpu(self) -> observation_pb2.Cpu:
         logical = 0

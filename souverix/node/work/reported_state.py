@@ -10,10 +10,11 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 from souverix.node.clock import US_PER_S, span_s
-from souverix.v1 import node_pb2
+from souverix.v1 import node_pb2, options_pb2
 
 
 class _Quantity(NamedTuple):
@@ -31,12 +32,26 @@ def _host_start_s(state: node_pb2.ActualState) -> float | None:
     return state.report_time.ToMicroseconds() / US_PER_S - span_s(state.runtime.uptime)
 
 
+def _runtime_value(name: str, state: node_pb2.ActualState) -> Any:
+    return next((value for field, value in state.runtime.ListFields() if field.name == name), None)
+
+
+_MIN_CHANGE_OPTION: Any = options_pb2.min_change
+
+#: The fields of `RuntimeState` that have the option `min_change`.
+_MIN_CHANGES: Mapping[str, float] = {
+    field.name: min_change
+    for field in node_pb2.RuntimeState.DESCRIPTOR.fields
+    if (min_change := field.GetOptions().Extensions[_MIN_CHANGE_OPTION])
+}
+
 _QUANTITIES: Mapping[str, _Quantity] = {
     # Half of what a node's clock may be ahead before its controller says so.
     "host_start_s": _Quantity(_host_start_s, min_change=60),
-    "battery_pct": _Quantity(
-        lambda s: s.runtime.battery_pct if s.runtime.HasField("battery_pct") else None, min_change=5
-    ),
+    **{
+        name: _Quantity(partial(_runtime_value, name), min_change)
+        for name, min_change in _MIN_CHANGES.items()
+    },
     # Both are measured from what the link happens to carry.
     "loss_pct": _Quantity(lambda s: s.link_quality.loss_pct, min_change=2, min_share=0.5),
     "bandwidth_kbps": _Quantity(lambda s: s.link_quality.bandwidth_kbps, min_share=0.5),
@@ -51,7 +66,7 @@ def fingerprint_of(state: node_pb2.ActualState) -> str:
     steady.CopyFrom(state)
     for field in ("report_time", "link_quality"):
         steady.ClearField(field)
-    for field in ("uptime", "battery_pct"):
+    for field in ("uptime", *_MIN_CHANGES):
         steady.runtime.ClearField(field)
     if steady.HasField("relay"):
         for field in ("nodes", "kept_reports", "kept_bytes", "oldest_kept_time"):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from souverix.agent.v1 import nodelink_pb2
-from souverix.node.clock import Clock, duration, first_set, timestamp
+from souverix.node.clock import Clock, first_set, timestamp
 from souverix.node.errors import StateUnavailable
 from souverix.node.host.inventory import Host, Observed, change_digest, evaluate_health, observe
 from souverix.node.host.packages import Blob
@@ -141,9 +141,7 @@ class Reporter:
             runtime=node_pb2.RuntimeState(health=health, health_reason=reason),
             report_time=timestamp(self.clock.wall_us()),
         )
-        uptime_s = self.host.uptime_s()
-        if uptime_s is not None:
-            state.runtime.uptime.CopyFrom(duration(uptime_s))
+        state.runtime.MergeFrom(self.host.runtime())
         if in_force is not None:
             state.configuration.CopyFrom(struct_of(in_force.document))
             state.config_name, state.config_hash = in_force.name, in_force.digest

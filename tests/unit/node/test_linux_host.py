@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from souverix.node.host.linux_host import LinuxHost
-from souverix.v1 import observation_pb2
+from souverix.v1 import node_pb2, observation_pb2
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def test_a_host_that_shows_nothing_gives_an_inventory_all_the_same(root: Path) -
         cpu=observation_pb2.Cpu(), os=observation_pb2.OperatingSystem()
     )
     assert host.hardware() is None
-    assert host.uptime_s() is None
+    assert host.runtime() == node_pb2.RuntimeState()
     assert host.packages().debian == ()
 
 
@@ -68,7 +68,7 @@ def test_memory_kernel_name_and_times(root: Path) -> None:
     inventory = host.inventory()
     assert inventory.memory_bytes == 2048 * 1024
     assert inventory.boot_time.seconds == 1_700_000_000
-    assert host.uptime_s() == 12.5
+    assert host.runtime().uptime.ToMilliseconds() == 12_500
     assert (inventory.kernel, inventory.hostname) == ("Linux 6.1.0-18-amd64", "edge-7")
     assert inventory.architecture == "riscv64"
     assert (inventory.os.id, inventory.os.name, inventory.os.version) == (

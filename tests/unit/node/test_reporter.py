@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from souverix.fleetsim.host import SyntheticHost
-from souverix.node.clock import US_PER_S
+from souverix.node.clock import US_PER_S, duration
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
@@ -40,9 +40,11 @@ class Machine(SyntheticHost):
         found.firmware_version = self.firmware_version
         return found
 
-    def uptime_s(self) -> float:
+    def runtime(self) -> node_pb2.RuntimeState:
         """See `Host`."""
-        return self._clock.monotonic_s - self._begun_s - self.started_s
+        return node_pb2.RuntimeState(
+            uptime=duration(self._clock.monotonic_s - self._begun_s - self.started_s)
+        )
 
 
 @dataclass

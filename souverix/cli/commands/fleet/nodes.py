@@ -11,6 +11,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from souverix.cli import listing, options, verbs
 from souverix.cli.errors import POLICIES_NOT_CURRENT, Refused
 from souverix.cli.output.output import Cell, styled
+from souverix.cli.output.reported_columns import reported_columns
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
@@ -75,6 +76,7 @@ NODES = Resource(
         Minor("SEEN"): last_seen,
         Minor("AS OF"): "as_of_time",
         "MARKS": marks,
+        **reported_columns(),
         Wide("LABELS"): labels,
     },
     spec_options=(

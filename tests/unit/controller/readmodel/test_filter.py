@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from controller.fleet.twin.versions import prerelease_key, read_version
 from controller.readmodel.changes import Changes
-from controller.readmodel.fields import BY_NAME, FIELDS, Kind
+from controller.readmodel.column_types import FieldType
+from controller.readmodel.fields import BY_NAME, FIELDS
 from controller.readmodel.filter import compile_filter
 from controller.readmodel.filter_syntax import (
     Comparison,
@@ -117,29 +118,33 @@ def compares(given_: Comparison, node: node_pb2.Node) -> bool:
         return bool(held)
     if sign == "!=":
         return not compares(Comparison(given_.path, "=", text, given_.quoted, 0, 0), node)
+    if sign == ":" and text == "*" and "battery" in name:
+        return node.actual_state.runtime.HasField("battery_pct")
     if sign == ":" and text == "*":
-        return held is not None and (bool(held) or field.kind in (Kind.TIME, Kind.DURATION))
-    match field.kind:
-        case Kind.TAGS | Kind.LABELS:
+        return held is not None and (
+            bool(held) or field.type in (FieldType.TIME, FieldType.DURATION)
+        )
+    match field.type:
+        case FieldType.TAGS | FieldType.LABELS:
             return any(like(text, tag) for tag in held)
-        case Kind.ENUM:
+        case FieldType.ENUM:
             names = [
                 v.name
-                for v in field.enum_type.values
+                for v in field.descriptor.enum_type.values
                 if v.name.endswith("_" + text) or v.name == text
             ]
-            return ordered(sign, held, field.enum_type.values_by_name[names[0]].number)
-        case Kind.NUMBER:
+            return ordered(sign, held, field.descriptor.enum_type.values_by_name[names[0]].number)
+        case FieldType.NUMBER:
             return ordered(sign, held, float(text))
-        case Kind.FLAG:
+        case FieldType.FLAG:
             return held is (text == "true")
-        case Kind.VERSION:
+        case FieldType.VERSION:
             return compares_version(sign, held, text)
-        case Kind.TIME:
+        case FieldType.TIME:
             return held is not None and ordered(
                 sign, held.ToMilliseconds(), datetime.fromisoformat(text).timestamp() * 1000
             )
-        case Kind.DURATION:
+        case FieldType.DURATION:
             return held is not None and ordered(
                 sign, held.ToMilliseconds(), float(text.removesuffix("s")) * 1000
             )
@@ -200,7 +205,7 @@ def comparisons() -> st.SearchStrategy[str]:
     for field in FIELDS:
         if field.path not in NOT_SHOWN:
             names = st.sampled_from([field.path, *field.names])
-            found.append(st.builds(lambda n, rest: f"{n}{rest}", names, _rest(field.kind, field)))
+            found.append(st.builds(lambda n, rest: f"{n}{rest}", names, _rest(field.type, field)))
     labels = st.sampled_from(
         ["labels:site", "labels:*", "labels:none", "labels.site:*", "labels.site=s1", "labels.site!=s1",
          "labels.site>s1", "labels.none!=x", "labels.site=s*"]
@@ -208,7 +213,7 @@ def comparisons() -> st.SearchStrategy[str]:
     return st.one_of(*found, labels)
 
 
-def _rest(kind: Kind, field: Any) -> st.SearchStrategy[str]:
+def _rest(kind: FieldType, field: Any) -> st.SearchStrategy[str]:
     """A comparator and a value that fit a kind."""
 
     def of(signs: tuple[str, ...], values: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
@@ -216,35 +221,35 @@ def _rest(kind: Kind, field: Any) -> st.SearchStrategy[str]:
 
     _, nodes = fleet()
     match kind:
-        case Kind.LABELS:
+        case FieldType.LABELS:
             return st.just(":site")
-        case Kind.HASHED:
+        case FieldType.HASHED:
             serials = st.sampled_from(["S-1", "S-2", "none", '""'])
             return st.one_of(of(EQUALITIES, serials), st.just(":*"))
-        case Kind.TAGS:
+        case FieldType.TAGS:
             return of((":",), st.sampled_from(["lab", "gateway", "none", "*", "*a*", '"west"']))
-        case Kind.FLAG:
+        case FieldType.FLAG:
             return st.one_of(st.just(""), of(EQUALITIES, st.sampled_from(["true", "false"])))
-        case Kind.ENUM:
-            names = [value.name for value in field.enum_type.values]
+        case FieldType.ENUM:
+            names = [value.name for value in field.descriptor.enum_type.values]
             prefix = names[0].removesuffix("UNSPECIFIED")
             values = st.sampled_from(names + [name.removeprefix(prefix) for name in names])
             return st.one_of(of(SIGNS, values), st.just(":*"))
-        case Kind.NUMBER:
+        case FieldType.NUMBER:
             return st.one_of(
                 of(SIGNS, st.sampled_from(["0", "1", "2.5", "5", "-1"])), st.just(":*")
             )
-        case Kind.TIME:
+        case FieldType.TIME:
             held = [value_of(field.path, node) for node in nodes.values()]
             times = [each.ToJsonString() for each in held if each is not None] or [
                 "2026-01-01T00:00:00Z"
             ]
             return st.one_of(of(SIGNS, st.sampled_from(times)), st.just(":*"))
-        case Kind.DURATION:
+        case FieldType.DURATION:
             held = [value_of(field.path, node) for node in nodes.values()]
             ages = [f"{each.ToMilliseconds() / 1000}s" for each in held if each is not None]
             return st.one_of(of(SIGNS, st.sampled_from([*ages, "0s"])), st.just(":*"))
-        case Kind.VERSION:
+        case FieldType.VERSION:
             versions = [
                 "1.4.6",
                 "1.4.7",
@@ -256,7 +261,7 @@ def _rest(kind: Kind, field: Any) -> st.SearchStrategy[str]:
             ]
             patterns = of(EQUALITIES, st.sampled_from(["1.4.*", "*7", "main", '""']))
             return st.one_of(of(SIGNS, st.sampled_from(versions)), patterns, st.just(":*"))
-        case Kind.ID:
+        case FieldType.ID:
             ids = st.sampled_from(
                 ["n001", "n01*", "*7", "*0*1*", "n*3", "a", "zzzzzzzzzzzzzzzzzzzzzzzzzzz"]
             )
@@ -303,7 +308,7 @@ def test_every_field_tells_nodes_apart() -> None:
     at, _ = fleet()
     everything = set(by_columns(""))
     for field in FIELDS:
-        if field.kind not in (Kind.FLAG, Kind.LABELS):
+        if field.type not in (FieldType.FLAG, FieldType.LABELS):
             assert by_columns(f"{field.path}:*") <= everything
     assert at.columns.values["governing_policy"].known("base")
     assert by_columns("policy = base") < everything

@@ -1,0 +1,18 @@
+"""The columns that the contract declares for the table of nodes, with the option `column`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from souverix.cli.output.table import Wide
+from souverix.v1 import node_pb2, options_pb2
+
+
+def reported_columns() -> dict[str, str]:
+    """Returns the path in a node of each such field, by its heading."""
+    column: Any = options_pb2.column
+    return {
+        Wide(name.upper().replace("_", " ")): f"actual_state.runtime.{field.name}"
+        for field in node_pb2.RuntimeState.DESCRIPTOR.fields
+        if (name := field.GetOptions().Extensions[column])
+    }

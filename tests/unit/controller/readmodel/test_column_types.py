@@ -1,0 +1,41 @@
+"""What follows from the declaration of a column: its range, its stored form, and its names."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from controller.readmodel.column_types import ColumnSpec
+from controller.readmodel.columns import NodeColumns
+from controller.readmodel.drift_cache import Basis
+from controller.readmodel.fields import BY_NAME, FIELDS
+from controller.readmodel.node_summary import COLUMNS, NodeSummary, pack, unpack
+from souverix.cli.output.reported_columns import reported_columns
+
+INTEGERS = [c for c in COLUMNS if c.number and np.issubdtype(c.number.dtype, np.integer)]
+
+
+@pytest.mark.parametrize("column", INTEGERS, ids=lambda column: column.name)
+def test_a_number_that_does_not_fit_is_clamped_and_an_enum_is_unspecified(
+    column: ColumnSpec,
+) -> None:
+    assert column.number is not None
+    limits, columns = np.iinfo(column.number.dtype), NodeColumns()
+    for value, clamped in ((2**70, limits.max), (-(2**70), limits.min)):
+        columns.put("n1", NodeSummary("d")._replace(**{column.name: value}))  # type: ignore[arg-type]
+        assert columns.column(column.name)[0] == (0 if column.number.is_enum else clamped)
+
+
+@pytest.mark.parametrize("column", INTEGERS, ids=lambda column: column.name)
+def test_zero_is_not_stored_as_unset(column: ColumnSpec) -> None:
+    summary = NodeSummary("d")._replace(**{column.name: 0})  # type: ignore[arg-type]
+    assert unpack("d", pack(summary, Basis())) == (summary, Basis())
+
+
+def test_no_two_fields_share_a_name() -> None:
+    assert len(BY_NAME) == sum(1 + len(field.names) for field in FIELDS)
+
+
+def test_a_reported_column_of_the_table_has_the_same_name_in_filters() -> None:
+    for heading, path in reported_columns().items():
+        assert BY_NAME[heading.lower().replace(" ", "_")].path == path
