@@ -85,7 +85,7 @@ class LinuxHost:
 
     def runtime(self) -> node_pb2.RuntimeState:
         """What the host measures of itself now."""
-        return node_pb2.RuntimeState(uptime=self._uptime())
+        return node_pb2.RuntimeState(uptime=self._uptime(), battery_pct=self._battery_pct())
 
     def registers(self) -> list[Register]:
         """What runs from the firmware up to the agent, as far as a program can see it."""
@@ -112,6 +112,48 @@ class LinuxHost:
             return duration(float(self._text("proc/uptime").split()[0]))
         except (IndexError, ValueError):
             return None
+
+    def _battery_pct(self) -> int | None:
+        """The charge of the batteries that power the host, each weighted by its size if all sizes are known.
+
+        The batteries of peripherals, such as a mouse, have the scope "Device" (sysfs-class-power).
+        """
+        batteries = [
+            (charge_pct, self._battery_size_uwh(supply))
+            for supply in self._below("sys/class/power_supply", "*")
+            if self._text(f"{supply}/type") == "Battery"
+            and self._text(f"{supply}/scope") != "Device"
+            and self._text(f"{supply}/present") != "0"
+            and (charge_pct := self._charge_pct(supply)) is not None
+        ]
+        if not batteries:
+            return None
+        weighted = (
+            batteries if all(size for _, size in batteries) else [(pct, 1) for pct, _ in batteries]
+        )
+        return sum(pct * size for pct, size in weighted) // sum(size for _, size in weighted)
+
+    def _charge_pct(self, supply: str) -> int | None:
+        """A driver gives a percentage, or an energy, or a charge. Worn batteries report more than is full."""
+        capacity = self._text(f"{supply}/capacity")
+        if capacity.isdecimal():
+            return min(int(capacity), 100)
+        for unit in ("energy", "charge"):
+            now, full = (
+                self._text(f"{supply}/{unit}_now"),
+                _number(self._text(f"{supply}/{unit}_full")),
+            )
+            if now.isdecimal() and full:
+                return min(100 * int(now) // full, 100)
+        return None
+
+    def _battery_size_uwh(self, supply: str) -> int:
+        """The energy of a full battery in microwatt-hours; 0 if it is not known."""
+        energy_uwh, charge_uah, voltage_uv = (
+            _number(self._text(f"{supply}/{name}"))
+            for name in ("energy_full", "charge_full", "voltage_min_design")
+        )
+        return energy_uwh or charge_uah * voltage_uv // 1_000_000
 
     def _cpu(self) -> observation_pb2.Cpu:
         logical = 0

@@ -155,3 +155,44 @@ def test_the_real_host_is_seen() -> None:
     assert inventory.memory_bytes > 0
     assert inventory.kernel.startswith("Linux ")
     assert any(filesystem.mount_point == "/" for filesystem in inventory.filesystems)
+
+
+@pytest.mark.parametrize(
+    ("supplies", "battery_pct"),
+    [
+        pytest.param([], None, id="no supply"),
+        pytest.param(["type=Mains online=1"], None, id="mains only"),
+        pytest.param(["type=Battery scope=Device capacity=5"], None, id="a mouse"),
+        pytest.param(["type=Battery present=0 capacity=0"], None, id="an empty bay"),
+        pytest.param(["type=Battery capacity=-1 energy_full=9"], None, id="unreadable"),
+        pytest.param(["type=Battery capacity=0"], 0, id="empty"),
+        pytest.param(["type=Battery scope=System capacity=104"], 100, id="above full"),
+        pytest.param(["type=Battery energy_now=30 energy_full=40"], 75, id="by energy"),
+        pytest.param(["type=Battery charge_now=10 charge_full=40"], 25, id="by charge"),
+        pytest.param(
+            ["type=Battery capacity=80", "type=Battery scope=Device capacity=5"],
+            80,
+            id="beside a mouse",
+        ),
+        pytest.param(
+            [
+                "type=Battery capacity=100 energy_full=24000000",
+                "type=Battery capacity=20 charge_full=6000000 voltage_min_design=12000000",
+            ],
+            40,
+            id="two, by their sizes",
+        ),
+        pytest.param(
+            ["type=Battery capacity=100 energy_full=24000000", "type=Battery capacity=20"],
+            60,
+            id="two, one of unknown size",
+        ),
+    ],
+)
+def test_the_battery_is_that_of_the_host_or_unknown(
+    root: Path, supplies: list[str], battery_pct: int | None
+) -> None:
+    for number, attributes in enumerate(supplies):
+        for name, value in (each.split("=") for each in attributes.split()):
+            write(root, f"sys/class/power_supply/S{number}/{name}", f"{value}\n")
+    assert LinuxHost(root).runtime() == node_pb2.RuntimeState(battery_pct=battery_pct)
