@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from souverix.cli import completion
 from souverix.cli.documents import read_secret
 from souverix.cli.errors import BadInput
-from souverix.cli.output.times import time_ago
+from souverix.cli.output.times import parse_duration, time_ago
 from souverix.cli.selectors import Selector, parse_selector
 from souverix.formatting import enum_name
 from souverix.settings.options import Decorator, combined, option
@@ -41,7 +42,7 @@ FILE = click.Path(path_type=Path)
 
 #: Options of a write.
 write_options = combined(
-    option("--dry-run --validate-only", "Check the request, but write nothing.", "validate_only"),
+    option("--dry-run", "Check the request, but write nothing.", "validate_only"),
     option(
         "--wait-durable DOMAIN",
         "Wait until the write is durable at this domain, such as global. Default: only at the controller that makes"
@@ -82,12 +83,6 @@ with_tags_option = option(
 )
 
 
-#: For more nodes, a verb asks before it changes them. Of more results, only the failures are shown.
-FEW_NODES = 10
-
-yes_option = option(
-    "--yes", f"Do not ask before more than {FEW_NODES} nodes. Without a terminal, it never asks."
-)
 _SELECTOR = "souverixctl.selector"
 
 
@@ -109,15 +104,16 @@ def _with_selector(context: click.Context, option: click.Parameter, text: str | 
     return " AND ".join(filter(None, [text, selector.as_filter()])) if selector else text
 
 
-#: --filter and -l for nodes. Verbs get both as one `filter`, so that none can overlook the selector.
-filter_option = combined(
-    option(
-        "--filter FILTER",
-        "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7' (docs/reference/queries.md).",
-        callback=_with_selector,
-    ),
-    selector_option(is_eager=True, expose_value=False, callback=_keep_selector),
-)
+def node_filter_options(field: str) -> Decorator:
+    """Returns --filter and -l for nodes. Verbs get both as one `field`, so that none can overlook the selector."""
+    help = "Only nodes that match, such as 'mode = AUTONOMOUS AND version < 1.4.7'."
+    return combined(
+        option("--filter FILTER", help, field, callback=_with_selector),
+        selector_option(is_eager=True, expose_value=False, callback=_keep_selector),
+    )
+
+
+filter_option = node_filter_options("filter")
 scope_options = combined(
     option(
         "--domain DOMAIN",
@@ -126,13 +122,19 @@ scope_options = combined(
     ),
     option("--subtree", "Include the domains below.", "include_subtree"),
 )
-#: The domain as a filter of a list or a watch.
-domain_option = option(
-    "--domain DOMAIN",
-    "Only this domain. Default: all.",
-    shell_complete=completion.names("domains/*"),
+#: The nodes that a command changes.
+target_options = combined(
+    option(
+        "--domain DOMAIN", "The nodes of this domain.", shell_complete=completion.names("domains/*")
+    ),
+    option("--subtree", "Include the domains below.", "include_subtree"),
+    filter_option,
 )
-
+#: For commands without `listing.options`.
+watch_option = option("-w --watch", "Then show every change, until interrupted.")
+#: Where a command writes what it downloads.
+out_option = option("--out FILE", "File to write; - is stdout.", "path", default="-")
+replace_option = option("--replace", "Replace the file if it exists.")
 #: For `fetch_all` of the client.
 limit_option = option(
     "--limit N", "Maximum number of entries; 0 means all.", type=click.IntRange(min=0), default=1000
@@ -150,7 +152,7 @@ config_options = combined(
 )
 #: For `requests.fill_spec`.
 component_option = option(
-    "--component NAME=VERSION",
+    "--target-component NAME=VERSION",
     "Version of one of the other components, such as agent=1.5.0. Without VERSION, it is not declared any more."
     " Repeatable.",
     "component_versions",
@@ -205,6 +207,29 @@ def refuse_past(given: Mapping[str, Any]) -> None:
         raise BadInput("--as-of and --watch cannot be combined", "remove one of them")
 
 
+def wait_timeout_option(default: str) -> Decorator:
+    """Returns the option --wait-timeout. `default` is a duration such as "5m"."""
+    help = "Longest wait. If it passes, the exit code is 7; what was requested continues."
+    return option("--wait-timeout DURATION", help, type=parse_duration, default=default)
+
+
+def is_given(parameter: str) -> bool:
+    """Tells whether a parameter of the running command was typed."""
+    return (
+        click.get_current_context().get_parameter_source(parameter) is ParameterSource.COMMANDLINE
+    )
+
+
+def refuse_others(subject: str, *allowed: str) -> None:
+    """Raises `BadInput` if the running command was given a parameter that is not allowed with `subject`."""
+    context = click.get_current_context()
+    for each in context.command.params:
+        if each.name in context.params and each.name not in allowed and is_given(str(each.name)):
+            raise BadInput(
+                f"{subject} and {each.opts[-1]} cannot be combined", "remove one of them"
+            )
+
+
 #: What the names of two parts belong to, by collection.
 _KINDS = {
     "attention": "an attention item",
@@ -247,14 +272,20 @@ def short_name(name: str) -> str:
     return "/".join(name.split("/")[1::2])
 
 
-def name_argument(pattern: str, metavar: str, shown_by: str = "") -> Decorator:
-    """Returns the argument `name`. Verbs get the full name."""
+def name_argument(
+    pattern: str, metavar: str, shown_by: str = "", *, required: bool = True
+) -> Decorator:
+    """Returns the argument `name`. Verbs get the full name, or "" if an optional one is not given."""
 
-    def complete(context: click.Context, argument: click.Parameter, text: str) -> str:
-        return full_name(pattern, text, shown_by)
+    def complete(context: click.Context, argument: click.Parameter, text: str | None) -> str:
+        return "" if text is None else full_name(pattern, text, shown_by)
 
     return click.argument(
-        "name", metavar=metavar, callback=complete, shell_complete=completion.names(pattern)
+        "name",
+        metavar=metavar if required else f"[{metavar}]",
+        required=required,
+        callback=complete,
+        shell_complete=completion.names(pattern),
     )
 
 

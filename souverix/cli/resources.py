@@ -1,27 +1,52 @@
-"""Gives the kinds of resources their verbs: list, get, describe, watch, create, set and delete.
+"""Gives a kind of resource its commands `get`, `describe`, `create`, `set` and `delete`.
 
-A kind is declared by its message, the columns of its table and its options. docs/develop/add-a-resource.md shows how to
-add one.
+A kind is declared by its message, the columns of its table and its options. `editing` and `waiting` add the other
+verbs. docs/develop/add-a-resource.md shows how to add a kind.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-import click
+from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from souverix.cli import listing, options, verbs
+from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
 from souverix.cli.documents import read_resource
-from souverix.cli.errors import BadInput
-from souverix.cli.listing import send_list, send_watch
-from souverix.cli.requests import changes_parts, copy_parts, fill_spec, repeat_if_changed, send
+from souverix.cli.errors import BadInput, Refused
+from souverix.cli.output.describe import whole_numbers
+from souverix.cli.output.output import as_document
+from souverix.cli.requests import (
+    changes_parts,
+    copy_parts,
+    fill,
+    fill_spec,
+    repeat_if_changed,
+    send,
+)
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
 from souverix.settings.options import Decorator, combined
+from souverix.v1 import node_pb2
+
+#: The field that controllers compute inside of what clients write.
+COMPUTED = "config_hash"
+
+
+@dataclass(frozen=True)
+class NodeImpact:
+    """How a resource changes the nodes of its domain and below. Such writes are confirmed."""
+
+    #: The methods that can change nodes, of "Create", "Update" and "Delete".
+    methods: Sequence[str]
+    #: The fields of the spec whose update can change nodes.
+    fields: Sequence[str]
+    #: Returns the filter of the nodes that a spec applies to; empty for all.
+    node_filter: Callable[[Any], str] = lambda spec: ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +54,7 @@ class Resource:
     """One kind of resource."""
 
     message: type[Any]
-    #: What people call one, such as "policy", and several.
+    #: What people call one, such as "role binding", and several.
     noun: str
     plural: str
     #: The form of names, such as "domains/*/policies/*", and how the help shows them.
@@ -40,33 +65,71 @@ class Resource:
     columns: Columns = field(default_factory=dict)
     #: The fields that clients can write. A file replaces those that it contains.
     writable: Sequence[str] = ("spec",)
-    #: The verb that lists the resources. Default: get.
-    listed_by: str = ""
+    #: The kind in commands, if it is not the noun.
+    word: str = ""
     #: Options of lists and watches, named like the fields of their requests.
     filters: Sequence[Decorator] = ()
     #: Options of `create` and `set`, named like the fields of the spec.
     spec_options: Sequence[Decorator] = ()
     #: Other fields of requests that read one resource.
     reading: Mapping[str, Any] = field(default_factory=dict)
+    node_impact: NodeImpact | None = None
+    #: Takes the written resource and the options. Returns a warning, or "".
+    warning: Callable[[Any, Mapping[str, Any]], str] = lambda resource, given: ""
+
+    @property
+    def one(self) -> str:
+        """The noun with its article."""
+        return f"{'an' if self.noun[0] in 'aeiou' else 'a'} {self.noun}"
+
+    @property
+    def listed_by(self) -> str:
+        """The command that shows the names."""
+        return "get domains" if self.metavar == "DOMAIN" else f"get {self._forms[-1]}"
 
     @property
     def argument(self) -> Decorator:
-        """The argument `name` of verbs for one resource."""
+        """The argument `name` of commands for one resource."""
         return options.name_argument(self.names, self.metavar, self.listed_by)
+
+    @property
+    def optional_argument(self) -> Decorator:
+        """The same for commands that also work without a name. It is then empty."""
+        return options.name_argument(self.names, self.metavar, self.listed_by, required=False)
 
     def request(self, method: str, **fields: Any) -> Any:
         """Returns the request of a method, such as "Get"."""
-        descriptor = self.message.DESCRIPTOR
-        noun = descriptor.name
-        if method in ("List", "Watch"):
-            noun = f"{noun[:-1]}ies" if noun.endswith("y") else f"{noun}s"
-        types = descriptor.file.message_types_by_name
-        return GetMessageClass(types[f"{method}{noun}Request"])(**fields)
+        return GetMessageClass(self._request_type(method))(**fields)
+
+    def get_request(self, name: str, **fields: Any) -> Any:
+        """Returns the request that reads the resource with this full name."""
+        request = self.request("Get", name=name, **fields)
+        fill(request, self.reading)
+        return request
 
     @property
     def field(self) -> str:
         """The field of requests, replies and files that holds the resource, such as "binding"."""
         return self._field(self.request("Update"))
+
+    @property
+    def json_parts(self) -> list[str]:
+        """The writable fields, as they are named in JSON."""
+        return [self.message.DESCRIPTOR.fields_by_name[part].json_name for part in self.writable]
+
+    def declared_fields(self, resource: Any, also: Sequence[str] = ()) -> dict[str, Any]:
+        """Returns the writable fields of a resource and `also` these, without what controllers compute."""
+        declared = self.message()
+        FieldMask(paths=[*also, *self.writable]).MergeMessage(resource, declared)
+        for target in (
+            getattr(declared, "desired_state", None),
+            getattr(declared.spec, "target", None),
+        ):
+            if target is not None and target.config_hash:
+                target.ClearField(COMPUTED)
+        return {
+            part: value for part, value in whole_numbers(as_document(declared)).items() if value
+        }
 
     def creation(self, resource: Any) -> Any:
         """Returns the request that creates a resource, which has its full name."""
@@ -80,132 +143,196 @@ class Resource:
                 getattr(request, part).CopyFrom(getattr(resource, part))
         return request
 
+    def resource_in(self, reply: Message) -> Any:
+        """Returns the resource in a reply."""
+        return getattr(reply, self._field(reply))
+
     def fetch(self, session: Session, name: str, **fields: Any) -> tuple[Any, Any]:
-        """Returns the reply with the resource of this full name, and the resource. Raises Refused."""
-        reply = send(session, self.request("Get", name=name, **fields), self.reading)
-        return reply, getattr(reply, self._field(reply))
+        """Returns the reply with the resource of this full name, and the resource. Raises `Refused`."""
+        reply = session.connection.call(self.get_request(name, **fields))
+        return reply, self.resource_in(reply)
 
-    # Each method adds one verb to a group.
+    def update(
+        self, session: Session, changed: Any, paths: Iterable[str], given: Mapping[str, Any]
+    ) -> Any:
+        """Writes some fields of a resource, which has its name and etag, and returns the reply.
 
-    def add_standard_verbs(self, change: str, after_deletion: str) -> None:
-        """Adds the resource to `get`, `describe`, `watch`, `set` and `delete`. `change` is an example for `set`."""
-        self.add_list(verbs.get, self.plural)
-        self.add_get(verbs.get, self.noun)
-        self.add_describe(verbs.describe, self.noun)
-        self.add_watch(verbs.watch, self.plural)
-        self.add_set(verbs.set_, self.noun, change)
-        self.add_change(verbs.delete, self.noun, "Delete", after_deletion)
+        Raises `Refused`, and what `confirm` raises.
+        """
+        mask = FieldMask(paths=paths)
+        request = self.request("Update", update_mask=mask, **{self.field: changed})
 
-    def add_list(self, group: Verbs, name: str, about: str = "") -> None:
-        """Adds the verb that lists resources. `about` is added to its help."""
+        def versions() -> tuple[Any, Any]:
+            _, before = self.fetch(session, changed.name)
+            after = self.message(name=before.name, spec=before.spec)
+            mask.MergeMessage(
+                changed, after, replace_message_field=True, replace_repeated_field=True
+            )
+            return before, after
 
-        def run(session: Session, **given: Any) -> None:
+        impact = self.node_impact
+        # The path "spec" has no field after it, and replaces all of them.
+        if impact and any([*path.split("."), ""][1] in ("", *impact.fields) for path in mask.paths):
+            self._confirm(session, request, changed.name, versions, given)
+        return send(session, request, given)
+
+    def count_changed_nodes(self, session: Session, before: Any, after: Any) -> int:
+        """Returns how many nodes a write can change at most, of those that the controller knows.
+
+        `before` is None for a creation, and `after` for a deletion. Raises `Refused`.
+        """
+        method = "Create" if before is None else "Delete" if after is None else "Update"
+        impact = self.node_impact
+        if impact is None or method not in impact.methods:
+            return 0
+        if method == "Update" and all(
+            getattr(before.spec, f) == getattr(after.spec, f) for f in impact.fields
+        ):
+            return 0
+        filters = {impact.node_filter(each.spec) for each in (before, after) if each is not None}
+        either = "" if "" in filters else " OR ".join(f"({each})" for each in sorted(filters))
+        return _count_nodes(session, (after or before).name, either)
+
+    def confirmation_options(self, method: str) -> list[Decorator]:
+        """Returns --yes if a method, such as "Update", can change many nodes."""
+        return [yes_option] if self.node_impact and method in self.node_impact.methods else []
+
+    def _confirm(
+        self,
+        session: Session,
+        request: Any,
+        name: str,
+        versions: Callable[[], tuple[Any, Any]],
+        given: Mapping[str, Any],
+    ) -> None:
+        """Confirms a write. `versions` returns the resource before and after it; most domains are too small for that."""
+        try:
+            count: int | None = _count_nodes(session, name)
+            if count and count > FEW_NODES:
+                count = self.count_changed_nodes(session, *versions())
+        except Refused:
+            count = None
+        if (count is None or count > FEW_NODES) and not (given["yes"] or given["validate_only"]):
+            dry_run(session, request)  # Nobody is asked about a write that would be refused.
+        confirm(session, count, given)
+
+    def present_write(
+        self, session: Session, reply: Any, name: str, done: str, given: Mapping[str, Any]
+    ) -> None:
+        """Prints the outcome of a write. `done` is what happened to the resource, such as "created"."""
+        present_write(session, reply, f"{self.noun} {options.short_name(name)} {done}")
+        for _, value in reply.ListFields():
+            if isinstance(value, self.message) and (warning := self.warning(value, given)):
+                session.output.warn(warning)
+
+    # Each method adds one command to a verb.
+
+    def add_get(self, about: str = "", example: str = "--domain region-a --subtree") -> None:
+        """Adds `get KIND [NAME]`. `about` is added to its help."""
+        has_get = self._request_type("Get") is not None
+
+        def run(session: Session, name: str = "", **given: Any) -> None:
+            if name and not self.watches_one(given):
+                reply, found = self.fetch(session, name)
+                present_rows(session, reply, self.columns, [found])
+                return
             none = f"no {self.plural}"
-            reply = send_list(session, self.request("List"), given, self.columns, none)
+            reply = listing.send_list(
+                session, self.request("List"), given, self.columns, none, name
+            )
             above = getattr(reply, "inherited_from", ())
             if above and session.output.is_table:
                 session.output.note(
                     f"{self.plural} of domains above can apply here too: see --domain {', '.join(above)}"
                 )
 
-        help = (
-            f"List {self.plural}. Without --domain, it covers all domains that you may see. {about}"
+        self.add_command(
+            verbs.get,
+            run,
+            f"List {self.plural}{', or show one' if has_get else ''}. {about}".strip(),
+            example,
+            *([self.optional_argument] if has_get else []),
+            options.scope_options,
+            *self.filters,
+            listing.options(type(self.request("List"))),
         )
-        shown = (options.scope_options, *self.filters, listing.options(type(self.request("List"))))
-        self._add(group, name, run, help, "--domain region-a --subtree", *shown)
 
-    def add_get(self, group: Verbs, name: str) -> None:
-        """Adds the verb that shows one resource in a line."""
+    @staticmethod
+    def watches_one(given: Mapping[str, Any], *allowed: str) -> bool:
+        """For a `get` with a name: tells whether -w is given.
 
-        def run(session: Session, name: str) -> None:
-            reply, found = self.fetch(session, name)
-            present_rows(session, reply, self.columns, [found])
+        Raises `BadInput` for the options that select among many, except for those `allowed`.
+        """
+        listing.refuse_selector(given)
+        options.refuse_others("a name", "name", "watch", *allowed)
+        return bool(given.get("watch"))
 
-        help = f"Show one {self.noun}. It is shown in a line, or in full with -o json or -o yaml."
-        self._add(group, name, run, help, f"{self.example} -o yaml", self.argument)
-
-    def add_describe(self, group: Verbs, name: str) -> None:
-        """Adds the verb that shows all fields of a resource."""
+    def add_describe(self, about: str = "") -> None:
+        """Adds `describe KIND NAME`, which shows all fields. `about` is added to its help."""
 
         def run(session: Session, name: str) -> None:
             present_details(session, *self.fetch(session, name))
 
-        help = f"Show everything known about one {self.noun}."
-        self._add(group, name, run, help, self.example, self.argument)
+        help = f"Show all fields of {self.one}. {about}".strip()
+        self.add_command(verbs.describe, run, help, self.example, self.argument)
 
-    def add_watch(self, group: Verbs, name: str) -> None:
-        """Adds the verb that follows the changes of resources."""
-
-        def run(session: Session, **given: Any) -> None:
-            send_watch(session, self.request("Watch"), given, self.columns)
-
-        help = (
-            f"Show {self.plural}, then every change. It runs until interrupted. Without --domain, it covers all"
-            " domains."
-        )
-        shown = (options.scope_options, *self.filters)
-        self._add(group, name, run, help, "--domain region-a --subtree", *shown)
-
-    def add_create(self, group: Verbs, name: str, example: str) -> None:
-        """Adds the verb that creates a resource from flags, from a file, or from both."""
+    def add_create(self, example: str) -> None:
+        """Adds `create KIND NAME`, from options, from a file, or from both."""
 
         def run(session: Session, **given: Any) -> None:
-            request = self.draft(given)
+            resource = self.draft(given)
+            request = self.creation(resource)
+            if self.confirmation_options("Create"):
+                self._confirm(session, request, resource.name, lambda: (None, resource), given)
             reply = send(session, request, given)
-            id = getattr(request, f"{self.noun.replace(' ', '_')}_id")
-            present_write(session, reply, f"{self.noun} {request.domain}/{id} created")
+            self.present_write(session, reply, resource.name, "created", given)
 
-        self._add(
-            group,
-            name,
+        self.add_command(
+            verbs.create,
             run,
-            f"Create {self._one}. Its fields come from flags or from a file. Flags override the fields of the file.",
+            f"Create {self.one}. Its fields come from options or from a file. Options override the file.",
             f"{self.example} {example}",
             self.draft_options,
+            *self.confirmation_options("Create"),
             options.write_options,
         )
 
     @property
     def draft_options(self) -> Decorator:
-        """What a verb takes that needs a whole resource: its name, a file, and the options of the spec."""
-        name = click.argument("name", metavar=f"[{self.metavar}]", default="")
-        return combined(name, self._file, *self.spec_options)
+        """What a command takes that needs a whole resource: its name, a file, and the options of the spec."""
+        return combined(self.optional_argument, self._file, *self.spec_options)
 
     def draft(self, given: dict[str, Any]) -> Any:
-        """Returns the request that creates what the `draft_options` describe. Removes them from `given`."""
-        request = self.request("Create")
-        noun = self.noun.replace(" ", "_")
-        name, file = given.pop("name"), given.pop("file")
-        held = read_resource(file, noun, self.message) if file else self.message()
-        name = name or f"{held.domain}/{held.id}"
-        request.domain, id = options.ids_in(self.names, name, self.listed_by)
-        setattr(request, f"{noun}_id", id)
-        request.spec.CopyFrom(held.spec)
-        fill_spec(request.spec, given)
-        return request
+        """Returns the resource that the `draft_options` describe, and removes its name and file from `given`.
 
-    def add_set(self, group: Verbs, name: str, example: str, about: str = "") -> None:
-        """Adds the verb that changes a resource. `about` is added to its help."""
+        Raises `BadInput`.
+        """
+        name, file = given.pop("name"), given.pop("file")
+        read = read_resource(file, self.field, self.message) if file else self.message()
+        name = name or options.full_name(self.names, f"{read.domain}/{read.id}", self.listed_by)
+        resource = self.message(name=name, spec=read.spec)
+        fill_spec(resource.spec, given)
+        return resource
+
+    def add_set(self, example: str, about: str = "") -> None:
+        """Adds `set KIND NAME`. `about` is added to its help."""
 
         def run(
             session: Session, name: str, file: str | None, etag: str | None, **given: Any
         ) -> None:
-            request = self.request("Update")
-            noun = self._field(request)
-            changed = getattr(request, noun)
-            changed.name = name
+            changed = self.message(name=name)
             replaced: list[str] = []
             if file:
-                held = read_resource(file, noun, self.message)
-                if held.name not in ("", name):
+                read = read_resource(file, self.field, self.message)
+                if read.name not in ("", name):
                     raise BadInput(
-                        f"{file} describes {held.name}, not {name}",
+                        f"{file} describes {read.name}, not {name}",
                         "name the resource that the file describes",
                     )
-                replaced = [field for field in self.writable if held.HasField(field)]
+                replaced = [field for field in self.writable if read.HasField(field)]
                 for field in replaced:
-                    getattr(changed, field).CopyFrom(getattr(held, field))
-                etag = etag or held.etag
+                    getattr(changed, field).CopyFrom(getattr(read, field))
+                etag = etag or read.etag
             changed.etag = etag or ""
 
             def write() -> Any:
@@ -218,19 +345,18 @@ class Resource:
                     raise BadInput(
                         "no change is given", "name a field to change, or give a file with -f"
                     )
-                request.update_mask.paths[:] = replaced or [f"spec.{path}" for path in named]
-                return send(session, request, given)
+                return self.update(
+                    session, changed, replaced or [f"spec.{path}" for path in named], given
+                )
 
             reply = write() if etag else repeat_if_changed(write)
             written = f": {', '.join(replaced).replace('_', ' ')}" if replaced else ""
-            done = f"{self.noun} {options.short_name(name)} changed{written}"
-            present_write(session, reply, done)
+            self.present_write(session, reply, name, f"changed{written}", given)
 
-        self._add(
-            group,
-            name,
+        self.add_command(
+            verbs.set_,
             run,
-            f"Change {self._one}. Flags change only the fields that they name. A file replaces the whole"
+            f"Change {self.one}. Options change only the fields that they name. A file replaces the whole"
             f" {' and the whole '.join(self.writable).replace('_', ' ')} that it contains.\n\n"
             "An etag in the file is used unless --etag is given. If somebody else has changed the resource meanwhile,"
             f" the exit code is 4.{about}",
@@ -238,60 +364,84 @@ class Resource:
             self.argument,
             self._file,
             *self.spec_options,
+            *self.confirmation_options("Update"),
             options.change_options,
         )
 
-    def add_change(
-        self,
-        group: Verbs,
-        name: str,
-        method: str,
-        about: str,
-        reason: Decorator = options.reason_option,
+    def add_delete(self, about: str, method: str = "Delete") -> None:
+        """Adds `delete KIND NAME`. `about` is added to its help."""
+        self.add_action(verbs.delete, method, about)
+
+    def add_action(
+        self, group: Verbs, method: str, about: str, reason: Decorator = options.reason_option
     ) -> None:
-        """Adds a verb that calls a method, such as "Delete", with the name, the etag and perhaps a reason."""
+        """Adds a command that calls a method, such as "Approve", with the name, the etag and perhaps a reason."""
 
-        def run(session: Session, **given: Any) -> None:
-            reply = send(session, self.request(method), given)
-            done = f"{method.lower().removesuffix('e')}ed"
-            present_write(session, reply, f"{self.noun} {options.short_name(given['name'])} {done}")
+        def run(session: Session, name: str, **given: Any) -> None:
+            request = self.request(method, name=name)
+            if self.confirmation_options(method):
+                self._confirm(
+                    session, request, name, lambda: (self.fetch(session, name)[1], None), given
+                )
+            reply = send(session, request, given)
+            self.present_write(session, reply, name, f"{method.lower().removesuffix('e')}ed", given)
 
-        has_reason = "reason" in self.request(method).DESCRIPTOR.fields_by_name
-        self._add(
+        has_reason = "reason" in self._request_type(method).fields_by_name
+        self.add_command(
             group,
-            name,
             run,
-            f"{method} {self._one}. {about}",
+            f"{method} {self.one}. {about}",
             f"{self.example} --reason 'ticket 4711'" if has_reason else self.example,
             self.argument,
             *([reason] if has_reason else []),
+            *self.confirmation_options(method),
             options.change_options,
+            name="" if group in verbs.ALL else method.lower(),
         )
 
+    def add_command(
+        self,
+        group: Verbs,
+        run: Callable[..., None],
+        help: str,
+        example: str,
+        *parameters: Decorator,
+        name: str = "",
+    ) -> None:
+        """Adds a command to a group. Without a `name`, it is named after the kind."""
+        name = name or self._forms[-1 if group is verbs.get and self.columns else 0]
+        help = f"{help}\n\n\b\nsouverixctl {group.name} {name} {example}"
+        group.command(name, help=help)(combined(*parameters)(run))
+
     @property
-    def _one(self) -> str:
-        return f"{'an' if self.noun[0] in 'aeiou' else 'a'} {self.noun}"
+    def _forms(self) -> list[str]:
+        return verbs.KINDS[self.word or self.noun.replace(" ", "-")]
 
     @property
     def _file(self) -> Decorator:
         return options.file_option(f"The whole spec, or a whole {self.noun}")
 
-    def _add(
-        self,
-        group: Verbs,
-        name: str,
-        run: Callable[..., None],
-        help: str,
-        example: str,
-        *parameters: Decorator,
-    ) -> None:
-        """Adds a verb to a group."""
-        own = self.listed_by.rpartition(" ")[0]
-        path = own if own.endswith(str(group.name)) else group.name
-        help = f"{help}\n\n\b\nsouverixctl {path} {name} {example}"
-        group.command(name, help=help)(combined(*parameters)(run))
+    def _request_type(self, method: str) -> Any:
+        """Returns the descriptor of a method's request, or None if the API lacks the method."""
+        descriptor = self.message.DESCRIPTOR
+        noun = descriptor.name
+        if method == "List":
+            noun = f"{noun[:-1]}ies" if noun.endswith("y") else f"{noun}s"
+        return descriptor.file.message_types_by_name.get(f"{method}{noun}Request")
 
     def _field(self, message: Message) -> str:
         """Returns the name of the field that holds resources of this kind."""
         fields = message.DESCRIPTOR.fields
         return next(f.name for f in fields if f.message_type == self.message.DESCRIPTOR)
+
+
+def _count_nodes(session: Session, name: str, filter: str = "") -> int:
+    """Counts the matching nodes in and below the domain of the resource with this full name. Raises `Refused`."""
+    request = node_pb2.CountNodesRequest(
+        group_by="domain",
+        max_groups=1,
+        domain=name.split("/")[1],
+        include_subtree=True,
+        filter=filter,
+    )
+    return session.connection.call(request).total.node_count

@@ -157,7 +157,7 @@ def present_write(session: Session, reply: Message, done: str) -> None:
 
     def show() -> None:
         if not receipt.domain and not receipt.repeated_request:
-            session.output.line("the request is valid; nothing was written (--validate-only)")
+            session.output.line("the request is valid; nothing was written (--dry-run)")
             return
         parts = [done, *(f"etag {etag}" for etag in etags if etag), f"by {receipt.controller}"]
         if receipt.durable_at:

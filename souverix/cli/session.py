@@ -17,6 +17,7 @@ import click
 
 from souverix.cli.errors import BadInput
 from souverix.cli.global_options import LIST_FORMATS, Format, global_options, settings_of
+from souverix.cli.groups import Group
 from souverix.cli.output.output import Output
 from souverix.cli.output.times import parse_duration, seconds_of
 from souverix.client import Client, Context, Refused, WaitedTooLong
@@ -185,27 +186,8 @@ class Verb(click.Command):
             session.check_durability()
 
 
-class Verbs(click.Group):
+class Verbs(Group):
     """A group of verbs."""
 
     command_class = Verb
     group_class = type
-
-
-class ShowingVerbs(Verbs):
-    """A group whose first verb is the default. A word that is not one of its verbs is the resource to show."""
-
-    @property
-    def default_verb(self) -> str:
-        """The name of the verb that is meant without another one."""
-        return next(iter(self.commands))
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Inserts the default verb before a resource or an option."""
-        if not args or (args[0] not in self.commands and args[0] not in ctx.help_option_names):
-            args = [self.default_verb, *args]
-        return super().parse_args(ctx, args)
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Returns the verb with this name, or the default verb if there is none."""
-        return self.commands.get(cmd_name, self.commands[self.default_verb])

@@ -1,92 +1,139 @@
-"""The groups of verbs that several kinds of resources share: `get`, `describe`, `watch`, `create` and so on.
+"""The verbs that all kinds of resources share, as `VERB KIND [NAME]`.
 
-The module of each kind of resource adds its verbs to them. It is loaded when one of its verbs is used.
+The module of a kind adds its commands to the verbs. It is loaded when the kind is named.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
+from typing import Any
 
 import click
 
 from souverix.cli.session import Verbs
 
-#: The modules with the verbs for a word, such as `get nodes`. Of several modules, the first one has most of the verbs.
+#: The kinds, as SINGULAR/PLURAL, with their modules in `commands`. Of several, the first has the most used commands.
 MODULES = {
-    "nodes": ["fleet.nodes"],
-    "node": ["fleet.nodes", "fleet.node_writes"],
-    "desired-state": ["fleet.node_writes"],
-    "observations": ["fleet.node"],
-    "domains": ["federation.domains"],
-    "domain": ["federation.domains"],
-    "authority": ["federation.authority"],
-    "peers": ["federation.peers"],
-    "streams": ["federation.peers"],
-    "audit": ["federation.audit"],
-    "commands": ["fleet.commands"],
-    "command": ["fleet.commands"],
-    "conflicts": ["federation.conflicts"],
-    "conflict": ["federation.conflicts"],
-    "policies": ["fleet.policies"],
-    "policy": ["fleet.policies"],
-    "relationships": ["fleet.relationships"],
-    "relationship": ["fleet.relationships"],
-    "rollouts": ["fleet.rollouts"],
-    "rollout": ["fleet.rollouts"],
+    "advice": "fleet.policies",
+    "affected-node/affected-nodes": "fleet.components",
+    "agent-key/agent-keys": "fleet.node_writes",
+    "artifact/artifacts": "fleet.artifacts",
+    "attention": "fleet.attention",
+    "attestation/attestations": "trust.attestation",
+    "attestation-policy/attestation-policies": "trust.attestation",
+    "audit": "federation.audit",
+    "authority": "federation.authority",
+    "availability": "federation.availability",
+    "baseline/baselines": "trust.attestation",
+    "blob/blobs": "fleet.blobs",
+    "command/commands": "fleet.commands",
+    "conflict/conflicts": "federation.conflicts",
+    "desired-state": "fleet.node_writes",
+    "domain/domains": "federation.domains",
+    "drift": "fleet.drift",
+    "enrollment/enrollments": "trust.enrollment",
+    "envelope/envelopes": "fleet.artifacts",
+    "graph": "fleet.graph",
+    "history": "fleet.node",
+    "impact": "fleet.graph",
+    "lifecycle": "fleet.lifecycle",
+    "node/nodes": "fleet.nodes fleet.node_writes fleet.node",
+    "observation/observations": "fleet.node",
+    "overview": "fleet.overview",
+    "path/paths": "fleet.graph",
+    "payload/payloads": "fleet.payloads",
+    "peer/peers": "federation.peers",
+    "placement": "fleet.node_writes",
+    "policy/policies": "fleet.policies",
+    "reconnect/reconnects": "fleet.reconnects",
+    "relationship/relationships": "fleet.relationships",
+    "revocation/revocations": "trust.certificates",
+    "role-binding/role-bindings": "trust.access",
+    "rollout/rollouts": "fleet.rollouts",
+    "sbom/sboms": "fleet.components",
+    "stream/streams": "federation.peers",
+    "supply-policy/supply-policies": "fleet.artifacts",
+    "token/tokens": "trust.enrollment",
+    "unapplied-batch/unapplied-batches": "federation.signing_keys",
+    "unverified-node/unverified-nodes": "fleet.artifacts",
+    "verdict/verdicts": "fleet.artifacts",
+    "verification-summary/verification-summaries": "fleet.artifacts",
+    "waiver/waivers": "fleet.drift",
 }
-ALL_MODULES = list(dict.fromkeys(module for modules in MODULES.values() for module in modules))
+#: The singular and the plural of a kind, by either of them.
+KINDS = {word: kind.split("/") for kind in MODULES for word in kind.split("/")}
 
 
-class ResourceVerbs(Verbs):
-    """A group with a verb for each kind of resource."""
+class ResourceVerb(Verbs):
+    """A verb, with a command for each kind of resource that it applies to."""
+
+    def __init__(self, name: str, **attributes: Any) -> None:
+        super().__init__(name, subcommand_metavar="KIND [NAME]", options_metavar="", **attributes)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Returns the verb for this word. Loads modules until one has added it."""
-        for module in MODULES.get(cmd_name, ALL_MODULES):
-            if cmd_name not in self.commands:
-                import_module(f"souverix.cli.commands.{module}")
-        return super().get_command(ctx, cmd_name)
+        """Returns the command for a kind, in singular or plural. Loads its modules until one has added it."""
+        forms = KINDS.get(cmd_name)
+        for module in MODULES["/".join(forms)].split() if forms else ():
+            import_module(f"souverix.cli.commands.{module}")
+            for form in forms or ():
+                if form in self.commands:
+                    return self.commands[form]
+        return None
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Returns all words."""
-        for module in ALL_MODULES:
-            import_module(f"souverix.cli.commands.{module}")
+        """Returns all kinds that the verb applies to."""
+        for kind in KINDS:
+            self.get_command(ctx, kind)
         return super().list_commands(ctx)
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists the kinds."""
+        self.write_commands(formatter, "Kinds", self.list_commands(ctx))
 
-get = ResourceVerbs(
+
+get = ResourceVerb(
     "get",
-    help="Show one resource, or a list.\n\n"
-    "A controller answers from the events that it has received. Lists show how old this state is.\n\n"
-    "\b\nsouverixctl get nodes --domain region-a --subtree\nsouverixctl get node a1-gw-1 -o yaml",
+    help="List resources, or show one in a line.\n\n"
+    "A kind may be singular or plural. A controller answers from the events that it has received, and lists show how"
+    " old this state is. With -w, changes follow; a watch continues if its stream breaks or another replica takes"
+    " over.\n\n"
+    "\b\nsouverixctl get nodes --domain region-a --subtree\nsouverixctl get node a1-gw-1 -o yaml\n"
+    "souverixctl get attention -w",
 )
-describe = ResourceVerbs(
+describe = ResourceVerb(
     "describe",
-    help="Show everything known about one resource, for people. For programs, use get … -o json.\n\n"
+    help="Show one resource in detail.\n\nThe text is for people. For programs, use -o json.\n\n"
     "\b\nsouverixctl describe node a1-gw-1",
 )
-watch = ResourceVerbs(
-    "watch",
-    help="Show the present state, then every change, until interrupted.\n\n"
-    "With -o json, each change is one line. A watch continues if its stream breaks or another replica takes"
-    " over.\n\n\b\nsouverixctl watch nodes --domain edge-zone-a1 -o json",
-)
-create = ResourceVerbs(
+create = ResourceVerb(
     "create",
-    help="Create a domain, a node, a policy or a relationship.\n\n"
-    "\b\nsouverixctl create node a1-gw-1 --domain edge-zone-a1 --kind gateway",
+    help="Create a resource from options or from a file.\n\n"
+    "\b\nsouverixctl create node a1-gw-1 --domain edge-zone-a1 --kind gateway\n"
+    "souverixctl create rollout global/gateway-2 --target-version 2.0 --wave 10%",
 )
-set_ = ResourceVerbs(
+set_ = ResourceVerb(
     "set",
-    help="Change a node, a domain, a policy or a relationship, or the desired state of a node.\n\n"
-    "\b\nsouverixctl set desired-state a1-gw-1 --version 2.1.0",
+    help="Change fields of a resource.\n\n"
+    "\b\nsouverixctl set desired-state a1-gw-1 --target-version 2.1.0\n"
+    "souverixctl set policy global/base --config log.level=info",
 )
-delete = ResourceVerbs(
+edit = ResourceVerb(
+    "edit",
+    help="Change a resource in your editor.\n\n\b\nsouverixctl edit policy global/base",
+)
+delete = ResourceVerb(
     "delete",
-    help="Delete a node, a domain, a policy or a relationship. Ids of nodes and domains cannot be used again.\n\n"
+    help="Delete a resource.\n\nIds of nodes and domains cannot be used again.\n\n"
     '\b\nsouverixctl delete node a1-gw-1 --reason "scrapped"',
 )
-move = ResourceVerbs(
-    "move",
-    help="Move a node to another domain.\n\n\b\nsouverixctl move node a1-gw-1 --to edge-zone-a2",
+label = ResourceVerb(
+    "label",
+    help="Add, change or remove labels.\n\n\b\nsouverixctl label node a1-gw-1 site=harbour rack-",
 )
+wait = ResourceVerb(
+    "wait",
+    help="Wait until a resource meets a condition.\n\n"
+    "\b\nsouverixctl wait node a1-gw-1 --for mode=LIVE\n"
+    "souverixctl wait rollout global/gateway-2 --for state=COMPLETED --wait-timeout 2h",
+)
+ALL = (get, describe, create, set_, edit, delete, label, wait)

@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from souverix.cli.errors import BadInput
-from souverix.cli.session import Session, ShowingVerbs
+from souverix.cli.session import Session, Verb
 from souverix.client import AsyncClient, Context
 from souverix.console.settings import is_private
 from souverix.settings.options import option
@@ -28,24 +28,17 @@ GRACE_S = 1
 _NO_ANSWER = "check the address; if its certificate is of your own authority, name the file of roots in SSL_CERT_FILE"
 
 
-console = ShowingVerbs(
-    "console",
-    help="Show the fleet in a browser.\n\n"
-    "\b\nsouverixctl console\nsouverixctl console login https://console.example.net",
-)
-
-
-@console.command("run")
+@click.command("console", cls=Verb)
 @option(
     "--port N",
     "Port on this host, to which only this host can connect. Default: a free one.",
     type=click.IntRange(0, 65535),
     default=0,
 )
-def run(session: Session, port: int) -> None:
-    """Run a console for yourself, until interrupted. Open the address that is printed.
+def console(session: Session, port: int) -> None:
+    """Show the fleet in a browser. The console runs until interrupted; open the address that is printed.
 
-    The console has your rights, and does everything in your name. Its address contains a key: do not pass it on.
+    It has your rights, and does everything in your name. Its address contains a key: do not pass it on.
 
     \b
     souverixctl console
@@ -81,7 +74,7 @@ async def _serve(context: Context, key: str, listener: socket.socket) -> None:
         await uvicorn.Server(config).serve(sockets=[listener])
 
 
-@console.command("login")
+@click.command("login", cls=Verb)
 @click.argument("url")
 def login(session: Session, url: str) -> None:
     """Sign in at a shared console with your certificate. Open the address that is printed, within a minute.

@@ -21,9 +21,7 @@ from souverix.cli.commands.fleet.rollouts import ROLLOUTS
 from souverix.cli.commands.trust.access import BINDINGS
 from souverix.cli.documents import parse_into, placed, read_documents
 from souverix.cli.errors import BadInput, CtlError
-from souverix.cli.output.describe import whole_numbers
-from souverix.cli.output.output import as_document
-from souverix.cli.resources import Resource
+from souverix.cli.resources import COMPUTED, Resource
 
 #: The kinds of resources in files, by their fields. Those that others need come first. Role bindings are last, because
 #: they can take away the caller's own role.
@@ -37,9 +35,6 @@ OWNER_LABEL = "souverix/owner"
 
 #: The endings of files that are read.
 ENDINGS = (".yaml", ".yml", ".json")
-
-#: Fields that controllers compute inside of what clients write.
-COMPUTED = "config_hash"
 
 
 @dataclass(frozen=True)
@@ -116,15 +111,7 @@ def file_of(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
 
 def declared_fields(kind: Resource, resource: Any) -> dict[str, Any]:
     """Returns the fields of a resource that files contain, without those that controllers compute."""
-    declared = kind.message()
-    FieldMask(paths=_parts(kind)).MergeMessage(resource, declared)
-    for target in (
-        getattr(declared, "desired_state", None),
-        getattr(declared.spec, "target", None),
-    ):
-        if target is not None and target.config_hash:
-            target.ClearField(COMPUTED)
-    return {part: value for part, value in whole_numbers(as_document(declared)).items() if value}
+    return kind.declared_fields(resource, _parts(kind))
 
 
 def _parts(kind: Resource) -> Sequence[str]:

@@ -11,6 +11,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli import options
 from souverix.cli.commands.declarations import KINDS, OWNER_LABEL, Declaration, declared_fields
+from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.errors import BadInput, Refused
 from souverix.cli.listing import items_of
 from souverix.cli.requests import fill
@@ -50,6 +51,17 @@ class Change:
                 for path, value in _single_values(declared_fields(self.kind, resource)):
                     found.setdefault(path, {})[side] = value
         return {p: v for p, v in found.items() if len(v) == 1 or v["before"] != v["after"]}
+
+    def count_nodes(self, session: Session) -> int:
+        """Returns how many existing nodes it can change at most. Raises `Refused`."""
+        if self.kind is NODES:
+            return int(self.before is not None)
+        try:
+            return self.kind.count_changed_nodes(session, self.before, self.after)
+        except Refused as refused:
+            if refused.code is StatusCode.NOT_FOUND:
+                return 0  # The files create its domain, too.
+            raise
 
     @property
     def request(self) -> Any:

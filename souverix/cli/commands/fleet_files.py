@@ -17,7 +17,8 @@ from souverix.cli import options
 from souverix.cli.commands.declarations import KINDS, file_of, read_declarations
 from souverix.cli.commands.fleet.rollouts import ENDED
 from souverix.cli.commands.fleet_changes import Change, list_declared, plan
-from souverix.cli.errors import CtlError, ExitCode
+from souverix.cli.confirmation import FEW_NODES, confirm, yes_option
+from souverix.cli.errors import CtlError, ExitCode, Refused
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import styled
 from souverix.cli.results import warn_of_writes
@@ -68,9 +69,9 @@ def diff(session: Session, path: Path, prune: bool, take_over: bool) -> None:
 
 @click.command("apply", cls=Verb)
 @_compared
-@option("--yes", "Do not ask before the changes. Without a terminal, it never asks.")
+@yes_option
 def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool) -> None:
-    """Make the fleet as the files in a directory say. It shows the changes first, as `diff` does.
+    """Make the fleet match the files in a directory. It shows the changes first, as `diff` does.
 
     Each document is one resource, as `get … -o yaml` prints it. Fields that it does not mention stay as they are. The
     value `null` removes a field. An etag in a file is ignored.
@@ -92,7 +93,10 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     _show(session, changes)
     if not changes:
         return
-    if sys.stdin.isatty() and not yes:
+    node_count = _count_nodes(session, changes)
+    if node_count is None or node_count > FEW_NODES:
+        confirm(session, node_count, {"yes": yes})
+    elif sys.stdin.isatty() and not yes:
         click.confirm(f"Make {counted(len(changes), 'change')}?", abort=True, err=True)
     receipts, refusals = [], []
     with output.progress() as progress:
@@ -119,7 +123,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
 @click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
 @options.scope_options
 def export(session: Session, directory: Path, domain: str | None, include_subtree: bool) -> None:
-    """Write the declared resources to files, one file each, which `apply` accepts without a change.
+    """Write the declared resources to files. Each has its own file, which `apply` accepts without a change.
 
     The files are DIR/DOMAIN/domain.yaml, DIR/DOMAIN/nodes/NODE.yaml, DIR/DOMAIN/policies/ID.yaml and so on. Existing
     files are replaced. Secrets stay encrypted.
@@ -150,6 +154,14 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
             f"{counted(len(others), 'file')} beside them did not come from this export, such as {others[0]}; `apply`"
             " would create again what they describe"
         )
+
+
+def _count_nodes(session: Session, changes: Sequence[Change]) -> int | None:
+    """Returns an upper bound of the nodes that are changed, or None if it is unknown. Two changes may count one twice."""
+    try:
+        return sum(change.count_nodes(session) for change in changes if not change.obstacle)
+    except Refused:
+        return None
 
 
 def _show(session: Session, changes: Sequence[Change]) -> None:

@@ -10,12 +10,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import fetch_export, read_public_key
 from souverix.cli.commands.federation.bundle_inspection import format_chain, not_intact
 from souverix.cli.commands.federation.peers import STREAM
 from souverix.cli.errors import BadInput, CtlError, NotIntact
-from souverix.cli.listing import send_list, send_watch
+from souverix.cli.listing import send_list
 from souverix.cli.options import FILE
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Key, Minor
@@ -89,47 +89,39 @@ EXPORT_COLUMNS: Columns = {
 
 group = Verbs(
     "audit",
-    help="Who did what, from where, and with which result. The log is signed and hash-chained.\n\n"
+    help="Export and verify the audit log.\n\nThe log is signed and hash-chained. `get audit` lists its entries.\n\n"
     "\b\n"
     "souverixctl audit list --by user:alice --limit 20\n"
     "souverixctl audit verify",
 )
 
 
-@group.command("list")
-@options.domain_option
+@verbs.get.command("audit")
+@options.scope_options
 @option("--by KIND:NAME", "Only entries of this principal, such as user:alice.", "principal")
 @option("--resource NAME", "Only entries about this resource, such as nodes/n1.")
 @option(
     "--outcome", "Only entries with this outcome.", type=options.EnumChoice(audit_pb2.AuditOutcome)
 )
 @option(
-    "--reason CONSTANT",
+    "--reason-code CONSTANT",
     "Only entries with this reason, such as UNCONFIRMED: writes in place of a master-of-record that could not be"
     " reached.",
+    "reason",
 )
-@options.limit_option
-def list_audit(session: Session, **given: Any) -> None:
-    """List audit entries, newest first.
+@listing.options(audit_pb2.ListAuditEntriesRequest)
+def get_audit(session: Session, **given: Any) -> None:
+    """List who did what, from where, and with which result, newest first.
+
+    A watch shows new entries as they are committed. After a broken connection, none is missing, but some may be
+    repeated.
 
     \b
     souverixctl audit list --outcome denied --limit 20
     souverixctl audit list --resource domains/edge-zone-a1/policies/base -o json
     """
-    send_list(session, audit_pb2.ListAuditEntriesRequest(), given, COLUMNS, "no audit entries")
-
-
-@group.command("watch")
-@options.domain_option
-def watch_audit(session: Session, **given: Any) -> None:
-    """Show new audit entries as they are committed, until interrupted.
-
-    After a broken connection, the watch continues where it stopped. No entry is missing, but some may be repeated.
-
-    \b
-    souverixctl audit watch --domain edge-zone-a1 -o json
-    """
-    send_watch(session, audit_pb2.WatchAuditEntriesRequest(), given, WATCHED)
+    columns = WATCHED if given["watch"] else COLUMNS
+    send_list(session, audit_pb2.ListAuditEntriesRequest(), given, columns, "no audit entries")
 
 
 @group.command("export")
@@ -159,7 +151,7 @@ def export(session: Session, path: Path) -> None:
 
 
 @group.command("verify")
-@options.domain_option
+@options.scope_options
 @option("--all-lanes", "Verify all streams that the controller holds, not only the audit lane.")
 @option("--file FILE", "Verify this export here, without a controller.", "path", type=FILE)
 @option(
@@ -297,7 +289,3 @@ def _document(report: AuditReport) -> dict[str, object]:
         "roots": root_keys(report.manifest.root_chain),
         "uncoveredDomains": report.uncovered,
     }
-
-
-verbs.get.add_command(list_audit, "audit")
-verbs.watch.add_command(watch_audit, "audit")

@@ -7,14 +7,14 @@ from typing import Any
 
 import click
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.domains import DOMAINS, fetch_domains
 from souverix.cli.errors import BadInput, WaitedTooLong
 from souverix.cli.output.table import Minor
-from souverix.cli.output.times import parse_duration, seconds_of
+from souverix.cli.output.times import seconds_of
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, present_rows, present_write, show_table
-from souverix.cli.session import Session, Verbs
+from souverix.cli.session import Session, Verb
 from souverix.formatting import enum_field_name, format_duration
 from souverix.settings.options import option
 from souverix.v1 import authority_pb2, domain_pb2
@@ -61,17 +61,13 @@ COLUMNS: Columns = {
 }
 CLAIMS = {"CONTROLLER": "controller", "CLAIM": "standing", "TERM": "term_path", "SINCE": "time"}
 
-group = Verbs(
-    "authority",
-    help="Show and transfer the authority over a domain: its master-of-record declares the desired state.\n\n"
-    "\b\n"
-    "souverixctl authority get edge-zone-a1",
+
+@verbs.get.command(
+    "authority", short_help="Show which controller is the master-of-record of a domain."
 )
-
-
-@group.command("get", short_help="Show the master-of-record.")
 @click.argument("domain", metavar="[DOMAIN]", default="")
 @options.as_of_option
+@listing.options()
 def get_authority(session: Session, domain: str, **as_of: Any) -> None:
     """Show the authority record of a domain; without DOMAIN, those of all known domains.
 
@@ -96,17 +92,13 @@ def get_authority(session: Session, domain: str, **as_of: Any) -> None:
         show_table(session, CLAIMS, found.authority.claims)
 
 
-@group.command("transfer")
+@click.command("transfer-authority", cls=Verb)
 @click.argument("domain", metavar="DOMAIN")
 @option("--to CONTROLLER", "The new master-of-record.", "to_controller", required=True)
 @option("--force", "Do not wait until the present master-of-record releases the domain.")
 @option("--reason TEXT", "The reason. Required with --force.")
-@option(
-    "--wait DURATION",
-    "Longest wait until the transfer is complete. If it passes, the exit code is 7 and the transfer continues."
-    " Default: no wait.",
-    type=parse_duration,
-)
+@option("--wait", "Wait until the transfer is complete.")
+@options.wait_timeout_option("5m")
 @options.change_options
 def transfer(session: Session, domain: str, **given: Any) -> None:
     """Transfer the authority over a domain. Ask the master of the parent domain; only this one may do it.
@@ -124,7 +116,7 @@ def transfer(session: Session, domain: str, **given: Any) -> None:
     record = reply.domain.authority.record
     if given["wait"] and record.next_master and not given["validate_only"]:
         with session.output.busy(f"waiting for {record.master_of_record} to release {domain}"):
-            reply.domain.CopyFrom(_settled(session, domain, seconds_of(given["wait"])))
+            reply.domain.CopyFrom(_settled(session, domain, seconds_of(given["wait_timeout"])))
         record = reply.domain.authority.record
     done = f"{domain}: master-of-record is {record.master_of_record}, term {record.term}"
     if record.next_master:
@@ -147,6 +139,3 @@ def _settled(session: Session, domain: str, limit_s: float) -> domain_pb2.Domain
                 f"the transfer continues; see: souverixctl get authority {domain}; --force does not wait",
             )
         time.sleep(POLL_S)
-
-
-verbs.get.add_command(get_authority, "authority")

@@ -29,7 +29,8 @@ from souverix.v1 import backup_pb2
 
 group = Verbs(
     "backup",
-    help="Backups: all that a controller needs to start again on an empty host, in one file.\n\n"
+    help="Create and verify backups of a controller.\n\n"
+    "A backup is one file with all that a controller needs to start again on an empty host. "
     "To restore one, run `souverix-controller restore` on the controller's host. For backups on a schedule, set"
     " backup.directory in the controller's configuration.\n\n"
     "\b\n"
@@ -48,7 +49,7 @@ _key = option(
 
 @group.command("create")
 @option(
-    "--to PATH",
+    "--out PATH",
     "File to write, or a directory, in which the file is named after the controller and the time.",
     "path",
     default=".",
@@ -99,7 +100,7 @@ def _write(
     """Writes a backup. The file gets its name when it is complete. Raises BadInput, CtlError, NotIntact."""
     hasher, is_complete = hashlib.sha256(), False
     with (
-        new_file(path, private=True, advice="move the file, or choose another --to") as file,
+        new_file(path, private=True, advice="move the file, or choose another --out") as file,
         session.output.progress() as progress,
     ):
         task = progress.add_task(path.name, total=backup.estimated_bytes or None)
@@ -158,7 +159,7 @@ def verify(session: Session, files: Sequence[Path], key_file: Path | None) -> No
 @_file
 @_key
 @option(
-    "--to FILE", "File to write. It will contain private keys.", "target", type=FILE, required=True
+    "--out FILE", "File to write. It will contain private keys.", "target", type=FILE, required=True
 )
 def decrypt(session: Session, path: Path, key_file: Path | None, target: Path) -> None:
     """Write an encrypted backup as a plain tar archive, for example to take a single file from it.

@@ -39,7 +39,7 @@ FILES = click.argument("files", metavar="FILE...", nargs=-1, required=True, type
 
 group = Verbs(
     "bundle",
-    help="Sync by file: carry events to a controller without a link, and back.\n\n"
+    help="Sync by file with a controller that has no link.\n\n"
     "A bundle contains the events that its recipient has not acknowledged yet. You can import bundles twice, late or in"
     " any order: known events are skipped, and missing ones are reported. The next bundle in the other direction"
     " contains the acknowledgements. A bundle for a child also contains the payloads that its nodes need.\n\n"
@@ -67,7 +67,7 @@ def read_public_key(text: str) -> bytes:
 @group.command("export")
 @option("--to CONTROLLER", "The recipient.", "audience", required=True)
 @option(
-    "--out DIRECTORY",
+    "--out DIR",
     "Directory for the files. It is created if necessary.",
     "directory",
     default=".",
@@ -94,14 +94,14 @@ def read_public_key(text: str) -> bytes:
 )
 @option("--full", "Include everything, also what the recipient has acknowledged.")
 @option(
-    "--payload DIGEST",
+    "--with-payload DIGEST",
     "Include this payload, too. Repeatable.",
     "payloads",
     multiple=True,
 )
 @option(
     "--without-payload DIGEST",
-    "Leave this payload out; `all` leaves out all that --payload does not name. Repeatable.",
+    "Leave this payload out; `all` leaves out all that --with-payload does not name. Repeatable.",
     "without_payloads",
     multiple=True,
 )
@@ -219,7 +219,7 @@ def _show_export(
 
 @group.command("import")
 @FILES
-@option("--check", "Verify the bundles, but import nothing.", "check_only")
+@option("--dry-run", "Verify the bundles, but import nothing.", "check_only")
 def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
     """Import bundles into the controller that you ask, file by file.
 

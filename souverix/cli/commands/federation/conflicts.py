@@ -7,11 +7,12 @@ from typing import Any
 import click
 
 from souverix.cli import options, verbs
-from souverix.cli.listing import send_list, send_watch
 from souverix.cli.output.table import Minor
 from souverix.cli.requests import send
+from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, columns_of, present_details, present_write
-from souverix.cli.session import Session, Verbs
+from souverix.cli.session import Session
+from souverix.cli.waiting import add_wait
 from souverix.settings.options import option
 from souverix.v1 import conflict_pb2
 
@@ -31,62 +32,51 @@ COLUMNS: Columns = {
     Minor("RECORDED"): "record_time",
 }
 
-group = Verbs(
-    "conflicts",
-    help="Concurrent writes of the same key. All values are kept. The domain's conflict strategy decides which"
-    " one wins: the latest, or that of the master-of-record.\n\n"
-    "\b\n"
-    "souverixctl conflicts list --open",
+CONFLICTS = Resource(
+    message=conflict_pb2.Conflict,
+    noun="conflict",
+    plural="conflicts",
+    names="conflicts/*",
+    metavar="CONFLICT",
+    example="51ab…",
+    columns=COLUMNS,
+    filters=(
+        option("--open", "Only unresolved conflicts.", "states", flag_value="OPEN"),
+        options.as_of_option,
+    ),
 )
-_conflict = options.name_argument("conflicts/*", "CONFLICT")
+CONFLICTS.add_get(
+    "A conflict has concurrent writes of the same key. All values are kept, and the domain's conflict strategy decides"
+    " which one wins. The newest conflicts come first. A watch begins with the open ones.",
+    example="--open",
+)
+add_wait(CONFLICTS, "state=RESOLVED")
 
 
-@group.command("list")
-@options.domain_option
-@option("--open", "Only unresolved conflicts.", "states", flag_value="OPEN")
-@options.as_of_option
-@options.limit_option
-def list_conflicts(session: Session, **given: Any) -> None:
-    """List recorded conflicts, newest first.
-
-    \b
-    souverixctl conflicts list --open
-    souverixctl conflicts list --open --as-of 2h
-    """
-    send_list(session, conflict_pb2.ListConflictsRequest(), given, COLUMNS, "no conflicts")
-
-
-@group.command("show")
-@_conflict
-def show_conflict(session: Session, name: str) -> None:
-    """Show one conflict: who wrote what, where and when, and why a value won.
+@verbs.describe.command("conflict")
+@CONFLICTS.argument
+def describe_conflict(session: Session, name: str) -> None:
+    """Show who wrote what in a conflict, where and when, and why a value won.
 
     \b
-    souverixctl conflicts show 51ab…
+    souverixctl describe conflict 51ab…
     """
-    reply = session.connection.call(conflict_pb2.GetConflictRequest(name=name))
-    present_details(session, reply, reply.conflict)
+    present_details(session, *CONFLICTS.fetch(session, name))
     if session.output.is_table:
-        id = name.removeprefix("conflicts/")
+        id = options.short_name(name)
         session.output.note(
-            f"to restore a losing value: souverixctl conflicts restore {id} --controller CONTROLLER --sequence SEQUENCE"
+            f"to restore a losing value: souverixctl set conflict {id} --winner CONTROLLER --sequence SEQUENCE"
         )
 
 
-@group.command("watch")
-@options.domain_option
-def watch_conflicts(session: Session, **given: Any) -> None:
-    """Show open conflicts, then each new or resolved one, until interrupted.
-
-    \b
-    souverixctl conflicts watch --domain edge-zone-a1
-    """
-    send_watch(session, conflict_pb2.WatchConflictsRequest(), given, COLUMNS)
-
-
-@group.command("restore")
-@_conflict
-@option("--controller CONTROLLER", "Controller that wrote the value to restore.", required=True)
+@verbs.set_.command("conflict")
+@CONFLICTS.argument
+@option(
+    "--winner CONTROLLER",
+    "Controller that wrote the value to restore.",
+    "controller",
+    required=True,
+)
 @option(
     "--sequence N",
     "SEQUENCE of the value in `conflicts show`. Required if the controller wrote several of the values.",
@@ -94,7 +84,7 @@ def watch_conflicts(session: Session, **given: Any) -> None:
 )
 @options.change_options
 def restore(session: Session, **given: Any) -> None:
-    """Restore a losing value. It replaces all concurrent values and resolves the conflict.
+    """Resolve a conflict by restoring one of its values, which replaces all of them.
 
     With --etag, this fails with exit code 4 if another value has arrived since you read that etag.
 
@@ -104,9 +94,3 @@ def restore(session: Session, **given: Any) -> None:
     reply = send(session, conflict_pb2.RestoreConflictValueRequest(), given)
     done = f"value of {given['controller']} restored in {reply.conflict.resource}"
     present_write(session, reply, done)
-
-
-verbs.get.add_command(list_conflicts, "conflicts")
-verbs.get.add_command(show_conflict, "conflict")
-verbs.describe.add_command(show_conflict, "conflict")
-verbs.watch.add_command(watch_conflicts, "conflicts")

@@ -1,22 +1,24 @@
-"""Domains: get, describe, create, set, delete. The verbs for their authority are in `authority`."""
+"""Domains. The commands for their authority are in `authority`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import click
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.documents import read_resource
+from souverix.cli.editing import add_edit, add_label
 from souverix.cli.errors import BadInput
 from souverix.cli.output.sizes import parse_size
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration, parse_time
 from souverix.cli.requests import fill, send
-from souverix.cli.resources import Resource
-from souverix.cli.results import labels, marks, note_freshness, present_rows, present_write
+from souverix.cli.resources import NodeImpact, Resource
+from souverix.cli.results import labels, marks, note_freshness, present_rows
 from souverix.cli.session import Session
+from souverix.cli.waiting import add_wait
 from souverix.settings.options import combined, option
 from souverix.v1 import child_limit_pb2, data_policy_pb2, domain_pb2
 
@@ -103,6 +105,12 @@ def _each(read: Callable[[str], Any]) -> Callable[[Any, Any, Sequence[str]], Seq
     return read_all
 
 
+def _approval_warning(domain: domain_pb2.Domain, given: Mapping[str, Any]) -> str:
+    if given.get("requires_approval") is False and domain.approval_domain not in ("", domain.id):
+        return f"changes in {domain.id} still need approval, because {domain.approval_domain} above it requires that"
+    return ""
+
+
 DOMAINS = Resource(
     message=domain_pb2.Domain,
     noun="domain",
@@ -175,16 +183,15 @@ DOMAINS = Resource(
         options.own_labels_option,
     ),
     reading={"view": "SUMMARY"},
+    node_impact=NodeImpact(methods=("Update",), fields=("drift_correction", "quarantine")),
+    warning=_approval_warning,
 )
-DOMAINS.add_get(verbs.get, "domain")
-DOMAINS.add_describe(verbs.describe, "domain")
-DOMAINS.add_set(verbs.set_, "domain", "--display-name 'Zone A3' --tag lab")
-DOMAINS.add_change(
-    verbs.delete,
-    "domain",
-    "Delete",
-    "If it still has nodes or domains below it, the exit code is 4.",
-)
+DOMAINS.add_describe()
+DOMAINS.add_set("--display-name 'Zone A3' --tag lab")
+DOMAINS.add_delete("If it still has nodes or domains below it, the exit code is 4.")
+add_edit(DOMAINS)
+add_label(DOMAINS)
+add_wait(DOMAINS, "summary.node_count=0")
 
 
 def fetch_domains(
@@ -198,21 +205,27 @@ def fetch_domains(
 
 
 @verbs.get.command("domains")
-@option("--domain DOMAIN", "List this domain and those below. Default: all domains.", default="")
-@option("--children-only", "With --domain: only its direct children.")
+@DOMAINS.optional_argument
+@options.scope_options
 @options.with_tags_option
-@options.limit_option
-def get_domains(
-    session: Session, domain: str, children_only: bool, limit: int, **tags: Any
-) -> None:
-    """List domains, parents before children. `federation status` shows them as a tree.
+@listing.options(domain_pb2.ListDomainsRequest)
+def get_domains(session: Session, name: str, **given: Any) -> None:
+    """List domains, parents before children, or show one. `federation status` shows them as a tree.
+
+    With --domain, the list has that domain and the domains directly in it.
 
     \b
-    souverixctl get domains --domain region-a
+    souverixctl get domains --domain region-a --subtree
+    souverixctl get domain edge-zone-a3 -o yaml
     """
-    reply = fetch_domains(session, domain, limit, subtree=not children_only, **tags)
-    present_rows(session, reply, DOMAINS.columns, reply.domains, "no domains")
-    note_freshness(session, reply)
+    if name and not DOMAINS.watches_one(given):
+        reply, found = DOMAINS.fetch(session, name)
+        present_rows(session, reply, DOMAINS.columns, [found])
+        return
+    request = domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
+    note_freshness(
+        session, listing.send_list(session, request, given, DOMAINS.columns, "no domains", name)
+    )
 
 
 @verbs.create.command("domain")
@@ -236,5 +249,6 @@ def create_domain(session: Session, id: str, file: str | None, **given: Any) -> 
             "souverixctl create domain edge-zone-a3 --parent region-a",
         )
     reply = send(session, request, given)
-    done = f"domain {reply.domain.id} created below {request.spec.parent}"
-    present_write(session, reply, done)
+    DOMAINS.present_write(
+        session, reply, reply.domain.name, f"created below {request.spec.parent}", given
+    )

@@ -14,8 +14,8 @@ from google.protobuf.duration_pb2 import Duration
 from rich.text import Text
 from rich.tree import Tree
 
-from souverix.cli import options, verbs
-from souverix.cli.commands.federation.authority import autonomy, sync_strategy
+from souverix.cli import listing, options, verbs
+from souverix.cli.commands.federation.authority import autonomy, sync_strategy, transfer
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.errors import Refused, WaitedTooLong
 from souverix.cli.output.output import as_document, styled
@@ -85,7 +85,8 @@ SYNC_MARGIN_S = 5.0
 
 group = Verbs(
     "federation",
-    help="The tree of domains and controllers, as the asked controller sees it.\n\n"
+    help="Show the federation, and manage its authority and keys.\n\nIt is shown as the asked controller sees it."
+    " See also `get peers`, `get streams` and `get authority`.\n\n"
     "\b\n"
     "souverixctl federation status",
 )
@@ -273,7 +274,8 @@ def topology(session: Session, domain: str) -> None:
     present(session, reply, show)
 
 
-@group.command("peers", short_help="Show the links to the parent and the children.")
+@verbs.get.command("peers", short_help="List the links to the parent and the children.")
+@listing.options()
 def list_peers(session: Session) -> None:
     """List the parent and the children: the link, how far each one is behind, and when bundles were exchanged.
 
@@ -302,8 +304,11 @@ def show_lag(session: Session, domain: str, last: Duration) -> None:
     present_rows(session, reply, LAG_COLUMNS, reply.points, "nothing was measured")
 
 
-@group.command("streams", short_help="Show up to which event each stream is received and applied.")
-@options.domain_option
+@verbs.get.command(
+    "streams", short_help="List up to which event each stream is received and applied."
+)
+@options.scope_options
+@listing.options()
 def list_streams(session: Session, **given: Any) -> None:
     """List the streams that the controller holds. RECEIVED events are durable, APPLIED events are in effect.
 
@@ -315,13 +320,8 @@ def list_streams(session: Session, **given: Any) -> None:
 
 
 @group.command("sync-now", short_help="Sync with the parent now.")
-@option(
-    "--wait DURATION",
-    "Longest wait until both sides are in sync.",
-    type=parse_duration,
-    default="60s",
-)
-def sync_now(session: Session, wait: Duration) -> None:
+@options.wait_timeout_option("60s")
+def sync_now(session: Session, wait_timeout: Duration) -> None:
     """Sync with the parent now, in every mode, and wait until both sides are in sync.
 
     Exit code 7: they were not in sync in time. The link then continues in its normal mode.
@@ -329,12 +329,12 @@ def sync_now(session: Session, wait: Duration) -> None:
     \b
     souverixctl federation sync-now --wait 5m
     """
-    request = controller_pb2.SyncNowRequest(timeout=wait)
+    request = controller_pb2.SyncNowRequest(timeout=wait_timeout)
     last = controller_pb2.SyncNowResponse()
     most = 0
     with session.output.progress() as progress:
         task = progress.add_task("opening a session", total=None)
-        for last in session.connection.stream(request, seconds_of(wait) + SYNC_MARGIN_S):
+        for last in session.connection.stream(request, seconds_of(wait_timeout) + SYNC_MARGIN_S):
             left = backlog_of(last.parent.lag)
             most = max(most, left)
             said = f"{enum_field_name(last.parent, 'state').lower()}: {lag_text(last.parent.lag)}"
@@ -345,10 +345,9 @@ def sync_now(session: Session, wait: Duration) -> None:
     present(session, last, lambda: session.output.line(text, owed))
     if not last.in_sync:
         raise WaitedTooLong(
-            f"both sides were not in sync within {format_duration(seconds_of(wait))}",
-            "check the link with `souverixctl federation peers`, then repeat with a longer --wait",
+            f"both sides were not in sync within {format_duration(seconds_of(wait_timeout))}",
+            "check the link with `souverixctl federation peers`, then repeat with a longer --wait-timeout",
         )
 
 
-verbs.get.add_command(list_peers, "peers")
-verbs.get.add_command(list_streams, "streams")
+group.add_command(transfer)

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from souverix.cli import options
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import read_public_key
 from souverix.cli.commands.federation.peers import group
 from souverix.cli.listing import send_list
@@ -29,7 +29,7 @@ BATCHES: Columns = {
 
 
 @group.command("rotate-key")
-@option("--validate-only", "Check the request, but change nothing.")
+@option("--dry-run", "Check the request, but change nothing.", "validate_only")
 def rotate_key(session: Session, **given: Any) -> None:
     """Replace the signing key of the controller that you ask. There is no interruption.
 
@@ -97,9 +97,9 @@ def grant_key(session: Session, **given: Any) -> None:
     present_write(session, reply, f"{given['controller']}: key {reply.key_id} granted")
 
 
-@group.command("unapplied")
-@options.domain_option
-@options.limit_option
+@verbs.get.command("unapplied-batches")
+@options.scope_options
+@listing.options(controller_pb2.ListUnappliedBatchesRequest)
 def list_unapplied(session: Session, **given: Any) -> None:
     """List received events that have no effect, and why. They are pending, quarantined, refused or void.
 

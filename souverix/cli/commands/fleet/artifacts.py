@@ -15,8 +15,9 @@ from typing import Any
 import click
 from cryptography import x509
 
-from souverix.cli import options
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.payloads import digest_of, upload_file
+from souverix.cli.editing import add_edit, add_label
 from souverix.cli.errors import BadInput
 from souverix.cli.listing import send_list
 from souverix.cli.output.output import Cell
@@ -33,7 +34,8 @@ from souverix.cli.results import (
     scoped_id,
     show_table,
 )
-from souverix.cli.session import Session, Verbs
+from souverix.cli.session import Session
+from souverix.cli.waiting import add_wait
 from souverix.formatting import counted, enum_field_name
 from souverix.node.host.measurements import UNREADABLE, file_part, program_register
 from souverix.settings.options import option
@@ -46,18 +48,6 @@ MAX_FILE_BYTES = 16 * 1024 * 1024
 
 #: Bytes in one message of an upload.
 PIECE_BYTES = 128 * 1024
-
-group = Verbs(
-    "artifact",
-    help="Artifacts: versions of components that nodes may run, and the proof of their origin.\n\n"
-    "You declare an artifact in a domain, for all nodes of its subtree, with its component, version and the"
-    " digest of its payload. Signed envelopes prove its origin: DSSE with in-toto statements (SLSA provenance,"
-    " SBOMs, verification summaries). The domain's supply policy says whose signatures are trusted. The gate of"
-    " this policy says whether unverified versions may be declared as desired versions.\n\n"
-    "\b\n"
-    "souverixctl artifact list --domain region-a --subtree\n"
-    "souverixctl artifact verify region-a/rempart-1-4-7",
-)
 
 
 def _state(verdict: Any) -> Cell:
@@ -95,18 +85,20 @@ ARTIFACTS = Resource(
         "MARKS": _marks,
         Wide("LABELS"): labels,
     },
-    listed_by="artifact list",
     filters=(
         option("--component NAME", "Only artifacts of this component."),
-        option("--version VERSION", "Only artifacts of this version."),
+        option("--component-version VERSION", "Only artifacts of this version.", "version"),
     ),
 )
 FINDINGS = columns_of("evidence", "holds", "reason", "signer", "proves", "message")
 UNVERIFIED = {**columns_of("node", "domain", "version"), "STATE": _state, "WHY": "reason"}
 
-ARTIFACTS.add_list(group, "list", "The table shows their verdicts.")
-ARTIFACTS.add_describe(group, "get")
-ARTIFACTS.add_watch(group, "watch")
+ARTIFACTS.add_get("The table shows their verdicts.")
+ARTIFACTS.add_describe()
+ARTIFACTS.add_delete("Nodes that run it are not changed.")
+add_edit(ARTIFACTS)
+add_label(ARTIFACTS)
+add_wait(ARTIFACTS, "verdict.state=VERIFIED")
 
 
 def read_file(path: str) -> bytes:
@@ -163,7 +155,7 @@ def expected_measurements(
     return expected
 
 
-@group.command("create")
+@verbs.create.command("artifact")
 @ARTIFACTS.argument
 @option(
     "--kind",
@@ -176,7 +168,12 @@ def expected_measurements(
     "Name of the component, such as souverix-rempart. For firmware, the model of the device.",
     required=True,
 )
-@option("--version VERSION", "Version, written like the desired version of nodes.", required=True)
+@option(
+    "--component-version VERSION",
+    "Version, written like the desired version of nodes.",
+    "version",
+    required=True,
+)
 @option(
     "--digest DIGEST", "SHA-256 of the payload, sha256:HEX, if it is not to be uploaded from here."
 )
@@ -240,6 +237,9 @@ def create_artifact(
 ) -> None:
     """Declare an artifact with its proofs, and show the verdict.
 
+    An artifact is a version of a component that the nodes of its domain and below may run. Signed envelopes prove its
+    origin: DSSE with in-toto statements. The supply policy of the domain says whose signatures are trusted.
+
     Call the controller of the artifact's domain, or one above it: the payload is uploaded there, and the controllers
     and nodes below fetch it.
 
@@ -281,7 +281,7 @@ def create_artifact(
     _present_verdict(session, send(session, request, given), f"artifact {domain}/{id} created")
 
 
-@group.command("attach")
+@verbs.create.command("envelope")
 @ARTIFACTS.argument
 @click.argument("document", metavar="FILE", type=read_file)
 @option("--certificates FILE", "Certificates in PEM, the signer's first.", type=certificates_in)
@@ -301,7 +301,7 @@ def attach_envelope(session: Session, **given: Any) -> None:
     _present_verdict(session, reply, f"artifact {scoped_id(reply.artifact)} changed")
 
 
-@group.command("verify")
+@verbs.get.command("verdict")
 @ARTIFACTS.argument
 @option("--for-domain DOMAIN", "Use the trust settings of this domain below.")
 def verify_artifact(session: Session, **given: Any) -> None:
@@ -314,9 +314,9 @@ def verify_artifact(session: Session, **given: Any) -> None:
     present(session, reply, lambda: _show_verdict(session, reply.verdict))
 
 
-@group.command("unverified")
+@verbs.get.command("unverified-nodes")
 @options.scope_options
-@options.limit_option
+@listing.options(artifact_pb2.ListUnverifiedNodesRequest)
 def list_unverified(session: Session, **given: Any) -> None:
     """List nodes that run a version without a verified artifact.
 
@@ -332,9 +332,9 @@ def list_unverified(session: Session, **given: Any) -> None:
         )
 
 
-@group.command("summary")
+@verbs.get.command("verification-summary")
 @ARTIFACTS.argument
-@option("--to FILE", "File to write; - is stdout.", "path", default="-")
+@options.out_option
 def write_summary(session: Session, name: str, path: str) -> None:
     """Write the signed verification summary of an artifact. It is a SLSA VSA in a DSSE envelope, signed by the
     artifact's controller.
@@ -355,9 +355,6 @@ def write_summary(session: Session, name: str, path: str) -> None:
     else:
         Path(path).write_bytes(held.verdict.summary)
         session.output.note(f"signed by {held.verdict.verifier}, written to {path}")
-
-
-ARTIFACTS.add_change(group, "delete", "Delete", "Nodes that run it are not changed.")
 
 
 def upload(session: Session, path: str, domain: str) -> artifact_pb2.UploadSbomResponse:
@@ -382,17 +379,6 @@ def _show_verdict(session: Session, verdict: artifact_pb2.ArtifactVerdict) -> No
     show_table(session, FINDINGS, verdict.findings, "there is no evidence")
 
 
-policy_group = Verbs(
-    "supply-policy",
-    help="Supply policies: whose signatures a domain trusts for the software of its nodes, and which proofs it"
-    " requires.\n\n"
-    "The policies of a domain and of the domains above are combined: the strictest gate applies, and all"
-    " requirements. The signers of a domain are trusted in its whole subtree.\n\n"
-    "\b\n"
-    "souverixctl supply-policy set region-a -f supply-policy.yaml\n"
-    "souverixctl supply-policy get edge-zone-a1",
-)
-
 POLICIES = Resource(
     message=artifact_pb2.SupplyPolicy,
     noun="supply policy",
@@ -409,10 +395,12 @@ POLICIES = Resource(
         ),
     ),
 )
-POLICIES.add_describe(policy_group, "get")
+POLICIES.add_describe(
+    "It says whose signatures a domain trusts, and which proofs it requires. It is combined with those of the domains"
+    " above: the strictest gate applies, and all requirements."
+)
+add_edit(POLICIES)
 POLICIES.add_set(
-    policy_group,
-    "set",
     "-f supply-policy.yaml",
     """
 

@@ -9,15 +9,17 @@ from typing import Any
 
 import click
 
-from souverix.cli import options
+from souverix.cli import listing, options, verbs
 from souverix.cli.errors import BadInput
-from souverix.cli.listing import send_list, send_watch
+from souverix.cli.listing import send_list
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Key, Minor
 from souverix.cli.output.times import format_time, parse_duration, seconds_of
 from souverix.cli.requests import send
-from souverix.cli.results import Columns, coloured, columns_of, present_details, present_write
-from souverix.cli.session import Session, ShowingVerbs
+from souverix.cli.resources import Resource
+from souverix.cli.results import Columns, coloured, columns_of, present_rows, present_write
+from souverix.cli.session import Session
+from souverix.cli.waiting import add_wait
 from souverix.formatting import counted, enum_field_name, enum_name
 from souverix.settings.options import option
 from souverix.v1 import attention_pb2
@@ -47,18 +49,21 @@ COLUMNS: Columns = {
     **columns_of("cause", "next_step"),
 }
 
-group = ShowingVerbs(
-    "attention",
-    help="What needs attention first: drift, lost nodes and controllers, conflicts, failed commands.\n\n"
-    "Without a verb, it lists the items, highest score first, like `attention list`. An item disappears"
-    " when its cause ends. To show that somebody takes care of an item, acknowledge it.\n\n"
-    "\b\nsouverixctl attention --domain region-a --subtree\n"
-    'souverixctl attention ack 0123456789abcdef --reason "technician is on the way"',
+ITEMS = Resource(
+    message=attention_pb2.AttentionItem,
+    noun="attention item",
+    plural="attention items",
+    word="attention",
+    names="attention/*",
+    metavar="ITEM",
+    example="0123456789abcdef",
 )
-_item = options.name_argument("attention/*", "ITEM", "attention")
+ITEMS.add_describe("They include examples, the parts of its score, and who acknowledged it.")
+add_wait(ITEMS, "delete")
 
 
-@group.command("list", short_help="List items, highest score first (the default).")
+@verbs.get.command("attention")
+@ITEMS.optional_argument
 @options.scope_options
 @option(
     "--kind",
@@ -75,17 +80,13 @@ _item = options.name_argument("attention/*", "ITEM", "attention")
     type=options.EnumChoice(attention_pb2.AttentionState),
 )
 @option("--min-score SCORE", "Only items with at least this score.", type=click.FloatRange(min=0))
-@option("--watch", "Show the items, then every change, until interrupted.")
 @options.as_of_option
-@option(
-    "--limit N",
-    "Maximum number of items; 0 means all.",
-    type=click.IntRange(min=0),
-    default=20,  # as many as fit on a screen
-)
-def list_items(session: Session, watch: bool, **given: Any) -> None:
-    """List what needs attention, highest score first. Without --domain, it covers all domains that the controller
-    knows.
+@listing.options(attention_pb2.ListAttentionItemsRequest, limit=20)  # as many as fit on a screen
+def get_attention(session: Session, name: str, **given: Any) -> None:
+    """List what needs attention, highest score first, or show one item.
+
+    Items are about drift, lost nodes and controllers, conflicts, failed commands and more. An item disappears when its
+    cause ends. To show that somebody takes care of it, use `set attention`.
 
     NEXT STEP is a command that you can run. An item about the link to another controller belongs to the domain of the
     controller that reports it.
@@ -97,12 +98,12 @@ def list_items(session: Session, watch: bool, **given: Any) -> None:
     souverixctl attention --domain edge-zone-a1 --as-of 2h
     souverixctl attention --watch -o json
     """
-    if watch:
-        options.refuse_past(given)
-        send_watch(session, attention_pb2.WatchAttentionItemsRequest(), given, COLUMNS)
+    if name and not ITEMS.watches_one(given):
+        found, item = ITEMS.fetch(session, name)
+        present_rows(session, found, COLUMNS, [item])
         return
     request = attention_pb2.ListAttentionItemsRequest()
-    reply = send_list(session, request, given, COLUMNS, "nothing needs attention")
+    reply = send_list(session, request, given, COLUMNS, "nothing needs attention", name)
     if session.output.is_table:
         if reply.left_out_count:
             session.output.note(
@@ -119,68 +120,45 @@ def list_items(session: Session, watch: bool, **given: Any) -> None:
             session.output.note(f"not known of the past: {', '.join(map(options.plain, kinds))}")
 
 
-@group.command("show")
-@_item
-def show(session: Session, name: str) -> None:
-    """Show everything known about one item. This includes examples, the parts of its score, and who acknowledged it.
-
-    \b
-    souverixctl attention show 0123456789abcdef
-    """
-    reply = session.connection.call(attention_pb2.GetAttentionItemRequest(name=name))
-    present_details(session, reply, reply.item)
+#: What is said of an item that was given a state.
+_DONE = {"acknowledged": "acknowledged", "snoozed": "snoozed until {}", "open": "reopened"}
 
 
-@group.command("ack", short_help="Acknowledge an item: somebody takes care of it.")
-@_item
-@option("--reason TEXT", "What is known or being done.", required=True)
-@options.change_options
-def acknowledge(session: Session, **given: Any) -> None:
-    """Acknowledge an item. It is hidden until it gets worse, affects more nodes, or its cause occurs again.
-
-    \b
-    souverixctl attention ack 0123456789abcdef --reason "technician is on the way"
-    """
-    _mark(session, "ACKNOWLEDGED", "acknowledged", given)
-
-
-@group.command("snooze")
-@_item
+@verbs.set_.command("attention")
+@ITEMS.argument
 @option(
-    "--for DURATION",
-    "How long, such as 2h; at most 30d.",
+    "--state", "The new state.", type=click.Choice(list(_DONE), case_sensitive=False), required=True
+)
+@option(
+    "--duration DURATION",
+    "How long it is snoozed, such as 2h; at most 30d.",
     "snooze",
     type=parse_duration,
-    required=True,
 )
-@option("--reason TEXT", "Why it can wait.", required=True)
+@option(
+    "--reason TEXT", "What is being done, or why it can wait. Required unless the state is open."
+)
 @options.change_options
-def snooze(session: Session, **given: Any) -> None:
-    """Hide an item for some time. Afterwards it is listed again, if its cause still exists.
+def set_attention(session: Session, **given: Any) -> None:
+    """Acknowledge, snooze or reopen an attention item.
+
+    An acknowledged item is hidden until it gets worse, affects more nodes, or its cause occurs again. A snoozed item is
+    hidden for some time, and then listed again if its cause still exists.
 
     \b
-    souverixctl attention snooze 0123456789abcdef --for 2h --reason "planned work at the site"
+    souverixctl set attention 0123456789abcdef --state acknowledged --reason "technician is on the way"
+    souverixctl set attention 0123456789abcdef --state snoozed --duration 2h --reason "planned work at the site"
+    souverixctl set attention 0123456789abcdef --state open
     """
-    if seconds_of(given["snooze"]) <= 0:
-        raise BadInput("--for is zero", "give a duration such as 2h")
-    _mark(session, "SNOOZED", "snoozed until {}", given)
-
-
-@group.command("reopen")
-@_item
-@option("--reason TEXT", "The reason.")
-@options.change_options
-def reopen(session: Session, **given: Any) -> None:
-    """Remove the acknowledgement or snooze of an item. It is listed again.
-
-    \b
-    souverixctl attention reopen 0123456789abcdef
-    """
-    _mark(session, "OPEN", "reopened", given)
-
-
-def _mark(session: Session, state: str, done: str, given: dict[str, Any]) -> None:
-    request = attention_pb2.MarkAttentionItemRequest(state=f"ATTENTION_STATE_{state}")
-    reply = send(session, request, given)
-    done = done.format(format_time(reply.item.mark.snooze_until))
+    state, snooze = given["state"], given["snooze"]
+    if state != "open" and not given["reason"]:
+        raise BadInput(
+            f"--state {state} needs --reason", "say what is being done, or why it can wait"
+        )
+    if state != "snoozed" and snooze is not None:
+        raise BadInput("--duration works only with --state snoozed", "remove it")
+    if state == "snoozed" and (snooze is None or seconds_of(snooze) <= 0):
+        raise BadInput("--duration is missing or zero", "give a duration such as 2h")
+    reply = send(session, attention_pb2.MarkAttentionItemRequest(), given)
+    done = _DONE[state].format(format_time(reply.item.mark.snooze_until))
     present_write(session, reply, f"{_kind(reply.item)} of {reply.item.resource} {done}")

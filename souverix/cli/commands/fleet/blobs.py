@@ -12,46 +12,40 @@ from typing import IO, Any
 
 import click
 
+from souverix.cli import options, verbs
 from souverix.cli.commands.federation.bundle import new_file
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.errors import BadInput, CtlError, NotIntact, Refused
-from souverix.cli.session import Session, Verbs
+from souverix.cli.session import Session
 from souverix.settings.options import option
 from souverix.v1 import node_pb2
 
 _DIGEST = re.compile("sha256:[0-9a-f]{64}")
 # The largest known SBOMs have several hundred MiB.
-MAX_VALUE_BYTES = 1024 * 1024 * 1024
+MAX_BLOB_BYTES = 1024 * 1024 * 1024
 # Consecutive streams without new data, before the download fails.
 MAX_BREAKS = 3
 
 
-values = Verbs(
-    "values",
-    help="Blobs: package lists, bills of materials, attestations.\n\n"
-    "\b\nsouverixctl values download a1-gw-1 --name packages --to packages.json",
-)
-
-
-@values.command("download")
+@verbs.get.command("blob", short_help="Download a package list, an SBOM or another blob of a node.")
 @click.argument("source", metavar="DIGEST|NODE")
 @option(
     "--name NAME",
-    "Name of the value in the node's inventory, such as packages. Default: the only one.",
+    "Name of the blob in the node's inventory, such as packages. Default: the only one.",
 )
-@option("--to FILE", "File to write; - is stdout.", "path", default="-")
-@option("--force", "Replace the file if it exists.")
-def download(session: Session, source: str, name: str | None, path: str, force: bool) -> None:
+@options.out_option
+@options.replace_option
+def get_blob(session: Session, source: str, name: str | None, path: str, replace: bool) -> None:
     """Download a blob and verify it. It is named by its digest, or by its name in the inventory of a node.
 
-    The file is written only after the whole value matches its digest. Exit code 8: it does not match.
+    The file is written only after the whole blob matches its digest. Exit code 8: it does not match.
 
     \b
     souverixctl values download a1-gw-1 --name packages --to packages.json
     souverixctl values download sha256:9f86d0… --to sbom.json
     """
     digest = source if source.startswith("sha256:") else _digest_at(session, source, name)
-    save(session, node_pb2.DownloadBlobRequest(digest=digest), path, force, MAX_VALUE_BYTES)
+    save(session, node_pb2.DownloadBlobRequest(digest=digest), path, replace, MAX_BLOB_BYTES)
 
 
 def _digest_at(session: Session, id: str, name: str | None) -> str:
@@ -67,7 +61,7 @@ def _digest_at(session: Session, id: str, name: str | None) -> str:
     return str(found[0].digest)
 
 
-def save(session: Session, request: Any, path: str, force: bool, max_bytes: int) -> None:
+def save(session: Session, request: Any, path: str, replace: bool, max_bytes: int) -> None:
     """Downloads what a request names by its `digest`, and writes it once it is verified; "-" is stdout.
 
     Raises BadInput, NotIntact.
@@ -83,8 +77,8 @@ def save(session: Session, request: Any, path: str, force: bool, max_bytes: int)
             held.seek(0)
             copyfileobj(held, sys.stdout.buffer)
         return
-    advice = "choose another --to, or replace the file with --force"
-    with new_file(Path(path), replace=force, advice=advice) as file:
+    advice = "choose another --out, or replace the file with --replace"
+    with new_file(Path(path), replace=replace, advice=advice) as file:
         _fetch(session, request, file, max_bytes)
     session.output.note(f"{digest} verified and written to {path}")
 
@@ -123,5 +117,5 @@ def _fetch(session: Session, request: Any, file: IO[bytes], max_bytes: int) -> N
     if f"sha256:{hasher.hexdigest()}" != digest:
         raise NotIntact(
             f"the downloaded data does not match {digest}",
-            "nothing was written; download the value from another controller",
+            "nothing was written; download it from another controller",
         )

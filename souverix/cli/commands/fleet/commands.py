@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import click
 
-from souverix.cli import options, verbs
+from souverix.cli import completion, listing, options, verbs
+from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
 from souverix.cli.documents import read_configuration, refuse_secret
 from souverix.cli.encryption import for_node
 from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
-from souverix.cli.listing import send_list
 from souverix.cli.output.describe import whole_numbers
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import format_time_with_age, parse_duration, seconds_of
 from souverix.cli.requests import fill, send
+from souverix.cli.resources import Resource
 from souverix.cli.results import (
     Columns,
     present_details,
@@ -28,6 +28,7 @@ from souverix.cli.results import (
     word,
 )
 from souverix.cli.session import Session, Verbs
+from souverix.cli.waiting import add_wait
 from souverix.formatting import counted, enum_field_name, format_duration
 from souverix.settings.options import combined, option
 from souverix.v1 import command_pb2
@@ -99,9 +100,9 @@ FORECASTS: Columns = {
 
 group = Verbs(
     "command",
-    help="Send commands to nodes, and see the results.\n\n"
-    "Ask the nodes' own controller, or one above it. The output contains the id of the command. Use this id to see"
-    " the results.\n\n"
+    help="Send commands to nodes.\n\n"
+    "Ask the nodes' own controller, or one above it. The output contains the id of the command. `get command`"
+    " with this id shows the results.\n\n"
     "With --dry-run, nothing is sent. It shows how many nodes would get the command, and how many would not. Nodes that"
     " are not connected, or are held by a freeze or by constraints, get it later, unless it has expired. Isolated"
     " nodes reject it.\n\n"
@@ -109,12 +110,20 @@ group = Verbs(
     "souverixctl command ping --filter 'version < 2.0' --dry-run\nsouverixctl get commands --open",
 )
 
-_command = options.name_argument("commands/*", "COMMAND")
+COMMANDS = Resource(
+    message=command_pb2.Command,
+    noun="command",
+    plural="commands",
+    names="commands/*",
+    metavar="COMMAND",
+    example="6f3c…",
+)
+add_wait(COMMANDS, "done=true")
 _issue_options = combined(
-    click.argument("nodes", nargs=-1, metavar="[NODE]..."),
-    option("--domain DOMAIN", "All nodes of this domain."),
-    option("--subtree", "With --domain: include the domains below.", "include_subtree"),
-    options.filter_option,
+    click.argument(
+        "nodes", nargs=-1, metavar="[NODE]...", shell_complete=completion.names("nodes/*")
+    ),
+    options.target_options,
     option(
         "--at-most-once",
         "Never send the command twice. Default: send it again until the node answers.",
@@ -137,7 +146,6 @@ _issue_options = combined(
         f" ttl and {WAIT_MARGIN_S:g}s.",
         type=parse_duration,
     ),
-    options.yes_option,
     options.reason_option,
     options.write_options,
 )
@@ -159,9 +167,10 @@ def _issue(session: Session, action: command_pb2.Action, given: dict[str, Any]) 
     )
     fill(request.targets, {**given, "nodes": [node.removeprefix("nodes/") for node in nodes]})
     fill(request, given)
-    is_for_few = 0 < len(nodes) <= options.FEW_NODES
-    if sys.stdin.isatty() and not (is_for_few or given["yes"] or given["validate_only"]):
-        _ask(session, request)
+    is_for_few = 0 < len(nodes) <= FEW_NODES
+    # Actions that change nothing have no --yes. The outcome of the others says how many nodes they are for.
+    if not (is_for_few or given.get("yes", True) or given["validate_only"]):
+        confirm(session, dry_run(session, request).command.target_count, given)
     reply = session.connection.call(request)
     if given["validate_only"]:
         present_rows(session, reply, FORECASTS, reply.forecasts)
@@ -179,17 +188,6 @@ def _issue(session: Session, action: command_pb2.Action, given: dict[str, Any]) 
         return
     present_write(session, reply, _issued(reply.command))
     session.output.note(f"follow it with: souverixctl watch command {reply.command.id}")
-
-
-def _ask(session: Session, request: command_pb2.IssueCommandRequest) -> None:
-    """Asks before a command for many nodes. Raises click.Abort if it should not be sent."""
-    trial = command_pb2.IssueCommandRequest()
-    trial.CopyFrom(request)
-    trial.validate_only = True
-    trial.ClearField("request_id")
-    count = session.connection.call(trial).command.target_count
-    if count > options.FEW_NODES:
-        click.confirm(f"Send the command to {counted(count, 'node')}?", abort=True, err=True)
 
 
 def _issued(issued: command_pb2.Command) -> str:
@@ -227,7 +225,7 @@ def _wait(session: Session, issued: command_pb2.Command, limit_s: float) -> None
             progress.update(
                 task, completed=results.total(), description=_counts(results) or issued.id
             )
-    last = _present(session, issued.name, only_failed=issued.target_count > options.FEW_NODES)
+    last = _present(session, issued.name, only_failed=issued.target_count > FEW_NODES)
     if not last.done:
         raise WaitedTooLong(
             f"command {issued.id} is not finished after {format_duration(limit_s)}",
@@ -245,7 +243,7 @@ def _check(ended: command_pb2.Command) -> None:
 
 
 @group.command("ping")
-@option("--payload TEXT", "Text that the nodes send back, at most 1 KiB.", default="")
+@option("--text TEXT", "Text that the nodes send back, at most 1 KiB.", "payload", default="")
 @_issue_options
 def ping(session: Session, payload: str, **given: Any) -> None:
     """Ask nodes to answer. This tests the path to them and back.
@@ -271,7 +269,7 @@ def refresh_inventory(session: Session, **given: Any) -> None:
 
 @group.command("apply-config")
 @option(
-    "--name NAME",
+    "--config-name NAME",
     'Name of the document on the nodes. Default: "default".',
     "config_name",
     default="",
@@ -280,6 +278,7 @@ def refresh_inventory(session: Session, **given: Any) -> None:
 @options.secret_option
 @_override_option
 @_issue_options
+@yes_option
 def apply_config(
     session: Session,
     config_name: str,
@@ -312,6 +311,7 @@ def apply_config(
 @group.command("apply-desired")
 @_override_option
 @_issue_options
+@yes_option
 def apply_desired(session: Session, **given: Any) -> None:
     """Send nodes their desired state: configuration, policy, and the versions of their components.
 
@@ -331,6 +331,7 @@ def apply_desired(session: Session, **given: Any) -> None:
 @option("--component NAME", "Restart this component. Default: the agent.", default="")
 @_override_option
 @_issue_options
+@yes_option
 def restart(session: Session, component: str, **given: Any) -> None:
     """Restart the agent of nodes, or one of their components.
 
@@ -346,6 +347,7 @@ def restart(session: Session, component: str, **given: Any) -> None:
 
 @group.command("collect-logs")
 @_issue_options
+@yes_option
 def collect_logs(session: Session, **given: Any) -> None:
     """Ask nodes for the logs that their owners named in the agents' settings.
 
@@ -362,6 +364,7 @@ def collect_logs(session: Session, **given: Any) -> None:
 @option("--script NAME", "Name of the script in the agents' settings.", required=True)
 @_override_option
 @_issue_options
+@yes_option
 def run_script(session: Session, script: str, **given: Any) -> None:
     """Run a script on nodes. Only scripts that the nodes' owners allowed by name can run.
 
@@ -375,7 +378,7 @@ def run_script(session: Session, script: str, **given: Any) -> None:
 
 
 @group.command("cancel")
-@_command
+@COMMANDS.argument
 @options.reason_option
 @options.change_options
 def cancel(session: Session, **given: Any) -> None:
@@ -392,34 +395,34 @@ def cancel(session: Session, **given: Any) -> None:
 
 
 @verbs.get.command("commands")
-@options.domain_option
+@COMMANDS.optional_argument
+@options.scope_options
 @option("--node NODE", "Only commands to this node.")
 @option("--open", "Only unfinished commands.", "only_open")
-@options.limit_option
-def get_commands(session: Session, only_open: bool, **given: Any) -> None:
-    """List commands, newest first.
+@listing.options(command_pb2.ListCommandsRequest, watch=True)
+def get_commands(session: Session, name: str, only_open: bool, **given: Any) -> None:
+    """List commands, newest first, or show one, target by target.
+
+    -w is for one command: it ends when the command is finished, with exit code 1 if a target did not succeed.
 
     \b
     souverixctl get commands --open
+    souverixctl get command 6f3c… -w
     """
-    states = ("PENDING", "DISPATCHED") if only_open else ()
-    request = command_pb2.ListCommandsRequest()
-    send_list(session, request, {**given, "states": states}, COLUMNS, "no commands")
-
-
-@verbs.get.command("command")
-@_command
-def get_command(session: Session, name: str) -> None:
-    """Show one command, target by target. Also shows who requested its cancellation, and why.
-
-    \b
-    souverixctl get command 6f3c…
-    """
-    _present(session, name)
+    if name and COMMANDS.watches_one(given):
+        _watch(session, name)
+    elif name:
+        _present(session, name)
+    elif given["watch"]:
+        raise BadInput("the API can watch only one command", "name the command")
+    else:
+        states = ("PENDING", "DISPATCHED") if only_open else ()
+        request = command_pb2.ListCommandsRequest()
+        listing.send_list(session, request, {**given, "states": states}, COLUMNS, "no commands")
 
 
 @verbs.describe.command("command")
-@_command
+@COMMANDS.argument
 def describe_command(session: Session, name: str) -> None:
     """Show everything known about one command, with the answer of each node.
 
@@ -429,14 +432,7 @@ def describe_command(session: Session, name: str) -> None:
     _present(session, name, in_full=True)
 
 
-@verbs.watch.command("command")
-@_command
-def watch_command(session: Session, name: str) -> None:
-    """Show each change of a command until it is finished. Exit code 1 means that a target did not succeed.
-
-    \b
-    souverixctl watch command 6f3c…
-    """
+def _watch(session: Session, name: str) -> None:
     for reply, _ in _changes(session, _fetch(session, name)):
         each = reply.changed
         if not session.output.is_table:

@@ -9,11 +9,11 @@ from typing import Any
 
 import click
 
-from souverix.cli import options
+from souverix.cli import listing, options, verbs
 from souverix.cli.listing import send_list
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, age, columns_of, note_freshness, present, show_table, word
-from souverix.cli.session import Session, Verb, Verbs
+from souverix.cli.session import Session
 from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.v1 import artifact_pb2
@@ -44,21 +44,14 @@ VERSIONS: Columns = {
 }
 CHANGES = {"COMPONENT": "purl", "BEFORE": "versions_before", "AFTER": "versions_after"}
 
-sbom_group = Verbs(
-    "sbom",
-    help="SBOMs of nodes: the software on their hosts, as their agents found it (CycloneDX).\n\n"
-    "To download the document itself: souverixctl values download NODE --name sbom.\n\n"
-    "\b\nsouverixctl sbom lineage a1-gw-1",
-)
 
-
-@click.command("who-runs", cls=Verb, short_help="List the nodes that run a component.")
+@verbs.get.command("affected-nodes", short_help="List the nodes that run a software component.")
 @click.argument("purl", metavar="PURL")
 @click.argument("version_range", metavar="[RANGE]", default="")
 @options.scope_options
 @option("--unknown", "Include nodes for which this is unknown.", "include_unknown")
-@options.limit_option
-def who_runs(session: Session, **given: Any) -> None:
+@listing.options(artifact_pb2.FindAffectedNodesRequest)
+def get_affected_nodes(session: Session, **given: Any) -> None:
     """List the nodes whose SBOM contains a component in a range of versions; without RANGE, in any version.
 
     PURL is a package URL, such as pkg:deb/debian/openssl. Packages that are built from a source package of this name
@@ -103,13 +96,15 @@ def _print_counts(session: Session, reply: artifact_pb2.FindAffectedNodesRespons
         session.output.note(f"the oldest SBOM is {age(reply, 'oldest_sbom_time')} old")
 
 
-@sbom_group.command("lineage")
+@verbs.get.command("sboms")
 @options.node_argument
 @option(
     "--compare-with DIGEST", "Compare the newest SBOM with this one. Default: the one before it."
 )
-def lineage(session: Session, name: str, **given: Any) -> None:
+def get_sboms(session: Session, name: str, **given: Any) -> None:
     """Show the SBOMs that a node had, newest first, and the differences between two of them.
+
+    To download the document itself, use `get blob NODE --name sbom`.
 
     \b
     souverixctl sbom lineage a1-gw-1

@@ -14,9 +14,9 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.struct_pb2 import Value
 
-from souverix.cli import options
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.domains import fetch_domains
-from souverix.cli.commands.fleet.nodes import NODES, follow_nodes
+from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.errors import Refused
 from souverix.cli.output.describe import whole_numbers
 from souverix.cli.output.output import Cell, as_document
@@ -33,7 +33,7 @@ from souverix.cli.results import (
     show_table,
     word,
 )
-from souverix.cli.session import Session, ShowingVerbs
+from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.formatting import counted, format_duration
 from souverix.settings.options import option
@@ -79,26 +79,18 @@ MAYBE_A_NODE = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
 NODE_FIELDS = FieldMask(paths=["id", "domain", "drift"])
 
 
-group = ShowingVerbs(
-    "drift",
-    help="Show how domains and nodes differ from their desired state.\n\n"
-    "souverixctl drift [DOMAIN|NODE] shows the drift. If the name is also that of a verb below, write `drift show"
-    " NAME`.\n\n"
-    "\b\n"
-    "souverixctl drift region-a --subtree\n"
-    "souverixctl drift a1-gw-1",
+@verbs.get.command(
+    "drift", short_help="Show how a domain or a node differs from its desired state."
 )
-
-
-@group.command("show", short_help="Show the drift of a domain or a node (the default).")
 @click.argument("target", metavar="[DOMAIN|NODE]", default="")
-@option("--subtree", "Include all domains below.")
+@option("--subtree", "Include the domains below.")
 @option(
-    "--watch", "Show every change of nodes that drift or whose drift is unknown, until interrupted."
+    "-w --watch",
+    "Show every change of nodes that drift or whose drift is unknown, until interrupted.",
 )
 @options.as_of_option
 @options.limit_option
-def show(
+def get_drift(
     session: Session, target: str, subtree: bool, watch: bool, limit: int, **as_of: Any
 ) -> None:
     """Show the drift of a domain, with its nodes that drift or whose drift is unknown. Or show one node, field by
@@ -193,25 +185,20 @@ def _show_node(session: Session, id: str, watch: bool, as_of: Mapping[str, Any])
 
 
 def _watch(session: Session, **selected: Any) -> None:
-    def cells(twin: node_pb2.Node) -> list[Cell]:
-        found = twin.drift
-        return [
-            word(found, "state"),
-            f"score {found.score:g}",
-            counted(found.drifting_object_count, "object"),
-            word(found, "severity"),
-            f"stale by {_stale(found)}",
-        ]
-
-    follow_nodes(session, {**selected, "read_mask": NODE_FIELDS}, cells)
+    request = node_pb2.WatchNodesRequest(read_mask=NODE_FIELDS, **selected)
+    listing.send_watch(session, request, {}, NODE_COLUMNS)
 
 
-@group.command("waive")
+@verbs.create.command("waiver")
 @options.node_argument
 @click.argument("field", metavar="FIELD")
 @option("--reason TEXT", "Why it is acceptable.", required=True)
 @option(
-    "--for DURATION", "How long, such as 12h or 30d.", "expire_time", type=time_in, required=True
+    "--duration DURATION",
+    "How long, such as 12h or 30d.",
+    "expire_time",
+    type=time_in,
+    required=True,
 )
 @option("--any-value", "Accept every value. Default: only the node's present value.")
 @options.change_options
@@ -229,7 +216,7 @@ def waive(session: Session, **given: Any) -> None:
     present_write(session, reply, f"{given['field']} of {reply.node.id} waived until {until}")
 
 
-@group.command("revoke")
+@verbs.delete.command("waiver")
 @options.node_argument
 @click.argument("field", metavar="FIELD")
 @options.change_options

@@ -11,14 +11,14 @@ from typing import Any
 import click
 from rich.text import Text
 
-from souverix.cli import options
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.graph_drawing import dot_lines, draw_tree, health_word, start_of
 from souverix.cli.commands.fleet.graph_watching import watch_graph
 from souverix.cli.errors import BadInput, Refused
 from souverix.cli.output.output import styled
 from souverix.cli.requests import fill, send
 from souverix.cli.results import Columns, coloured, note_freshness, present, present_rows
-from souverix.cli.session import Session, ShowingVerbs
+from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import Decorator, option
@@ -36,14 +36,6 @@ IMPACTS: Columns = {
 
 COLLECTIONS = ("domains", "controllers", "nodes", "trust-domains")
 
-group = ShowingVerbs(
-    "graph",
-    help="The fleet graph: domains, controllers, nodes, relays, and their relationships.\n\n"
-    "souverixctl graph [VERTEX] shows the neighbourhood of a vertex. A vertex is nodes/NAME, domains/NAME,"
-    " controllers/NAME or trust-domains/NAME. A name without prefix is looked up among the domains, then among the"
-    " nodes. If the name is also that of a verb below, write `graph show NAME`.\n\n"
-    "\b\nsouverixctl graph region-a --depth 2\nsouverixctl graph impact a1-relay-1",
-)
 
 type_option = option(
     "--type",
@@ -77,7 +69,9 @@ def ask(vertex: str, call: Callable[[str], Any]) -> Any:
         return call(f"nodes/{vertex}")
 
 
-@group.command("show", short_help="Show the neighbourhood of a vertex (the default).")
+@verbs.get.command(
+    "graph", short_help="Show the fleet graph around a vertex, with the health of each edge."
+)
 @click.argument("vertex", metavar="[VERTEX]", default="")
 @depth_option(2, "Maximum number of edges from the vertex.")
 @type_option
@@ -89,29 +83,28 @@ def ask(vertex: str, call: Callable[[str], Any]) -> Any:
     type=options.EnumChoice(graph_pb2.VertexKind),
 )
 @direction_option
-@option(
-    "--format",
-    "Output format: a tree for people, dot for Graphviz, or JSON like -o json.",
-    "form",
-    type=click.Choice(["tree", "dot", "json"]),
-    default="tree",
-)
-@option("--watch", "Then show every change, until interrupted.")
+@option("--dot", "Print it in the language of Graphviz.")
+@options.watch_option
 @options.as_of_option
 @options.limit_option
-def show(session: Session, vertex: str, form: str, watch: bool, limit: int, **given: Any) -> None:
+def get_graph(
+    session: Session, vertex: str, dot: bool, watch: bool, limit: int, **given: Any
+) -> None:
     """Show the neighbourhood of a vertex, with the health of each edge. Default: the controller's own domain.
+
+    A vertex is nodes/NAME, domains/NAME, controllers/NAME or trust-domains/NAME. A name without prefix is looked up
+    among the domains, then among the nodes.
 
     \b
     souverixctl graph edge-zone-a1 --depth 1
     souverixctl graph a1-gw-1 --type signaling --type media --direction out
     souverixctl graph region-a --kind domain --kind controller --watch
-    souverixctl graph region-a --kind domain --kind controller --format dot > fleet.dot
+    souverixctl graph region-a --kind domain --kind controller --dot > fleet.dot
     """
     if watch:
         options.refuse_past(given)
-        if form == "dot":
-            raise BadInput("--watch cannot be combined with --format dot", "remove --format dot")
+        if dot:
+            raise BadInput("--watch cannot be combined with --dot", "remove --dot")
         _watch(session, vertex, given)
         return
     request = graph_pb2.GetGraphRequest()
@@ -121,9 +114,7 @@ def show(session: Session, vertex: str, form: str, watch: bool, limit: int, **gi
         return session.connection.fetch_all(request, limit)
 
     reply = ask(vertex, call)
-    if form == "json" and session.output.is_table:
-        session.output.message(reply)
-    elif form == "dot" and session.output.is_table:
+    if dot and session.output.is_table:
         for line in dot_lines(reply):
             session.output.line(Text(line))
     else:
@@ -133,7 +124,7 @@ def show(session: Session, vertex: str, form: str, watch: bool, limit: int, **gi
             "the result is incomplete: the controller returns at most 10,000 vertices; start further down in the tree,"
             " or use --type, --kind or --depth"
         )
-    if form == "tree":
+    if not dot:
         note_freshness(session, reply)
 
 
@@ -147,7 +138,7 @@ def _watch(session: Session, vertex: str, given: dict[str, Any]) -> None:
     watch_graph(session, request)
 
 
-@group.command("impact")
+@verbs.get.command("impact")
 @click.argument("vertex", metavar="VERTEX")
 @option(
     "--type",
@@ -158,6 +149,7 @@ def _watch(session: Session, vertex: str, given: dict[str, Any]) -> None:
 )
 @depth_option(32, "Maximum number of edges from the vertex to what it affects.")
 @options.limit_option
+@listing.options()
 def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
     """Show what depends on a vertex: who loses what if it fails, also indirectly.
 
@@ -182,13 +174,13 @@ def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
     note_freshness(session, reply)
 
 
-@group.command("paths")
+@verbs.get.command("paths")
 @click.argument("start", metavar="FROM")
 @click.argument("end", metavar="TO")
 @type_option
 @direction_option
 @depth_option(8, "Maximum number of edges in a path.")
-@option("--most N", "Maximum number of paths.", "max_paths", type=click.IntRange(1, 16), default=3)
+@option("--limit N", "Maximum number of paths.", "max_paths", type=click.IntRange(1, 16), default=3)
 def paths(session: Session, start: str, end: str, **given: Any) -> None:
     """Show the shortest paths between two vertices, with the health of each edge. Names without prefix are nodes.
 

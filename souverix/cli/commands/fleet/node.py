@@ -5,16 +5,15 @@ The controller computes the explanations.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import click
 from google.protobuf.json_format import MessageToDict, ParseDict
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.drift import FIELD_COLUMNS, field_rows
-from souverix.cli.commands.fleet.nodes import NODES, follow_nodes
-from souverix.cli.errors import BadInput
+from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.times import format_time
 from souverix.cli.requests import fill
@@ -26,11 +25,12 @@ from souverix.cli.results import (
     exact_time,
     note_freshness,
     present,
+    present_details,
     present_rows,
     show_table,
     word,
 )
-from souverix.cli.session import Session, Verb
+from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
@@ -178,7 +178,7 @@ HISTORIES: dict[str, tuple[type[Any], Columns]] = {
 }
 
 
-@click.command("node", cls=Verb)
+@verbs.describe.command("node")
 @options.node_argument
 @option(
     "--why FIELD",
@@ -193,14 +193,14 @@ HISTORIES: dict[str, tuple[type[Any], Columns]] = {
     default=20,
 )
 @option("--reports", "Include the node's own reports in the timeline.")
-@option("--watch", "Show every change of the node, until interrupted.")
-def node_verb(
+@option("--all-fields", "Show every field of the node instead.")
+def describe_node(
     session: Session,
     name: str,
     field: str | None,
     events: int,
     reports: bool,
-    watch: bool,
+    all_fields: bool,
     **as_of: Any,
 ) -> None:
     """Show one node: its desired and reported state, and its newest events.
@@ -211,14 +211,13 @@ def node_verb(
     souverixctl node a1-gw-1 --as-of 2h
     """
     as_of_time = as_of["as_of_time"]
-    if sum(map(bool, (field, as_of_time, watch))) > 1:
-        raise BadInput("--why, --as-of and --watch cannot be combined", "give only one of them")
     if field:
+        options.refuse_others("--why", "name", "field")
         _show_why(session, node_pb2.ExplainNodeRequest(name=name, field=field))
         return
-    _, twin = NODES.fetch(session, name, **as_of)
-    if watch:
-        follow_nodes(session, {"domain": twin.domain, "filter": f"id = {twin.id}"})
+    reply, twin = NODES.fetch(session, name, **as_of)
+    if all_fields:
+        present_details(session, reply, twin)
         return
     query = node_pb2.ListNodeEventsRequest(
         name=name,
@@ -329,7 +328,7 @@ def _show_why(session: Session, request: node_pb2.ExplainNodeRequest) -> None:
     note_freshness(session, reply)
 
 
-def show_history(
+def _show_history(
     session: Session, name: str, limit: int, *aspects: str, severity: str | None = None
 ) -> None:
     """Shows the history of a node, oldest first, in a table for each aspect. Raises Refused."""
@@ -355,28 +354,41 @@ def show_history(
     note_freshness(session, reply)
 
 
-@click.command("history", cls=Verb)
+#: The aspects of a node's history, by their words in `get history --type`.
+HISTORY_TYPES = {
+    "lifecycle": "lifecycle",
+    "connectivity": "link_state",
+    "events": "local_event",
+    "attestation": "attestation",
+}
+
+
+@verbs.get.command("history")
 @options.node_argument
-@option("--connectivity", "Only the connectivity.", "only", flag_value="link_state")
-@option("--lifecycle", "Only the lifecycle.", "only", flag_value="lifecycle")
-@option("--events", "Only what its programs and its agent told.", "only", flag_value="local_event")
+@option(
+    "--type",
+    "Only this history. Repeatable. `events` are those of the node's programs and agent.",
+    "types",
+    multiple=True,
+    type=click.Choice(list(HISTORY_TYPES)),
+    default=("lifecycle", "connectivity", "events"),
+)
 @option(
     "--severity",
     "Only events of the node that are at least this serious.",
     type=click.Choice(["info", "warning", "error"]),
 )
 @options.limit_option
-def history(
-    session: Session, name: str, only: str | None, severity: str | None, limit: int
+def get_history(
+    session: Session, name: str, types: Sequence[str], severity: str | None, limit: int
 ) -> None:
     """Show a node's lifecycle, its connectivity and its own events, oldest first.
 
     \b
-    souverixctl history a1-gw-1 --connectivity
-    souverixctl history a1-gw-1 --events --severity warning
+    souverixctl get history a1-gw-1 --type connectivity
+    souverixctl get history a1-gw-1 --type events --severity warning
     """
-    aspects = [only] if only else ["lifecycle", "link_state", "local_event"]
-    show_history(session, name, limit, *aspects, severity=severity)
+    _show_history(session, name, limit, *(HISTORY_TYPES[each] for each in types), severity=severity)
 
 
 @verbs.get.command("observations")
@@ -391,6 +403,7 @@ def history(
     show_default=False,
 )
 @options.limit_option
+@listing.options()
 def get_observations(session: Session, **given: Any) -> None:
     """List what a node observed, newest first.
 

@@ -1,4 +1,4 @@
-"""Writes of nodes: create, move, their desired state, their lifecycle, and the key of their agent."""
+"""Writes of nodes: their creation, their domain, their desired state, and the key of their agent."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from souverix.cli import options, verbs
+from souverix.cli import completion, options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.documents import read_resource
 from souverix.cli.encryption import for_node
@@ -20,7 +20,7 @@ from souverix.cli.requests import (
     send,
 )
 from souverix.cli.results import present_write
-from souverix.cli.session import Session, Verb
+from souverix.cli.session import Session
 from souverix.settings.options import combined, option
 from souverix.v1 import node_pb2
 
@@ -47,9 +47,14 @@ def create_node(session: Session, file: str | None, **given: Any) -> None:
     present_write(session, reply, f"node {reply.node.id} created in {reply.node.domain}")
 
 
-@verbs.move.command("node")
+@verbs.set_.command("placement")
 @options.node_argument
-@option("--to DOMAIN", "The new domain.", "domain", required=True)
+@option(
+    "--domain DOMAIN",
+    "The new domain.",
+    required=True,
+    shell_complete=completion.names("domains/*"),
+)
 @options.reason_option
 @options.change_options
 def move_node(session: Session, **given: Any) -> None:
@@ -65,7 +70,7 @@ def move_node(session: Session, **given: Any) -> None:
 @verbs.set_.command("desired-state")
 @options.node_argument
 @option(
-    "--version VERSION",
+    "--target-version VERSION",
     "Software version that the node should run, such as 2.1.0.",
     "target_version",
 )
@@ -85,7 +90,7 @@ def set_desired_state(
 ) -> None:
     """Declare the desired state of a node. Flags change only the fields that they name.
 
-    --component, --config KEY=VALUE and --secret KEY=FILE change the present state, and keep what others write
+    --target-component, --config KEY=VALUE and --secret KEY=FILE change the present state, and keep what others write
     meanwhile. With --etag, the write fails with exit code 4 if the node has changed since you read that etag.
 
     \b
@@ -107,7 +112,7 @@ def set_desired_state(
             changed.etag = etag or present.etag
         named = fill_spec(changed.desired_state, given)
         if not named and not replace:
-            raise BadInput("no change is given", "name a field, such as --version 2.1.0")
+            raise BadInput("no change is given", "name a field, such as --target-version 2.1.0")
         paths = ["desired_state"] if replace else [f"desired_state.{path}" for path in named]
         request.update_mask.paths[:] = paths
         return send(session, request, given)
@@ -116,11 +121,11 @@ def set_desired_state(
     present_write(session, reply, f"desired state of {reply.node.id} set")
 
 
-@click.command("reset-key", cls=Verb)
+@verbs.delete.command("agent-key")
 @options.node_argument
 @options.required_reason_option
 @options.change_options
-def reset_key(session: Session, **given: Any) -> None:
+def delete_agent_key(session: Session, **given: Any) -> None:
     """Remove the pinned key of a node's agent. The next key that an agent presents for this node is pinned.
 
     Use this if an agent has lost its state directory. Make sure that the right agent connects next.

@@ -1,24 +1,38 @@
-"""Nodes: get, describe, watch, set, delete. The verbs for other writes are in `node_writes`."""
+"""Nodes: get, set, edit, delete, label and wait. `node` describes one, and `node_writes` has the other writes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import click
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from souverix.cli import listing, options, verbs
+from souverix.cli import completion, listing, options, verbs
+from souverix.cli.commands.fleet.node_selection import (
+    change_selected,
+    selection_options,
+    selects_many,
+)
+from souverix.cli.editing import (
+    ABOUT_LABELS,
+    add_edit,
+    parse_label_changes,
+    write_labels,
+)
 from souverix.cli.errors import POLICIES_NOT_CURRENT, Refused
 from souverix.cli.output.output import Cell, styled
 from souverix.cli.output.reported_columns import reported_columns
 from souverix.cli.output.table import Minor, Wide
-from souverix.cli.requests import fill, send
+from souverix.cli.requests import send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, age, labels, marks, note_freshness, present_rows, word
-from souverix.cli.session import Session, Verb
+from souverix.cli.session import Session
+from souverix.cli.waiting import add_wait
+from souverix.client import Client
 from souverix.formatting import enum_field_name
-from souverix.settings.options import combined, option
+from souverix.settings.options import option
 from souverix.v1 import drift_pb2, node_pb2
 
 #: The fields of a node that do not depend on policies.
@@ -29,6 +43,8 @@ FACTS = FieldMask(
         if field.name not in ("drift", "effective_desired_state", "supply_chain")
     ]
 )
+
+PLACEMENT = FieldMask(paths=["id", "domain"])
 
 Reply = TypeVar("Reply")
 
@@ -89,48 +105,53 @@ NODES = Resource(
         options.own_labels_option,
     ),
 )
-NODES.add_describe(verbs.describe, "node")
-NODES.add_set(verbs.set_, "node", "--zone north --tag lab --tag gateway")
-NODES.add_change(
-    verbs.delete, "node", "Delete", "This is final: the id of the node cannot be used again."
-)
-
-_selection = combined(
-    options.scope_options,
-    options.filter_option,
-)
+NODES.add_set("--zone north --tag lab --tag gateway")
+NODES.add_delete("This is final: the id of the node cannot be used again.")
+add_edit(NODES)
 
 
-@verbs.get.command("nodes", short_help="List nodes, with filters and in any order.")
-@_selection
+@verbs.get.command("nodes")
+@NODES.optional_argument
+@options.scope_options
+@options.filter_option
 @option("--order-by FIELDS", "Fields to sort by, such as 'score desc, version'. Default: id.")
+@option(
+    "--count-by FIELD",
+    "Count the nodes by the values of a field, which is written as in filters. Without --limit, 20 values are shown.",
+    "group_by",
+)
 @options.as_of_option
 @listing.options(node_pb2.ListNodesRequest)
-def nodes_verb(session: Session, watch: bool, limit: int, **given: Any) -> None:
-    """List nodes. `nodes` and `get nodes` are the same.
+def get_nodes(session: Session, name: str, **given: Any) -> None:
+    """List or count nodes, or show one.
 
     \b
-    souverixctl nodes --domain region-a --subtree --filter "mode = AUTONOMOUS AND tags:lab"
-    souverixctl nodes --order-by "score desc" --limit 20
-    souverixctl nodes --filter "phase = QUARANTINED" --watch
-    souverixctl nodes --domain edge-zone-a1 --as-of 2h
-    souverixctl nodes --filter "hardware.batch_id = BATCH-2024-Q3-001"
+    souverixctl get nodes --domain region-a --subtree --filter "mode = AUTONOMOUS AND tags:lab"
+    souverixctl get nodes -l site=harbour -w
+    souverixctl get nodes --order-by "score desc" --limit 20
+    souverixctl get nodes --count-by version
+    souverixctl get nodes --domain edge-zone-a1 --as-of 2h
+    souverixctl get node a1-gw-1 -o yaml
     """
-    if watch:
-        listing.send_list(
-            session, node_pb2.ListNodesRequest(), {**given, "watch": True}, NODES.columns, ""
-        )
+    if name and not NODES.watches_one(given, "as_of_time"):
+        one = node_pb2.GetNodeRequest(name=name, as_of_time=given["as_of_time"])
+        found = _by_facts_at_least(session, one, lambda: session.connection.call(one))
+        present_rows(session, found, NODES.columns, [found.node])
+        return
+    if given["group_by"]:
+        _count(session, given)
+        return
     request = node_pb2.ListNodesRequest()
-    fill(request, given)
-    reply = _by_facts_at_least(
-        session, request, lambda: session.connection.fetch_all(request, limit)
-    )
-    is_alone = request.domain and not request.include_subtree
+    if name:
+        request.domain = NODES.fetch(session, name, read_mask=PLACEMENT)[1].domain
+    is_alone = given["domain"] and not given["include_subtree"]
     none = "no nodes; --subtree includes the domains below" if is_alone else "no nodes"
-    present_rows(session, reply, NODES.columns, reply.nodes, none)
-    note_freshness(session, reply)
+    show = partial(listing.send_list, session, request, given, NODES.columns, none, name)
+    note_freshness(session, _by_facts_at_least(session, request, show))
 
 
+#: Most values by which a controller counts.
+MAX_GROUPS = 1000
 COUNTS: Columns = {
     "VALUE": "value",
     "NODES": "counts.node_count",
@@ -139,19 +160,14 @@ COUNTS: Columns = {
 }
 
 
-@click.command("count-nodes", cls=Verb, short_help="Count nodes by version, label, mode and so on.")
-@click.argument("group_by", metavar="FIELD")
-@_selection
-@options.as_of_option
-@option("--limit N", "Maximum number of values.", "max_groups", type=click.IntRange(1, 1000))
-def count_nodes(session: Session, **given: Any) -> None:
-    """Count nodes by the values of FIELD, which is written as in filters.
-
-    \b
-    souverixctl count-nodes version --domain region-a --subtree
-    souverixctl count-nodes labels.site --filter "drift.state = DRIFTING"
-    """
-    reply = send(session, node_pb2.CountNodesRequest(), given)
+def _count(session: Session, given: Mapping[str, Any]) -> None:
+    options.refuse_others(
+        "--count-by", "group_by", "domain", "include_subtree", "filter", "as_of_time", "limit"
+    )
+    request = node_pb2.CountNodesRequest()
+    if options.is_given("limit"):
+        request.max_groups = min(given["limit"] or MAX_GROUPS, MAX_GROUPS)
+    reply = send(session, request, given)
     rows = list(reply.groups)
     if reply.HasField("other"):
         rows.append(node_pb2.NodeGroup(value="(others)", counts=reply.other))
@@ -176,64 +192,50 @@ def _by_facts_at_least(session: Session, request: Any, fetch: Callable[[], Reply
         return reply
 
 
-@verbs.get.command("node")
-@options.node_argument
-def get_node(session: Session, name: str) -> None:
-    """Show one node. It is shown in a line, or in full with -o json or -o yaml.
+@verbs.label.command(
+    "node",
+    help=f"Change the labels of a node, or of all nodes that match.\n\n{ABOUT_LABELS}\n\n\b\n"
+    "souverixctl label node a1-gw-1 site=harbour rack-\n"
+    "souverixctl label nodes --domain edge-zone-a1 site=harbour",
+)
+@click.argument(
+    "arguments",
+    metavar="[NODE] KEY=VALUE|KEY-...",
+    nargs=-1,
+    required=True,
+    shell_complete=completion.names("nodes/*"),
+)
+@selection_options
+@options.change_options
+def _label_nodes(session: Session, arguments: Sequence[str], **given: Any) -> None:
+    first, *rest = arguments
+    name = "" if "=" in first or first.endswith("-") else options.full_name("nodes/*", first)
+    changes = parse_label_changes(rest if name else arguments)
 
-    \b
-    souverixctl get node a1-gw-1 -o yaml
-    """
-    request = node_pb2.GetNodeRequest(name=name)
-    reply = _by_facts_at_least(session, request, lambda: session.connection.call(request))
-    present_rows(session, reply, NODES.columns, [reply.node])
+    def write(node: str, given: Mapping[str, Any]) -> Any:
+        return write_labels(session, NODES, node, changes, given)
 
-
-@verbs.watch.command("nodes")
-@_selection
-def watch_nodes(session: Session, **given: Any) -> None:
-    """Show nodes, then every change, until interrupted.
-
-    \b
-    souverixctl watch nodes --domain edge-zone-a1
-    """
-    follow_nodes(session, given)
-
-
-def _state(twin: node_pb2.Node) -> Sequence[Cell]:
-    desired = twin.effective_desired_state.desired_state.target_version
-    return [
-        mode(twin),
-        word(twin.lifecycle, "phase"),
-        f"desired {desired or '-'}",
-        f"actual {twin.actual_state.reported_version or '-'}",
-        marks(twin),
-    ]
+    if selects_many(name, given):
+        change_selected(session, given, write)
+    else:
+        NODES.present_write(session, write(name, given), name, "labeled", given)
 
 
-def follow_nodes(
-    session: Session,
-    selected: dict[str, Any],
-    cells: Callable[[node_pb2.Node], Sequence[Cell]] = _state,
-) -> None:
-    """Shows nodes, then every change, until interrupted. Raises Refused.
+def _check_filters(client: Client, name: str, filters: Sequence[str]) -> str:
+    """A `waiting.Check` in which the controller evaluates the conditions."""
+    node = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT)).node
+    if not filters:
+        return ""
+    conditions = " AND ".join(f"({each})" for each in filters)
+    request = node_pb2.ListNodesRequest(
+        domain=node.domain, filter=f'{conditions} AND id = "{node.id}"', read_mask=PLACEMENT
+    )
+    return "" if client.fetch_all(request).nodes else f"it does not match {', '.join(filters)}"
 
-    `selected` are fields of the request. `cells` returns what is shown of a node, beside its id and domain.
-    """
-    request = node_pb2.WatchNodesRequest()
-    fill(request, selected)
-    step = "existing"
-    for reply in session.connection.watch(request):
-        if not session.output.is_table:
-            session.output.step(reply)
-        elif reply.deleted:
-            cause = enum_field_name(reply, "cause").lower().replace("_", " ")
-            where = f"to {reply.moved_to_domain}" if reply.moved_to_domain else ""
-            session.output.line("removed ", reply.deleted, cause, where)
-        elif reply.bookmark:
-            if step == "existing":
-                session.output.note("this is the present state; changes follow")
-            step = "changed"
-        else:
-            twin = reply.changed
-            session.output.line(f"{step:8}", f"{twin.id:24}", f"{twin.domain:16}", *cells(twin))
+
+add_wait(
+    NODES,
+    "mode=LIVE",
+    _check_filters,
+    "A filter as for `get nodes`, such as mode=LIVE or 'version >= 2.1'",
+)

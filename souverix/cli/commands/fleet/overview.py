@@ -11,14 +11,13 @@ from typing import Any
 import click
 from rich.text import Text
 
-from souverix.cli import options
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Minor
 from souverix.cli.results import Columns, coloured, note_freshness, present_rows, show_table
-from souverix.cli.session import Session, Verb
+from souverix.cli.session import Session
 from souverix.formatting import enum_field_name
-from souverix.settings.options import option
 from souverix.v1 import domain_pb2
 
 #: Versions shown for a domain: the most frequent ones.
@@ -63,9 +62,9 @@ COLUMNS: Columns = {
 }
 
 
-@click.command("overview", cls=Verb, short_help="Summarise the fleet.")
+@verbs.get.command("overview", short_help="Summarise the fleet, domain by domain.")
 @click.argument("domain", metavar="[DOMAIN]", default="")
-@option("--watch", "Show the overview again after every change, until interrupted.")
+@listing.options(watch=True)
 @options.as_of_option
 @options.limit_option
 def overview(session: Session, domain: str, watch: bool, limit: int, **as_of: Any) -> None:

@@ -10,10 +10,12 @@ from typing import BinaryIO
 import click
 from rich.progress import Progress
 
+from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.blobs import MAX_BREAKS, save
 from souverix.cli.errors import Refused
 from souverix.cli.results import columns_of, present, show_table
-from souverix.cli.session import Session, Verbs
+from souverix.cli.session import Session
+from souverix.client import StatusCode
 from souverix.settings.options import option
 from souverix.v1 import payload_pb2
 
@@ -24,17 +26,8 @@ MAX_PAYLOAD_BYTES = 256 * 1024**3
 
 COLUMNS = columns_of("digest", "state", "held_bytes", "size_bytes", "uploaded", "reason")
 
-group = Verbs(
-    "payload",
-    help="Payloads: the content of artifacts. `artifact create --payload FILE` uploads one. The controllers and nodes"
-    " below fetch it when they need it.\n\n"
-    "\b\n"
-    "souverixctl payload upload rempart-1.4.7.deb\n"
-    "souverixctl payload status sha256:9f86d0…",
-)
 
-
-@group.command("upload")
+@verbs.create.command("payload", short_help="Upload the content of an artifact.")
 @click.argument("path", metavar="FILE")
 @option(
     "--domain DOMAIN",
@@ -64,6 +57,18 @@ def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload
         return _upload(session, digest, domain, file, progress)
 
 
+def _held_bytes(session: Session, digest: str) -> int:
+    """Returns how much of a payload the controller has. Raises `Refused`."""
+    try:
+        return session.connection.call(
+            payload_pb2.GetPayloadRequest(digest=digest)
+        ).payload.held_bytes
+    except Refused as refused:
+        if refused.code is not StatusCode.PERMISSION_DENIED:
+            raise
+        return 0  # The refusal of the upload names the role that it needs; this one names a lesser role.
+
+
 def _upload(
     session: Session, digest: str, domain: str, file: BinaryIO, progress: Progress
 ) -> payload_pb2.Payload:
@@ -72,8 +77,7 @@ def _upload(
     task = progress.add_task(digest[:19], total=size_bytes)
     breaks, held_before = 0, -1
     while True:
-        request = payload_pb2.GetPayloadRequest(digest=digest)
-        held_bytes = session.connection.call(request).payload.held_bytes
+        held_bytes = _held_bytes(session, digest)
 
         def pieces(offset: int = held_bytes) -> Iterator[payload_pb2.UploadPayloadRequest]:
             yield payload_pb2.UploadPayloadRequest(
@@ -94,36 +98,34 @@ def _upload(
                 raise
 
 
-@group.command("download")
+@verbs.get.command("payload")
 @click.argument("digest")
-@option("--to FILE", "File to write; - is stdout.", "path", default="-")
-@option("--force", "Replace the file if it exists.")
-def download(session: Session, digest: str, path: str, force: bool) -> None:
-    """Download a payload and verify it. If the controller lacks it, it fetches it from the controllers above.
+@option("--out FILE", "Download it to this file; - is stdout.", "path")
+@options.replace_option
+def get_payload(session: Session, digest: str, path: str | None, replace: bool) -> None:
+    """Show how much of a payload the controller has, or download it.
 
-    The file is written only after the whole payload matches its digest.
+    A payload is the content of an artifact. For a download, a controller that lacks it fetches it from the controllers
+    above. The file is written only after the whole payload matches its digest.
 
     \b
-    souverixctl payload download sha256:9f86d0… --to rempart-1.4.7.deb
+    souverixctl get payload sha256:9f86d0…
+    souverixctl get payload sha256:9f86d0… --out rempart-1.4.7.deb
     """
-    request = payload_pb2.DownloadPayloadRequest(digest=digest)
-    save(session, request, path, force, MAX_PAYLOAD_BYTES)
-
-
-@group.command("status")
-@click.argument("digest")
-def status(session: Session, digest: str) -> None:
-    """Show how much of a payload the controller has.
-
-    \b
-    souverixctl payload status sha256:9f86d0…
-    """
-    request = payload_pb2.GetPayloadRequest(digest=digest)
-    reply = session.connection.call(request)
+    if path:
+        save(
+            session,
+            payload_pb2.DownloadPayloadRequest(digest=digest),
+            path,
+            replace,
+            MAX_PAYLOAD_BYTES,
+        )
+        return
+    reply = session.connection.call(payload_pb2.GetPayloadRequest(digest=digest))
     present(session, reply, lambda: show_table(session, COLUMNS, [reply.payload]))
 
 
-@group.command("delete")
+@verbs.delete.command("payload")
 @click.argument("digest")
 def delete(session: Session, digest: str) -> None:
     """Delete a payload at the controller. Controllers and nodes that have fetched it keep it.

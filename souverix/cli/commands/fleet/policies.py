@@ -1,14 +1,18 @@
-"""Policies: get, describe, watch, create, set, delete. A policy is named DOMAIN/ID."""
+"""Policies, and advice about them. A policy is named DOMAIN/ID."""
 
 from __future__ import annotations
+
+import json
 
 import click
 
 from souverix.cli import options, verbs
+from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
-from souverix.cli.resources import Resource
+from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, marks, present, scoped_id, word
-from souverix.cli.session import Session, Verb
+from souverix.cli.session import Session
+from souverix.cli.waiting import add_wait
 from souverix.settings.options import option
 from souverix.v1 import advice_pb2, policy_pb2
 
@@ -32,7 +36,9 @@ POLICIES = Resource(
     },
     spec_options=(
         option("--display-name NAME", "Name shown to people."),
-        option("--version LABEL", "Version label of the bundle, such as policy-v2.1."),
+        option(
+            "--policy-version LABEL", "Version label of the bundle, such as policy-v2.1.", "version"
+        ),
         option(
             "--target-version VERSION", "Software version that nodes should run, such as 2.1.0."
         ),
@@ -50,27 +56,42 @@ POLICIES = Resource(
             default=None,
         ),
         option(
-            "--tag TAG",
+            "--node-tag TAG",
             "Only for nodes with this tag. Repeatable; all tags must match. Default: all nodes.",
             "tags",
             multiple=True,
         ),
         options.constraint_options,
     ),
+    node_impact=NodeImpact(
+        methods=("Create", "Update", "Delete"),
+        fields=[
+            f.name
+            for f in policy_pb2.PolicySpec.DESCRIPTOR.fields
+            if f.name not in ("display_name", "labels")
+        ],
+        node_filter=lambda spec: " AND ".join(
+            f"tags:{json.dumps(tag, ensure_ascii=False)}" for tag in spec.tags
+        ),
+    ),
 )
-POLICIES.add_standard_verbs(
-    "--target-version 2.1.1 --enforced", "Policies of the domains above and below still apply."
-)
-POLICIES.add_create(verbs.create, "policy", "--target-version 2.1.0 --config stir.mode=enforce")
+POLICIES.add_get()
+POLICIES.add_describe()
+POLICIES.add_create("--target-version 2.1.0 --config stir.mode=enforce")
+POLICIES.add_set("--target-version 2.1.1 --enforced")
+POLICIES.add_delete("Policies of the domains above and below still apply.")
+add_edit(POLICIES)
+add_label(POLICIES)
+add_wait(POLICIES, "unconfirmed=false")
 
 
-@click.command("advice", cls=Verb)
+@verbs.get.command("advice")
 @POLICIES.argument
 def advice(session: Session, name: str) -> None:
     """Say whether it is safe to bring a policy to more nodes: SAFE, WAIT, UNSAFE or UNKNOWN, with the reasons.
 
     It looks at the nodes for which the policy is in force already. Declare it for a few nodes first, such as with
-    --tag canary.
+    --node-tag canary.
 
     \b
     souverixctl advice edge-zone-a1/base

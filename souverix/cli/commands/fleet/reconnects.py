@@ -7,12 +7,11 @@ from typing import Any
 
 import click
 
-from souverix.cli import options
-from souverix.cli.listing import send_list
+from souverix.cli import listing, options, verbs
 from souverix.cli.output.table import Minor
 from souverix.cli.requests import fill
-from souverix.cli.results import Columns, cells, columns_of
-from souverix.cli.session import Session, Verb
+from souverix.cli.results import Columns, cells, columns_of, present_rows
+from souverix.cli.session import Session
 from souverix.formatting import counted, format_duration
 from souverix.settings.options import option
 from souverix.v1 import node_pb2, reconnect_pb2
@@ -52,13 +51,12 @@ COLUMNS: Columns = {
 LOOK_INTERVAL_S = 1.0
 
 
-@click.command("replay", cls=Verb)
+@verbs.get.command("reconnects")
 @click.argument("node", metavar="[NODE]", default="")
-@option("--domain DOMAIN", "Only this domain and those below.")
+@options.scope_options
 @option("--running", "Leave out finished ones.", "running_only")
-@option("--watch", "Show the progress, until interrupted.")
-@options.limit_option
-def replay(session: Session, watch: bool, **given: Any) -> None:
+@listing.options(node_pb2.ListReconnectsRequest, watch=True)
+def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> None:
     """Show nodes that reconnect with a backlog, and the newest finished ones.
 
     Ask the controller to which the nodes connect; only this one knows the progress. DONE counts the reports that have
@@ -71,10 +69,19 @@ def replay(session: Session, watch: bool, **given: Any) -> None:
     """
     request = node_pb2.ListReconnectsRequest()
     fill(request, given)
+
+    def fetch(limit: int) -> node_pb2.ListReconnectsResponse:
+        reply = session.connection.fetch_all(request, limit)
+        # This request always includes the domains below.
+        if request.domain and not given["include_subtree"]:
+            inside = [each for each in reply.reconnects if each.domain == request.domain]
+            del reply.reconnects[:]
+            reply.reconnects.extend(inside)
+        return reply
+
     shown: dict[str, tuple[int, int, int]] = {}
     while watch:
-        reply = session.connection.fetch_all(request, 0)
-        for each in reply.reconnects:
+        for each in fetch(0).reconnects:
             progress = (each.state, each.reports_staged, each.reports_applied)
             if shown.get(each.node) != progress and session.output.is_table:
                 session.output.line(*cells(COLUMNS, each))
@@ -82,7 +89,8 @@ def replay(session: Session, watch: bool, **given: Any) -> None:
                 session.output.step(each)
             shown[each.node] = progress
         time.sleep(LOOK_INTERVAL_S)
-    reply = send_list(session, request, given, COLUMNS, "no node is replaying a backlog")
+    reply = fetch(limit)
+    present_rows(session, reply, COLUMNS, reply.reconnects, "no node is replaying a backlog")
     if reply.deferred_nodes:
         session.output.note(
             f"{counted(reply.deferred_nodes, 'more node')} waiting for a reserved time"

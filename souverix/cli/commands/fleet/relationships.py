@@ -1,7 +1,4 @@
-"""Relationships, the declared edges of the fleet graph: get, describe, watch, create, set, delete.
-
-A relationship is named DOMAIN/ID.
-"""
+"""Relationships, the declared edges of the fleet graph. A relationship is named DOMAIN/ID."""
 
 from __future__ import annotations
 
@@ -10,11 +7,13 @@ from typing import Any
 import click
 
 from souverix.cli import options, verbs
+from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import labels, marks, present_write, scoped_id
 from souverix.cli.session import Session
+from souverix.cli.waiting import add_wait
 from souverix.settings.options import option
 from souverix.v1 import graph_pb2
 
@@ -67,7 +66,13 @@ RELATIONSHIPS = Resource(
         options.own_tags_option,
     ),
 )
-RELATIONSHIPS.add_standard_verbs("--description 'primary path'", "Its id can be used again.")
+RELATIONSHIPS.add_get()
+RELATIONSHIPS.add_describe()
+RELATIONSHIPS.add_set("--description 'primary path'")
+RELATIONSHIPS.add_delete("Its id can be used again.")
+add_edit(RELATIONSHIPS)
+add_label(RELATIONSHIPS)
+add_wait(RELATIONSHIPS, "delete")
 
 
 @verbs.create.command("relationship")

@@ -1,4 +1,4 @@
-"""Rollouts: start, follow, approve, pause, resume, abort and undo them. A rollout is named DOMAIN/ID."""
+"""Rollouts: create, follow, approve, pause, resume, abort and undo them. A rollout is named DOMAIN/ID."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ from souverix.cli.commands.fleet.rollout_views import (
     show_reasons,
     show_rollout,
 )
+from souverix.cli.confirmation import confirm, yes_option
+from souverix.cli.editing import add_edit, add_label
 from souverix.cli.errors import BadInput
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration
 from souverix.cli.requests import send
-from souverix.cli.resources import Resource
+from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, present, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
+from souverix.cli.waiting import add_wait
 from souverix.settings.options import option
 from souverix.v1 import command_pb2, rollout_pb2
 
@@ -93,11 +96,7 @@ ROLLOUTS = Resource(
             " 'run-script NAME'.",
             type=read_action,
         ),
-        option(
-            "--nodes FILTER",
-            "Only these nodes, with a filter as for `get nodes`. Default: all nodes of the domain and below.",
-            "node_filter",
-        ),
+        options.node_filter_options("node_filter"),
         option(
             "--wave WAVE",
             "Nodes that come first: a filter, a percentage, or both, perhaps with a name. Repeatable, in order. All"
@@ -137,18 +136,31 @@ ROLLOUTS = Resource(
         ),
         option("--override-constraints REASON", options.ABOUT_OVERRIDE),
     ),
+    node_impact=NodeImpact(
+        methods=("Create", "Update"),
+        fields=("target", "action", "undoes", "node_filter"),
+        node_filter=lambda spec: spec.node_filter,
+    ),
 )
-ROLLOUTS.add_standard_verbs("--max-failures 20", "Nodes keep what they have.")
+ROLLOUTS.add_get()
+ROLLOUTS.add_describe()
+ROLLOUTS.add_create("--target-version 2.0 --wave 'canary: tags:lab' --wave 10%")
+ROLLOUTS.add_set("--max-failures 20")
+ROLLOUTS.add_delete("Nodes keep what they have.")
+add_edit(ROLLOUTS)
+add_label(ROLLOUTS)
+add_wait(ROLLOUTS, "state=COMPLETED")
 
 group = Verbs(
     "rollout",
-    help="Bring a new version to many nodes, wave by wave.\n\n"
+    help="Plan, follow, approve, pause and undo rollouts.\n\n"
+    "A rollout brings a new version to many nodes, wave by wave. `create rollout` starts one, and"
+    " `get rollouts` lists them. "
     "Each domain updates its own nodes, also while it is cut off. Nodes that are away are updated when they return. If"
     " too many updates fail, the rollout pauses.\n\n"
     "\b\nsouverixctl rollout start global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%\n"
     "souverixctl rollout status global/gateway-2 --watch",
 )
-_EXAMPLE = "--target-version 2.0 --wave 'canary: tags:lab' --wave 10%"
 
 
 @group.command("plan")
@@ -161,7 +173,7 @@ def plan(session: Session, **given: Any) -> None:
     \b
     souverixctl rollout plan global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%
     """
-    draft = ROLLOUTS.draft(given)
+    draft = ROLLOUTS.creation(ROLLOUTS.draft(given))
     send(session, draft, {"validate_only": True})
     request = rollout_pb2.PlanRolloutRequest(
         domain=draft.domain, rollout_id=draft.rollout_id, spec=draft.spec
@@ -171,12 +183,9 @@ def plan(session: Session, **given: Any) -> None:
     present(session, reply, partial(show_plan, session, draft.spec, reply))
 
 
-ROLLOUTS.add_create(group, "start", _EXAMPLE)
-
-
 @group.command("status")
 @ROLLOUTS.argument
-@option("--watch", "Show every change, until it has ended.")
+@option("-w --watch", "Show every change, until it has ended.")
 def status(session: Session, name: str, watch: bool) -> None:
     """Show how far a rollout is, and what it waits for. With --watch, it ends when the rollout has ended.
 
@@ -254,6 +263,7 @@ _add_action(
 @ROLLOUTS.argument
 @option("--id ID", "Id of the new rollout. Default: the id of the old one with '-undone'.")
 @option("--override-constraints REASON", options.ABOUT_OVERRIDE, "spec__override_constraints")
+@yes_option
 @options.write_options
 def undo(session: Session, name: str, id: str | None, **given: Any) -> None:
     """Give nodes back the desired state that they had before a rollout, by another rollout.
@@ -271,6 +281,7 @@ def undo(session: Session, name: str, id: str | None, **given: Any) -> None:
     for field in ("target", "action", "node_filter", "override_constraints"):
         request.spec.ClearField(field)
     request.spec.undoes = name
+    confirm(session, sum(map(nodes_in, undone.waves)), given)
 
     reply = send(session, request, given)
     made = f"{request.domain}/{request.rollout_id}"

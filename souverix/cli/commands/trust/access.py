@@ -8,21 +8,24 @@ from typing import Any
 import click
 from google.protobuf.message import Message
 
-from souverix.cli import options
+from souverix.cli import completion, options, verbs
+from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import format_time
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
-from souverix.cli.results import Columns, labels, present, present_write, scoped_id, show_table
+from souverix.cli.results import Columns, labels, present, scoped_id, show_table
 from souverix.cli.session import Session, Verbs
+from souverix.cli.waiting import add_wait
 from souverix.formatting import enum_field_name
+from souverix.settings.commands import DeferredCommand
 from souverix.settings.options import option
 from souverix.v1 import access_pb2, options_pb2
 
 ROLE = options.EnumChoice(options_pb2.Role)
 
 #: Hexadecimal digits in the default id of a binding.
-MADE_ID_DIGITS = 10
+GENERATED_ID_DIGITS = 10
 
 
 def role(message: Message) -> str:
@@ -45,7 +48,6 @@ BINDINGS = Resource(
         "REASON": "spec.reason",
         Wide("LABELS"): labels,
     },
-    listed_by="access list",
     filters=(option("--member MEMBER", "Only bindings of this member, such as user:alice."),),
     spec_options=(
         option("--role", "The role of all members.", type=ROLE),
@@ -66,39 +68,56 @@ GRANTS: Columns = {
 }
 
 group = Verbs(
-    "access",
-    help="Permissions: grant and revoke roles, and check what they allow.\n\n"
-    "The roles are viewer, operator, domain-admin and fleet-admin. Each one includes the permissions of those"
-    " before it. A role applies to the domain in which it is granted, and to all domains below.\n\n"
-    "\b\nsouverixctl access whoami\nsouverixctl access grant region-a operator user:alice",
+    "auth",
+    help="Show who you are and what you may do, or sign in.\n\n"
+    "`create role-binding` grants a role, and `get role-bindings` lists who has one.\n\n"
+    "\b\nsouverixctl auth whoami",
+    commands=[
+        DeferredCommand(
+            "login",
+            "souverix.cli.commands.console:login",
+            "Sign in at a shared console with your certificate.",
+        )
+    ],
 )
 
 
-@group.command("grant")
-@click.argument("domain")
-@click.argument("role", type=ROLE)
-@click.argument("members", nargs=-1, required=True, metavar="MEMBER...")
-@option("--id ID", "Id of the binding. Default: formed from the role and the members.")
+@verbs.create.command("role-binding")
+@click.argument("name", metavar="DOMAIN[/ID]", shell_complete=completion.names("domains/*"))
+@option("--role", "The role of all members.", type=ROLE, required=True)
+@option(
+    "--member MEMBER", "A user or a group. Repeatable.", "members", multiple=True, required=True
+)
 @option("--reason TEXT", "The reason, for people.")
 @options.write_options
-def grant(session: Session, id: str | None, **given: Any) -> None:
+def create_binding(session: Session, name: str, **given: Any) -> None:
     """Grant a role for a domain and all domains below, to users and groups.
 
-    
-    souverixctl access grant region-a operator user:alice group:noc@corp --reason "on call"
-    souverixctl access grant region-a viewer 'oidc:auth0|5f3c@corp'
+    The roles are viewer, operator, domain-admin and fleet-admin. Each one includes the permissions of those before it.
+    Without ID, the id is formed from the role and the members.
+
+    \b
+    souverixctl create role-binding region-a --role operator --member user:alice --member group:noc@corp
+    souverixctl create role-binding region-a/auditors --role viewer --member 'oidc:auth0|5f3c@corp'
     """
-    preimage = "\0".join((given["role"], *sorted(given["members"]))).encode()
-    made = f"{given['role']}-{hashlib.sha256(preimage).hexdigest()[:MADE_ID_DIGITS]}"
-    request = access_pb2.CreateRoleBindingRequest(binding_id=id or made)
-    fill(request.spec, given)
-    reply = send(session, request, given)
-    present_write(session, reply, f"role binding {request.domain}/{request.binding_id} created")
+    if "/" not in name:
+        content = "\0".join((given["role"], *sorted(given["members"]))).encode()
+        name += f"/{given['role']}-{hashlib.sha256(content).hexdigest()[:GENERATED_ID_DIGITS]}"
+    binding = access_pb2.RoleBinding(
+        name=options.full_name(BINDINGS.names, name, BINDINGS.listed_by)
+    )
+    fill(binding.spec, given)
+    reply = send(session, BINDINGS.creation(binding), given)
+    BINDINGS.present_write(session, reply, binding.name, "created", given)
 
 
-BINDINGS.add_set(group, "update", "--member user:alice --member group:noc@corp")
-BINDINGS.add_change(group, "revoke", "Delete", "All of its members lose the role.")
-BINDINGS.add_list(group, "list")
+BINDINGS.add_get()
+BINDINGS.add_describe()
+BINDINGS.add_set("--member user:alice --member group:noc@corp")
+BINDINGS.add_delete("All of its members lose the role.")
+add_edit(BINDINGS)
+add_label(BINDINGS)
+add_wait(BINDINGS, "delete")
 
 
 @group.command("whoami", short_help="Show your identity and your roles.")
@@ -133,14 +152,14 @@ def _proof(reply: access_pb2.WhoAmIResponse) -> str:
     return f", {proof}" + (f", valid until {format_time(reply.expire_time)}" if has_end else "")
 
 
-@group.command("check")
+@group.command("can-i")
 @click.argument("method")
 @option("--domain DOMAIN", "Domain that the call is about. Default: the controller's own domain.")
-@option("--of PRINCIPAL", "Check for another principal, such as user:bob.", "principal")
+@option("--of KIND:NAME", "Check for another principal, such as user:bob.", "principal")
 def check(session: Session, **given: Any) -> None:
     """Check whether a method may be called for a domain. The method itself is not called.
 
-    
+    \b
     souverixctl access check souverix.v1.NodeService/UpdateNode --domain edge-zone-a1
     """
     reply = send(session, access_pb2.CheckAccessRequest(), given)

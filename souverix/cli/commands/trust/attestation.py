@@ -8,14 +8,14 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from souverix.cli import options
-from souverix.cli.commands.fleet.node import show_history
+from souverix.cli import options, verbs
+from souverix.cli.editing import add_edit
 from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
 from souverix.cli.output.times import parse_duration, seconds_of
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, age, columns_of, present, present_write, show_table, word
-from souverix.cli.session import Session, Verbs
+from souverix.cli.session import Session
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import attestation_pb2, supply_chain_pb2
@@ -48,18 +48,8 @@ UPDATES: Columns = {
     "CHANGES": _changes,
 }
 
-group = Verbs(
-    "attestation",
-    help="Attestation: nodes measure their software and host, and sign the result together with a challenge.\n\n"
-    "A domain's policy pins registers (the first value is trusted, and then expected) or lists allowed values. Nodes"
-    " receive a challenge when they connect, at a regular interval, and on request.\n\n"
-    "\b\nsouverixctl attestation set-policy region-a --pin agent.program --on-failure quarantine\n"
-    "souverixctl attestation attest a1-gw-1 --wait",
-    short_help="Show and control what nodes prove about their software.",
-)
 
-
-@group.command("show")
+@verbs.describe.command("attestation")
 @options.node_argument
 def show(session: Session, name: str) -> None:
     """Show the attestation of a node. It has a verdict with its age, the measured and expected values, and errors.
@@ -71,16 +61,11 @@ def show(session: Session, name: str) -> None:
     present(session, reply, lambda: _show(session, reply.attestation))
 
 
-@group.command("attest")
+@verbs.create.command("attestation")
 @options.node_argument
 @options.reason_option
 @option("--wait", "Wait for the verdict. Exit code 1 unless it is VERIFIED.")
-@option(
-    "--wait-timeout DURATION",
-    "Longest wait with --wait. If it passes, the exit code is 7, and the request stays valid.",
-    type=parse_duration,
-    default="60s",  # a challenge is valid for half a minute
-)
+@options.wait_timeout_option("60s")  # a challenge is valid for half a minute
 @options.write_options
 def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
     """Request a new statement from a node now. If it is not connected, it receives the challenge when it connects.
@@ -98,19 +83,7 @@ def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
         )
 
 
-@group.command("history")
-@options.node_argument
-@options.limit_option
-def history(session: Session, name: str, limit: int) -> None:
-    """Show the past attestation states of a node, oldest first.
-
-    \b
-    souverixctl attestation history a1-gw-1
-    """
-    show_history(session, name, limit, "attestation")
-
-
-@group.command("accept")
+@verbs.set_.command("baseline")
 @options.node_argument
 @option(
     "--digest DIGEST",
@@ -147,10 +120,14 @@ POLICIES = Resource(
     metavar="DOMAIN",
     example="edge-zone-a1",
 )
-POLICIES.add_describe(group, "policy")
+POLICIES.add_describe(
+    "It pins registers (the first value is trusted, and then expected) or lists allowed values. Nodes receive a"
+    " challenge when they connect, at a regular interval, and on request."
+)
+add_edit(POLICIES)
 
 
-@group.command("set-policy")
+@verbs.set_.command("attestation-policy")
 @POLICIES.argument
 @option(
     "--pin REGISTER",
@@ -235,8 +212,8 @@ def _wait(session: Session, name: str, demanded_ns: int, limit_s: float) -> None
     if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
         raise CtlError(
             f"node {options.short_name(name)} is {enum_field_name(entry, 'state')}",
-            "correct the cause and let the node attest again, or accept the values with `souverixctl attestation"
-            " accept`",
+            "correct the cause and let the node attest again, or accept the values with "
+            " `souverixctl set baseline`",
         )
 
 

@@ -15,21 +15,11 @@ from souverix.cli.output.times import format_time, time_ago
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
 from souverix.cli.results import exact_time, present_write
-from souverix.cli.session import Session, Verbs
+from souverix.cli.session import Session, Verb
 from souverix.settings.options import option
 from souverix.trust.certificates import identity_of, to_der
 from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
-
-group = Verbs(
-    "certificate",
-    help="Revoke certificates, and list revocations.\n\n"
-    "As soon as a controller knows a revocation, it refuses new calls and ends open streams with the certificate. The"
-    " revocation is sent to the controllers above and below. It cannot be undone: issue a new certificate instead.\n\n"
-    "\b\n"
-    'souverixctl certificate revoke node:edge-7 --domain edge-zone-a1 --reason "stolen from the mast"\n'
-    "souverixctl certificate revocations --domain edge-zone-a1",
-)
 
 
 def what(revoked: revocation_pb2.RevokedCertificates) -> str:
@@ -70,7 +60,9 @@ def what_may_be_good(revocation: revocation_pb2.Revocation) -> str:
     )
 
 
-@group.command("revoke", short_help="Revoke one certificate, or all certificates of an identity.")
+@click.command(
+    "revoke", cls=Verb, short_help="Revoke one certificate, or all certificates of an identity."
+)
 @click.argument("identity__principal", metavar="[KIND:NAME]", required=False)
 @option(
     "--domain DOMAIN",
@@ -106,6 +98,8 @@ def revoke(
 ) -> None:
     """Revoke all present certificates of an identity, or a single certificate. This cannot be undone.
 
+    As soon as a controller knows a revocation, it refuses new calls and ends open streams with the certificate.
+
     KIND is controller, node, relay or user. You can issue new certificates for the identity immediately. Certificates
     that were renewed from a revoked one are revoked too; a machine then needs a new token. With --serial, only the
     certificate itself is revoked.
@@ -139,12 +133,12 @@ def revoke(
         session.output.warn(still_good)
 
 
-Resource(
+REVOCATIONS = Resource(
     message=revocation_pb2.Revocation,
     noun="revocation",
     plural="revocations",
     names="domains/*/revocations/*",
-    example="",
+    example="edge-zone-a1/5f2a…",
     columns={
         Key("DOMAIN"): "domain",
         Key("REVOKED"): lambda revocation: what(revocation.spec.certificates),
@@ -157,4 +151,6 @@ Resource(
         option("--of KIND:NAME", "Only revocations of this identity.", "principal"),
         option("--expired", "Include revocations of expired certificates.", "show_expired"),
     ),
-).add_list(group, "revocations")
+)
+REVOCATIONS.add_get()
+REVOCATIONS.add_describe()

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from souverix.cli import options
+from souverix.cli import options, verbs
 from souverix.cli.commands.trust.authority_files import require_new
 from souverix.cli.options import plain
 from souverix.cli.output.table import Minor
@@ -19,6 +19,7 @@ from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import present_write, scoped_id
 from souverix.cli.session import Session, Verbs
+from souverix.cli.waiting import add_wait
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.trust.files import write_file
@@ -44,7 +45,6 @@ TOKENS = Resource(
         "USED BY": "used_by",
         "REASON": "spec.reason",
     },
-    listed_by="enrollment token list",
     filters=(option("--open", "Only tokens that can still be used.", "states", flag_value="OPEN"),),
 )
 ENROLLMENTS = Resource(
@@ -63,7 +63,6 @@ ENROLLMENTS = Resource(
         Minor("DECIDED BY"): "decide_principal",
         "REASON": "reason",
     },
-    listed_by="enrollment list",
     filters=(
         option(
             "--pending", "Only machines that wait for approval.", "stages", flag_value="PENDING"
@@ -77,31 +76,9 @@ def _machine(spec: enrollment_pb2.JoinTokenSpec) -> str:
     return f"{kind} {spec.node}" if spec.node else f"any {kind}"
 
 
-group = Verbs(
-    "enrollment",
-    help="Enroll machines in a domain: create one-time tokens, and approve or reject waiting machines.\n\n"
-    "A machine sends its token once to the domain's controller, which must hold the domain's certificate authority. The"
-    " machine then receives a certificate, and renews it automatically. With --needs-approval, it must wait until"
-    " somebody has compared its key and approves it.\n\n"
-    "\b\n"
-    "souverixctl enrollment token create edge-zone-a1 --node edge-7\n"
-    "souverixctl enrollment list --pending\n"
-    "souverixctl enrollment approve edge-zone-a1/edge-7",
-    short_help="Enroll machines in a domain.",
-)
-token_group = Verbs(
-    "token",
-    help="One-time tokens. Each one enrolls a single machine, until it expires or is revoked.\n\n"
-    "\b\n"
-    "souverixctl enrollment token create edge-zone-a1 --node edge-7\n"
-    "souverixctl enrollment token list --open",
-)
-group.add_command(token_group)
-
-
-@token_group.command("create")
+@verbs.create.command("token", short_help="Create a one-time token with which a machine enrolls.")
 @click.argument("domain", default="")
-@option("--node ID", "The only node that may use the token. Default: any new node.")
+@option("--node NODE", "The only node that may use the token. Default: any new node.")
 @option("--relay", "The token is for a relay. Default: for a node.", "kind", flag_value="RELAY")
 @option("--needs-approval", "An operator must approve the machine.")
 @option(
@@ -119,13 +96,16 @@ group.add_command(token_group)
 )
 @options.reason_option
 @options.write_options
-def create(session: Session, out: Path | None, **given: Any) -> None:
+def create_token(session: Session, out: Path | None, **given: Any) -> None:
     """Create a token for one machine, and show its secret. The secret is shown only once.
+
+    The machine sends the token once to the domain's controller, which must hold the domain's certificate authority. It
+    then receives a certificate, and renews it automatically.
 
     Without DOMAIN, the token is for the domain of the controller that you ask. Give both lines of the output to the
     person who installs the machine. If possible, send the fingerprint in another way than the token.
 
-    
+    \b
     souverixctl enrollment token create edge-zone-a1 --node edge-7 --valid-for 2h
     souverixctl enrollment token create edge-zone-a1 --node edge-7 --out enrollment-token
     """
@@ -147,26 +127,28 @@ def create(session: Session, out: Path | None, **given: Any) -> None:
         )
 
 
-TOKENS.add_list(token_group, "list", "Their secrets are not stored, and are not shown.")
-TOKENS.add_change(
-    token_group, "revoke", "Revoke", "A machine that has already used it stays enrolled."
+TOKENS.add_get("Their secrets are not stored, and are not shown.")
+TOKENS.add_delete(
+    "It is still listed, as revoked. A machine that has already used it stays enrolled.",
+    method="Revoke",
 )
-ENROLLMENTS.add_list(
-    group,
-    "list",
-    "KEY shows the first digits of the key's fingerprint. A waiting machine shows the same digits.",
+ENROLLMENTS.add_get(
+    "KEY shows the first digits of the key's fingerprint. A waiting machine shows the same digits."
 )
-ENROLLMENTS.add_describe(group, "show")
-ENROLLMENTS.add_change(
-    group,
-    "approve",
-    "Approve",
-    "The machine then receives its certificate. First compare its key with the one that it shows.",
-)
-ENROLLMENTS.add_change(
-    group,
-    "reject",
-    "Reject",
-    "The token of the machine cannot be used again.",
-    option("--reason TEXT", "The reason. The machine shows it too.", required=True),
-)
+ENROLLMENTS.add_describe()
+add_wait(ENROLLMENTS, "stage=PENDING")
+
+
+def add_decisions(group: Verbs) -> None:
+    """Adds the commands that approve and reject a waiting machine."""
+    ENROLLMENTS.add_action(
+        group,
+        "Approve",
+        "The machine then receives its certificate. First compare its key with the one that it shows.",
+    )
+    ENROLLMENTS.add_action(
+        group,
+        "Reject",
+        "The token of the machine cannot be used again.",
+        option("--reason TEXT", "The reason. The machine shows it too.", required=True),
+    )

@@ -26,6 +26,9 @@ from souverix.cli.commands.trust.authority_files import (
     passphrase_in,
     require_new,
 )
+from souverix.cli.commands.trust.certificates import revoke
+from souverix.cli.commands.trust.enrollment import add_decisions
+from souverix.cli.commands.trust.root import group as root_group
 from souverix.cli.errors import NotIntact
 from souverix.cli.options import FILE
 from souverix.cli.output.output import Output, styled
@@ -71,7 +74,8 @@ _LEAVES = [kind.value for kind in LEAF_LIFETIMES]
 
 group = Verbs(
     "pki",
-    help="Create and show certificates. Works on files, without a controller.\n\n"
+    help="Issue and revoke certificates, and approve machines.\n\n"
+    "init, request, issue-ca, issue and inspect work on files, without a controller.\n\n"
     "The root is kept offline and issues the authority of the root domain. The authority of each domain issues the"
     " authorities of the domains below, and the certificates of its own controllers, nodes, relays and users. A"
     " certificate is valid only within the subtree of its domain.\n\n"
@@ -87,7 +91,9 @@ group = Verbs(
     "  souverixctl pki issue controller region-a-control --authority ca-region-a --ip 192.0.2.7 --out tls\n"
     "  souverixctl pki issue user alice --authority ca-region-a --out alice\n"
     "  souverixctl pki inspect tls\n",
+    commands=[revoke, root_group],
 )
+add_decisions(group)
 
 
 def _span(text: str) -> timedelta:

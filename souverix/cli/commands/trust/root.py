@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 group = Verbs(
     "root",
-    help="The root of signatures: rotate it, and distribute the chain of roots.\n\n"
+    help="Rotate the root of signatures, and distribute the chain of roots.\n\n"
     "Every configuration contains the public key of a root. The first root signed the federation's bootstrap"
     " record (genesis). Each later root is signed by the one before it. A controller that is configured with any"
     " root of the chain trusts the same federation.\n\n"

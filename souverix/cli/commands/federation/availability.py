@@ -1,4 +1,4 @@
-"""Reports about the past, as tables and files."""
+"""The availability of nodes in a month, as a table and as a file."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pathlib import Path
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli import options
+from souverix.cli import options, verbs
 from souverix.cli.commands.federation.bundle import new_file
 from souverix.cli.errors import BadInput, CtlError
 from souverix.cli.output.output import as_document
 from souverix.cli.output.times import format_time, seconds_of
-from souverix.cli.session import Session, Verbs
+from souverix.cli.session import Session
 from souverix.formatting import counted, format_duration
 from souverix.settings.options import option
 from souverix.v1 import availability_pb2
@@ -26,11 +26,6 @@ FILE_COLUMNS = (
     "month", "domain", "node", "availability_percent", "up_s", "down_s", "unknown_s", "outages", "complete",
 )  # fmt: skip
 COLUMNS = ("DOMAIN", "NODES", "AVAILABILITY", "UP", "DOWN", "UNKNOWN", "OUTAGES")
-
-group = Verbs(
-    "report",
-    help="Reports about the past.\n\n\b\nsouverixctl report availability --month 2026-11 --out november.csv",
-)
 
 
 @dataclass(slots=True)
@@ -59,7 +54,7 @@ class Sums:
         return f"{int(self.up_s / known_s * 100_000) / 1000:.3f}" if known_s else ""
 
 
-@group.command("availability", short_help="Show for how long nodes were connected in a month.")
+@verbs.get.command("availability")
 @options.scope_options
 @option("--month YYYY-MM", "The month, in UTC. Default: the last one that is over.")
 @option(

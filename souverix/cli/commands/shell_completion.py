@@ -1,8 +1,6 @@
-"""The verbs about the program itself: its completion scripts and its version."""
+"""The completion scripts of shells."""
 
 from __future__ import annotations
-
-from importlib import metadata
 
 import click
 from click.shell_completion import get_completion_class
@@ -25,13 +23,3 @@ def completion(session: Session, shell: str) -> None:
     if completer is None:
         raise AssertionError(f"click has no completion for {shell}")
     click.echo(completer(program, {}, PROGRAM, COMPLETION_VARIABLE).source())
-
-
-@click.command("version", cls=Verb)
-def version(session: Session) -> None:
-    """Print the version of this program. `federation status` shows the controller's version."""
-    own, grpc = (metadata.version(name) for name in ("souverix-control-plane", "grpcio"))
-    if session.output.is_table:
-        session.output.line(f"{PROGRAM} {own} (gRPC {grpc})")
-    else:
-        session.output.document({"souverixctl": own, "grpc": grpc})

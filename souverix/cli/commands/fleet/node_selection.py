@@ -1,0 +1,73 @@
+"""Changes all nodes that options select, one after the other."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from souverix.cli import options
+from souverix.cli.confirmation import confirm, yes_option
+from souverix.cli.errors import BadInput, CtlError, Refused
+from souverix.cli.requests import fill
+from souverix.cli.session import Session
+from souverix.formatting import counted
+from souverix.settings.options import combined
+from souverix.v1 import node_pb2
+
+#: The options of a command that changes one node or many.
+selection_options = combined(options.target_options, yes_option)
+
+
+def selects_many(name: str, given: Mapping[str, Any]) -> bool:
+    """Tells whether options select the nodes, instead of a name. Raises `BadInput` unless exactly one of them does."""
+    is_selection = bool(given["domain"] or given["filter"])
+    if bool(name) == is_selection:
+        raise BadInput(
+            "both a node and a selection are given" if name else "no node is named",
+            "name one node, or select many with --domain, --filter or -l",
+        )
+    if given["include_subtree"] and not given["domain"]:
+        raise BadInput("--subtree needs --domain", "name the domain")
+    if is_selection and (given["etag"] or options.is_given("request_id")):
+        raise BadInput("--etag and --request-id are for one node", "remove them, or name the node")
+    return is_selection
+
+
+def change_selected(
+    session: Session, given: Mapping[str, Any], change: Callable[[str, Mapping[str, Any]], object]
+) -> None:
+    """Counts the selected nodes, asks, and calls `change` with the name of each and the options.
+
+    Raises `CtlError` if some could not be changed, and what `confirm` raises.
+    """
+    request = node_pb2.ListNodesRequest(page_size=1000)
+    fill(request, given)
+    nodes = session.connection.fetch_all(request).nodes
+    output = session.output
+    by_domain = Counter(node.domain for node in nodes)
+    if output.is_table:
+        rows = [(name, str(count)) for name, count in by_domain.items()]
+        is_alone = request.domain and not request.include_subtree
+        hint = ": --subtree includes the domains below" if is_alone else ""
+        output.table(("DOMAIN", "NODES"), rows, f"no node matches{hint}")
+    confirm(session, len(nodes), given)
+    refused = {}
+    with output.progress() as progress:
+        for node in progress.track(nodes, description="nodes"):
+            try:
+                change(node.name, {**given, "request_id": None})
+            except Refused as error:
+                refused[node.id] = str(error)
+    is_dry_run = given["validate_only"]
+    if not output.is_table:
+        output.document({"domains": dict(by_domain), "refused": refused, "dryRun": is_dry_run})
+    elif refused:
+        output.table(("NODE", "NOT POSSIBLE BECAUSE"), list(refused.items()), "")
+    changed = counted(len(nodes) - len(refused), "node")
+    output.note("nothing was changed" if is_dry_run else f"{changed} changed")
+    if refused:
+        raise CtlError(
+            f"{len(refused)} of {counted(len(nodes), 'node')} cannot be changed",
+            "repeat this when the reasons are gone: it does no harm to the others",
+        )

@@ -1,0 +1,38 @@
+"""Groups of commands: their lists have whole summaries, and a wrong word is answered with the right spelling."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+
+import click
+
+from souverix.settings.commands import DeferringGroup
+
+
+class Group(DeferringGroup):
+    """A group of the program."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Returns the command that the arguments name. Raises `click.UsageError` if there is none."""
+        is_unknown = args[0][:1].isalnum() and self.get_command(ctx, args[0]) is None
+        if is_unknown and not ctx.resilient_parsing:
+            from souverix.cli.suggestions import suggest  # Not at the top: it loads all commands.
+
+            if suggestion := suggest([*ctx.command_path.split()[1:], *args]):
+                ctx.fail(f"No such command {args[0]!r}. {suggestion}")
+        return super().resolve_command(ctx, args)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists the commands."""
+        self.write_commands(formatter, "Commands", self.list_commands(ctx))
+
+    def write_commands(
+        self, formatter: click.HelpFormatter, heading: str, names: Iterable[str], width: int = 0
+    ) -> None:
+        """Lists commands with their whole summaries, which click would shorten. Names are padded to `width`."""
+        rows = [(n.ljust(width), self.commands[n].get_short_help_str(sys.maxsize)) for n in names]
+        with formatter.section(heading):
+            formatter.write_dl(rows)
