@@ -97,14 +97,14 @@ def _count(ctl: Ctl, text: str) -> int:
 def _write_on_both_sides(top: Ctl, region: Ctl, link: LinkProxy) -> None:
     """Makes a conflict: both change a policy of the region while they are cut off from each other."""
     policy = f"{REGION}/radio"
-    region("create", "policy", policy, "--tag", "radio", "--config", "channel=1")
+    region("create", "policy", policy, "--node-tag", "radio", "--config", "channel=1")
     wait_until(lambda: top.run("get", "policy", policy).code == 0, "the policy at the top")
     link.cut()
     wait_until(lambda: "STATE_DISCONNECTED" in top("get", "peers", "-o", "json").out, "the cut")
     top("set", "policy", policy, "--config", "channel=36")
     region("set", "policy", policy, "--config", "channel=11", "--config", "power_dbm=17")
     link.heal()
-    wait_until(lambda: "conflicts/" in top("conflicts", "list", "-o", "json").out, "the conflict")
+    wait_until(lambda: "conflicts/" in top("get", "conflicts", "-o", "json").out, "the conflict")
 
 
 def _disturb(ctls: Mapping[str, Ctl]) -> None:
@@ -113,11 +113,13 @@ def _disturb(ctls: Mapping[str, Ctl]) -> None:
     mine("create", "policy", f"{MINE}/base", "--target-version", "souverix-rempart-1.4.7")
     for node, limit in ((NODE, 400), (f"{HARBOUR}-n03", 250)):
         document = ("--config", f"limit={limit}", "--config", 'upstreams=["10.0.0.1:5060"]')
-        harbour("set", "desired-state", node, "--version", "souverix-rempart-1.5.0", *document)
+        harbour(
+            "set", "desired-state", node, "--target-version", "souverix-rempart-1.5.0", *document
+        )
     quarantine = ("--reason", "its disk reports errors", "--exit-condition", "a new disk")
-    harbour("lifecycle", SICK, "quarantine", *quarantine)
+    harbour("set", "lifecycle", SICK, "quarantine", *quarantine)
     waves = ("--wave", "first: 10%", "--wave", "half: 50%", "--soak-time", "5s")
     few = ("--max-unavailable", "3")
-    harbour("rollout", "start", f"{HARBOUR}/gateway", "--target-version", "2.0", *waves, *few)
+    harbour("create", "rollout", f"{HARBOUR}/gateway", "--target-version", "2.0", *waves, *few)
     script = ("--action", "run-script recalibrate", "--max-failures", "2")
-    harbour("rollout", "start", f"{HARBOUR}/recalibrate", *script)
+    harbour("create", "rollout", f"{HARBOUR}/recalibrate", *script)

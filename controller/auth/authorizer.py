@@ -195,7 +195,8 @@ class Authorizer:
             )
         return (
             f"{needs}; somebody who is domain-admin there can give it: "
-            f"souverixctl access grant {domain or 'DOMAIN'} {role.label} {shlex.quote(principal.principal)}"
+            f"souverixctl create role-binding {domain or 'DOMAIN'} --role {role.label} "
+            f"--member {shlex.quote(principal.principal)}"
         )
 
     def _covers(self, principal: Principal, role: Role, domain: str) -> bool:

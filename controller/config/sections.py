@@ -382,7 +382,7 @@ class LifecycleSection(Automation):
 class AttentionKindSection:
     """The weight of one kind of item."""
 
-    #: The kind, as `souverixctl attention` shows it.
+    #: The kind, as `souverixctl get attention` shows it.
     kind: KindName
     #: 10 is normal. 0: no such items.
     weight: float

@@ -118,5 +118,5 @@ def _authority(certificate: x509.Certificate, next_step: str) -> HeldCertificate
 
 def _next_step(client: ClientIdentity) -> str:
     if client.identity.kind is Kind.CONTROLLER:
-        return "souverixctl federation peers"
+        return "souverixctl get peers"
     return f"souverixctl describe node {client.identity.name}"

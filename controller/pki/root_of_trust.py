@@ -14,7 +14,7 @@ from souverix.v1 import signing_key_pb2
 
 _ADVICE = (
     "name the chain of roots that leads from that key to the genesis in trust.root_chain (a controller that runs gives "
-    "it: souverixctl root chain --out FILE), or correct the key"
+    "it: souverixctl pki root chain --out FILE), or correct the key"
 )
 
 
@@ -32,7 +32,7 @@ def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootSuccession
     if bytes.fromhex(trust.root_public_key) not in roots_of(chain):
         raise ConfigError(
             f"trust.root_public_key is none of the roots in trust.root_chain {path}; one of the two is of another "
-            "federation, or the chain is too old (souverixctl root verify shows what is in it)"
+            "federation, or the chain is too old (souverixctl pki root verify shows what is in it)"
         )
     return tuple(chain)
 

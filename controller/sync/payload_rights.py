@@ -52,7 +52,7 @@ class PayloadRights:
         domain = min(readers, key=lambda each: len(table.path_of(each) or ()))
         raise PayloadAbsent(
             f"{digest} was not uploaded here or above for domain {domain}, and no domain above that has it declares "
-            f"it: souverixctl payload upload FILE --domain {domain}"
+            f"it: souverixctl create payload FILE --domain {domain}"
         )
 
     async def owners_within(self, domain: str, digest: str) -> list[str]:

@@ -57,7 +57,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A controller has another history than its peers ({{ $labels.souverix_attention_kind }})"
-          description: "See what it is: souverixctl attention --kind {{ $labels.souverix_attention_kind }}"
+          description: "See what it is: souverixctl get attention --kind {{ $labels.souverix_attention_kind }}"
 
       - alert: SouverixControllerCutOff
         expr: max(souverix_attention_items{souverix_attention_kind="controller-cut-off"}) > 0
@@ -65,7 +65,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Controllers cannot reach each other"
-          description: "See which: souverixctl attention --kind controller-cut-off"
+          description: "See which: souverixctl get attention --kind controller-cut-off"
 
       - alert: SouverixReplicationLag
         expr: max by (souverix_peer) (souverix_sync_debt_seconds) > 900
@@ -73,7 +73,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.souverix_peer }} is connected, and {{ $value | humanizeDuration }} behind"
-          description: "See what waits: souverixctl federation peers"
+          description: "See what waits: souverixctl get peers"
 
       - alert: SouverixCertificateEnding
         expr: max(souverix_attention_items{souverix_attention_kind="certificate-ending"}) > 0
@@ -81,7 +81,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate expires soon, or cannot be renewed"
-          description: "See which: souverixctl attention --kind certificate-ending"
+          description: "See which: souverixctl get attention --kind certificate-ending"
 
       - alert: SouverixCriticalAttention
         expr: |
@@ -90,7 +90,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The attention queue has critical items ({{ $labels.souverix_attention_kind }})"
-          description: "See them: souverixctl attention --kind {{ $labels.souverix_attention_kind }}"
+          description: "See them: souverixctl get attention --kind {{ $labels.souverix_attention_kind }}"
 
       - alert: SouverixNodesDisconnected
         expr: |
@@ -106,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the nodes of {{ $labels.souverix_domain }} are not connected"
-          description: "See the domain: souverixctl overview {{ $labels.souverix_domain }}"
+          description: "See the domain: souverixctl get overview {{ $labels.souverix_domain }}"
 
       - alert: SouverixReceiverSilent
         expr: max by (souverix_receiver) (souverix_receiver_delay_seconds) > 600

@@ -50,11 +50,11 @@ tests:
           - exp_labels: {severity: warning, souverix_domain: a1}
             exp_annotations:
               summary: 40% of the nodes of a1 are not connected
-              description: "See the domain: souverixctl overview a1"
+              description: "See the domain: souverixctl get overview a1"
       - eval_time: 15m
         alertname: SouverixPeerDiverges
         exp_alerts:
           - exp_labels: {severity: critical, souverix_attention_kind: stream-quarantined}
             exp_annotations:
               summary: A controller has another history than its peers (stream-quarantined)
-              description: "See what it is: souverixctl attention --kind stream-quarantined"
+              description: "See what it is: souverixctl get attention --kind stream-quarantined"

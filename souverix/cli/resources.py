@@ -206,14 +206,20 @@ class Resource:
         given: Mapping[str, Any],
     ) -> None:
         """Confirms a write. `versions` returns the resource before and after it; most domains are too small for that."""
-        try:
-            count: int | None = _count_nodes(session, name)
-            if count and count > FEW_NODES:
-                count = self.count_changed_nodes(session, *versions())
-        except Refused:
-            count = None
+
+        def count_nodes() -> int | None:
+            try:
+                count = _count_nodes(session, name)
+                return (
+                    count if count <= FEW_NODES else self.count_changed_nodes(session, *versions())
+                )
+            except Refused:
+                return None
+
+        count = count_nodes()
         if (count is None or count > FEW_NODES) and not (given["yes"] or given["validate_only"]):
             dry_run(session, request)  # Nobody is asked about a write that would be refused.
+            count = count_nodes() if count is None else count  # A failover may have passed.
         confirm(session, count, given)
 
     def present_write(

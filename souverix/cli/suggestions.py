@@ -44,14 +44,15 @@ def suggest(arguments: Sequence[str]) -> str:
             return f"Use: souverixctl {ours.replace('NAME', name)}"
     first, second = [*words, ""][:2]
     # "list nodes", "rollout list" and "nodes", in this order.
-    for verb, kind, rest in ((first, second, 2), (second, first, 2), ("get", first, 1)):
+    for verb, kind in ((first, second), (second or "get", first)):
         if (ours := _VERBS.get(verb, verb)) in _verbs_for(kind):
-            names = words[rest:]
+            names = words[2:]
             kind = verbs.KINDS[kind][-1] if ours == "get" and not names else kind
             watch = ["-w"] if verb == "watch" else []
             return f"Use: souverixctl {' '.join([ours, kind, *names, *watch])}"
-    if others := _verbs_for(second):
-        return f"For {second}, use: {', '.join(f'souverixctl {verb} {second}' for verb in others)}"
+    for kind in (first, second):
+        if others := _verbs_for(kind):
+            return f"Use: souverixctl {'|'.join(others)} {kind}"
     return ""
 
 

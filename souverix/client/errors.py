@@ -31,7 +31,7 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
     grpc.StatusCode.ABORTED: "read the resource again to get its new `etag`, then repeat",
     grpc.StatusCode.FAILED_PRECONDITION: "meet the condition that the message names, then repeat; if it is about the"
     " master-of-record, see `souverixctl get authority`",
-    grpc.StatusCode.PERMISSION_DENIED: "the message says what is missing; `souverixctl access whoami` shows your"
+    grpc.StatusCode.PERMISSION_DENIED: "the message says what is missing; `souverixctl auth whoami` shows your"
     " identity and your roles at the controller",
     grpc.StatusCode.UNAUTHENTICATED: "prove your identity with `tls` or `token_file`; without TLS, on the"
     " controller's host, `principal` is enough",

@@ -144,7 +144,7 @@ async def _matching_nodes(client: AsyncClient, form: Form) -> list[str]:
     if found.next_page_token:
         raise ValueError(
             f"{found.total_size:,} nodes match, and at most {MAX_NODES:,} can be changed here; narrow the filter, or"
-            " use souverixctl lifecycle-all"
+            " use souverixctl set lifecycle"
         )
     if not found.nodes:
         raise ValueError("no node matches")

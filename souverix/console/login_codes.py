@@ -1,4 +1,4 @@
-"""One-time codes that pass a sign-in by certificate from `souverixctl console login` to the browser."""
+"""One-time codes that pass a sign-in by certificate from `souverixctl auth login` to the browser."""
 
 from __future__ import annotations
 

@@ -13,11 +13,6 @@ from typing import Any
 
 import click
 
-from souverix.settings.options import combined, option
-
-if "GRPC_VERBOSITY" not in os.environ:
-    os.environ["GRPC_VERBOSITY"] = "ERROR"  # grpc reads this once, on import
-
 from souverix.node.errors import SettingsInvalid, StateDirUnusable, StateUnavailable, with_exit_code
 from souverix.node.link.joining import enroll_into, pinned_roots, recover_in
 from souverix.node.logs import set_up_logs
@@ -35,7 +30,11 @@ from souverix.node.settings import (
 from souverix.node.status import lines, problem_in, read_status
 from souverix.node.version import AGENT_VERSION
 from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, send_event
+from souverix.settings.options import combined, option
 from souverix.trust.files import IDENTITY_FILE, TrustFiles
+
+if "GRPC_VERBOSITY" not in os.environ:
+    os.environ["GRPC_VERBOSITY"] = "ERROR"  # grpc reads this once, on import
 
 
 def _named_values(_context: object, _option: object, labels: Sequence[str]) -> dict[str, str]:
@@ -304,7 +303,7 @@ def observe(socket: str, event_type: str, **fields: Any) -> None:
 @option("--token TEXT", "The token. Others on this machine may see it in the list of processes.")
 @option(
     "--token-file FILE",
-    "File with the token, as `souverixctl enrollment token create --out` writes it; its second line is the root's "
+    "File with the token, as `souverixctl create token --out` writes it; its second line is the root's "
     "fingerprint, unless one is given here. - reads the token alone from standard input.",
     type=click.Path(path_type=Path, allow_dash=True),
 )
@@ -340,7 +339,7 @@ def enroll(
 
     \b
     An operator creates the token and gives you both lines:
-      souverixctl enrollment token create --node edge-7
+      souverixctl create token --node edge-7
     On the machine:
       souverix-node enroll --node edge-7 --controller 192.0.2.7:7444 --token-file token --root-fingerprint HEX --tls tls
       souverix-node run --node edge-7 --controller 192.0.2.7:7443 --tls tls --state-dir /var/lib/souverix-node

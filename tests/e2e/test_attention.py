@@ -175,30 +175,40 @@ def test_the_command_line_lists_watches_and_marks(running: Running) -> None:
     ctl = Ctl(federation.server(TOP))
     with Clients(federation.address(TOP)) as top:
         wait_until(lambda: all_live(top), "all nodes live above")
-    ctl("set", "desired-state", NODES[0], "--version", "9.0.0")
-    wait_until(lambda: "node-drift" in ctl("attention", "--domain", ZONE).out, "the item")
-    shown = ctl("attention", "-o", "json").json["items"]
+    ctl("set", "desired-state", NODES[0], "--target-version", "9.0.0")
+    wait_until(lambda: "node-drift" in ctl("get", "attention", "--domain", ZONE).out, "the item")
+    shown = ctl("get", "attention", "-o", "json").json["items"]
     (item,) = [each for each in shown if each["kind"] == "ATTENTION_KIND_NODE_DRIFT"]
-    assert item["nextStep"] == f"souverixctl drift nodes/{NODES[0]}"
-    watch = ctl.start("attention", "--watch", "-o", "json")
+    assert item["nextStep"] == f"souverixctl get drift nodes/{NODES[0]}"
+    watch = ctl.start("get", "attention", "--watch", "-o", "json")
     try:
         assert watch.stdout is not None
         steps = map(json.loads, watch.stdout)
         assert any(step.get("changed", {}).get("id") == item["id"] for step in steps)
-        ctl("attention", "snooze", item["id"], "--for", "2h", "--reason", "tonight")
+        ctl(
+            "set",
+            "attention",
+            item["id"],
+            "--state",
+            "snoozed",
+            "--duration",
+            "2h",
+            "--reason",
+            "tonight",
+        )
         assert any(step.get("deleted") == item["name"] for step in steps)
     finally:
         watch.terminate()
         watch.wait()
         assert watch.stdout is not None
         watch.stdout.close()
-    assert "user:" in ctl("attention", "list", "--state", "snoozed").out
-    assert "tonight" in ctl("attention", "show", item["id"]).out
-    ctl("attention", "reopen", item["id"])
-    ctl("attention", "reopen", item["id"], code=4)
-    ctl("attention", "ack", item["id"], "--reason", "seen")
-    ctl("attention", "ack", "0" * 16, "--reason", "seen", code=3)
-    ctl("attention", "ack", "nothing", "--reason", "seen", code=3)
+    assert "user:" in ctl("get", "attention", "--state", "snoozed").out
+    assert "tonight" in ctl("describe", "attention", item["id"]).out
+    ctl("set", "attention", item["id"], "--state", "open")
+    ctl("set", "attention", item["id"], "--state", "open", code=4)
+    ctl("set", "attention", item["id"], "--state", "acknowledged", "--reason", "seen")
+    ctl("set", "attention", "0" * 16, "--state", "acknowledged", "--reason", "seen", code=3)
+    ctl("set", "attention", "nothing", "--state", "acknowledged", "--reason", "seen", code=3)
 
 
 def test_a_second_agent_with_a_nodes_id_is_refused_and_raised(running: Running) -> None:

@@ -27,7 +27,7 @@ def test_a_changed_file_quarantines_its_node_until_it_is_verified_again(tmp_path
 
         def node(at: Ctl) -> Any:
             # Until the node is known there, the program says so by its exit code.
-            listed = at("nodes", "--domain", ZONE, "-o", "json").json.get("nodes", [])
+            listed = at("get", "nodes", "--domain", ZONE, "-o", "json").json.get("nodes", [])
             return next((each for each in listed if each["id"] == NODE), {})
 
         def state(at: Ctl) -> str:
@@ -40,34 +40,34 @@ def test_a_changed_file_quarantines_its_node_until_it_is_verified_again(tmp_path
         wait_until(lambda: phase(above) == "LIFECYCLE_PHASE_ACTIVE", "the node is active")
         # Declared above the zone, it holds in it; the first values are believed.
         above(
-            "attestation", "set-policy", REGION, "--pin", "agent.program", "--pin", "files",
+            "set", "attestation-policy", REGION, "--pin", "agent.program", "--pin", "files",
             "--on-failure", "quarantine",
         )  # fmt: skip
         wait_until(lambda: state(above) == "VERIFIED", "the node is verified, also seen from above")
 
         measured.write_text("mode = open\n")
-        failed = above("attestation", "attest", NODE, "--wait", code=1)
+        failed = above("create", "attestation", NODE, "--wait", code=1)
         assert "NOT_AS_PINNED" in failed.out
         assert str(measured) in failed.out
         wait_until(lambda: phase(above) == "LIFECYCLE_PHASE_QUARANTINED", "it is quarantined")
-        items = zone("attention", "list", "--kind", "attestation-failed", "-o", "json").json[
-            "items"
-        ]
+        items = zone("get", "attention", "--kind", "attestation-failed", "-o", "json").json["items"]
         assert [each["resource"] for each in items] == [f"nodes/{NODE}"]
-        release = ("lifecycle", NODE, "release-from-quarantine", "--reason", "mended")
+        release = ("set", "lifecycle", NODE, "release-from-quarantine", "--reason", "mended")
         assert "not verified since" in above(*release, code=4).err
 
         measured.write_text("mode = strict\n")
-        above("attestation", "attest", NODE, "--wait")
+        above("create", "attestation", NODE, "--wait")
         above(*release)
         wait_until(lambda: phase(zone) == "LIFECYCLE_PHASE_ACTIVE", "it was released")
-        history = above("attestation", "history", NODE, "-o", "json").json["events"]
+        history = above("get", "history", NODE, "--type", "attestation", "-o", "json").json[
+            "events"
+        ]
         assert [each["document"]["state"].removeprefix("INTEGRITY_STATE_") for each in history] == [
             "VERIFIED",
             "FAILED",
             "VERIFIED",
         ]
-        entries = zone("audit", "list", "-o", "json").json["entries"]
+        entries = zone("get", "audit", "-o", "json").json["entries"]
         verdicts = [e["record"] for e in entries if e["record"]["action"] == "node.attest"]
         denied = [each for each in verdicts if each["outcome"] == "AUDIT_OUTCOME_DENIED"]
         assert ["quarantined" in each["message"] for each in denied] == [True]
@@ -101,31 +101,32 @@ healthy_s = 0.5
         zone = Ctl(federation.address(ZONE))
 
         def version() -> str:
-            (node,) = zone("nodes", "-o", "json").json["nodes"]
+            (node,) = zone("get", "nodes", "-o", "json").json["nodes"]
             return str(node.get("actualState", {}).get("reportedVersion", ""))
 
-        wait_until(lambda: zone.run("node", NODE).code == 0, "the node is known")
+        wait_until(lambda: zone.run("describe", "node", NODE).code == 0, "the node is known")
         wait_until(lambda: version() == "1.0", "the node runs the first version")
-        zone("attestation", "set-policy", ZONE, "--pin", "files", "--pin", "configuration")
-        zone("attestation", "attest", NODE, "--wait")
+        zone("set", "attestation-policy", ZONE, "--pin", "files", "--pin", "configuration")
+        zone("create", "attestation", NODE, "--wait")
 
         zone(
-            "artifact", "create", f"{ZONE}/gateway-2", "--kind", "package", "--component", "gateway",
-            "--version", "2.0", "--payload", str(new), "--expect-file", f"{program}={new}",
+            "create", "artifact", f"{ZONE}/gateway-2", "--kind", "package", "--component", "gateway",
+            "--component-version", "2.0", "--payload", str(new), "--expect-file", f"{program}={new}",
         )  # fmt: skip
         zone("set", "domain", ZONE, "--drift-correction", "correct")
         zone("create", "policy", f"{ZONE}/base", "--target-version", "2.0", "--config", "port=1")
         wait_until(lambda: version() == "2.0", "the node is updated")
         wait_until(
-            lambda: "SUCCEEDED" in zone("node", NODE).out, "the node reports the update as finished"
+            lambda: "SUCCEEDED" in zone("describe", "node", NODE).out,
+            "the node reports the update as finished",
         )
-        updated = zone("attestation", "attest", NODE, "--wait").out
+        updated = zone("create", "attestation", NODE, "--wait").out
         assert "UPDATED" in updated
         assert f"{ZONE}/artifacts/gateway-2" in updated
-        audited = zone("audit", "list", "-o", "json").out
+        audited = zone("get", "audit", "-o", "json").out
         assert "the update to version 2.0 has changed configuration, files, as stated by" in audited
 
         beside.write_text("mode = open\n")
-        failed = zone("attestation", "attest", NODE, "--wait", "-o", "json", code=1).json
+        failed = zone("create", "attestation", NODE, "--wait", "-o", "json", code=1).json
         (finding,) = failed["attestation"]["attestation"]["findings"]
         assert [part["name"] for part in finding["parts"]] == [str(beside)]

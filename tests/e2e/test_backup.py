@@ -110,11 +110,11 @@ def test_a_lost_controller_is_restored_on_an_empty_host(
     asyncio.run(blobs.put(sha256_digest(blob), blob, ZONE))
     payload.write_bytes(bytes(3 * PIECE_BYTES + 1))
     federation.start_all()
-    zone_ctl("payload", "upload", str(payload))
+    zone_ctl("create", "payload", str(payload))
     with Clients(federation.address(ROOT)) as root, Clients(federation.address(ZONE)) as zone:
         with Writer(zone) as writer:
             before = len(writer.acknowledged)
-            zone_ctl("backup", "create", "--to", str(backups))
+            zone_ctl("backup", "create", "--out", str(backups))
             wait_until(lambda: len(writer.acknowledged) > before + 20, "writes after the backup")
         [file] = backups.iterdir()
         assert "is intact" in zone_ctl("backup", "verify", str(file), "--key-file", str(key)).err
@@ -131,7 +131,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(
         for name in writer.acknowledged[:before]:
             assert zone.policy_version(ZONE, name) == "v1"
         assert asyncio.run(blobs.get_owned(Owned(ZONE, sha256_digest(blob)))) == blob
-        held = zone_ctl("payload", "status", sha256_digest(payload.read_bytes()), "-o", "json").json
+        held = zone_ctl("get", "payload", sha256_digest(payload.read_bytes()), "-o", "json").json
         assert (held["payload"]["state"], held["payload"]["uploaded"]) == (
             "PAYLOAD_STATE_PRESENT",
             True,
@@ -154,7 +154,7 @@ def test_a_backup_is_restored_to_another_store_and_over_no_other_log(
     federation.start_all()
     with Clients(federation.address(ZONE)) as zone:
         zone.create_policy(ZONE, "p", "v1")
-        said = Ctl(federation.server(ZONE))("backup", "create", "--to", str(file)).out
+        said = Ctl(federation.server(ZONE))("backup", "create", "--out", str(file)).out
         assert f"not in it: trust.signing_key ({key} is secret" in said
         running = controller_program("restore", file, "--config", config)
         assert running.returncode == 1
@@ -201,7 +201,7 @@ def test_every_replica_is_restored_from_one_backup(tmp_path: Path) -> None:
             leads = first.stub.GetStatus(STATUS, timeout=DEADLINE_S).leader
             master = first if leads else second
             master.create_policy(ROOT, "p", "v1")
-            Ctl(federation.server(ROOT))("backup", "create", "--to", str(file))
+            Ctl(federation.server(ROOT))("backup", "create", "--out", str(file))
         for process in federation.processes.values():
             process.kill()
         shutil.rmtree(federation.directory / f"{ROOT}-etcd")
@@ -228,7 +228,7 @@ def test_a_file_that_is_not_intact_changes_nothing(
     ctl = Ctl(federation.server(ROOT))
     public_key = ctl("backup", "new-key", str(key)).out.strip()
     ctl("backup", "new-key", str(wrong_key))
-    made = ctl("backup", "create", "--to", str(file), "--encrypt-to", public_key)
+    made = ctl("backup", "create", "--out", str(file), "--encrypt-to", public_key)
     assert "--key-file" in made.err
     assert "--key-file" in ctl("backup", "verify", str(file), code=USAGE).err
     whole = file.read_bytes()

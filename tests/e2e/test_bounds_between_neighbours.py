@@ -47,7 +47,7 @@ def _revision(clients: Clients, node: str) -> int:
 
 
 def _peer(ctl: Ctl) -> Any:
-    (peer,) = ctl("federation", "peers", "-o", "json").json["peers"]
+    (peer,) = ctl("get", "peers", "-o", "json").json["peers"]
     return peer
 
 
@@ -72,9 +72,11 @@ def test_a_zone_that_floods_its_parent_waits_and_its_policies_still_arrive(
         below.create_policy(ZONE, "urgent", "v1")
         above.wait_for_policy(ZONE, "urgent", "v1")
         assert _revision(above, "n1") < _revision(below, "n1") == 60
-        assert "waits until" in top("federation", "peers").out
+        assert "waits until" in top("get", "peers").out
         item = wait_until(
-            lambda: top("attention", "--kind", "child-limit", "-o", "json").json.get("items"),
+            lambda: top("get", "attention", "--kind", "child-limit", "-o", "json").json.get(
+                "items"
+            ),
             "the item of attention",
         )
         assert ZONE in str(item)
@@ -127,7 +129,10 @@ def test_data_that_a_zone_keeps_is_missing_above_with_the_reason(
         assert not there.HasField("inventory")
         assert {kept.domain for kept in there.kept_data} == {ZONE}
         assert not here.kept_data
-        assert f"observations are kept in {ZONE} by its data policy" in top("node", node).out
+        assert (
+            f"observations are kept in {ZONE} by its data policy"
+            in top("describe", "node", node).out
+        )
         with showing(top) as address, httpx.Client(follow_redirects=True) as browser:
             browser.get(address, timeout=DEADLINE_S)
             page = browser.get(f"{address.partition('?')[0]}nodes/{node}", timeout=DEADLINE_S).text
@@ -140,15 +145,15 @@ def test_data_that_a_zone_keeps_is_missing_above_with_the_reason(
         stick = tmp_path / "stick"
         zone("bundle", "export", "--to", f"{TOP}-control", "--full", "--out", str(stick))
         top("bundle", "import", *map(str, stick.iterdir()))
-        refused = top("values", "download", digest, "--to", str(tmp_path / "blob"), code=3)
+        refused = top("get", "blob", digest, "--out", str(tmp_path / "blob"), code=3)
         assert f"kept in {ZONE} by its data policy" in refused.err
-        zone("values", "download", digest, "--to", str(tmp_path / "blob"))
+        zone("get", "blob", digest, "--out", str(tmp_path / "blob"))
 
     payload = tmp_path / "firmware.bin"
     payload.write_bytes(b"firmware")
-    digest = zone("payload", "upload", str(payload), "-o", "json").json["payload"]["digest"]
+    digest = zone("create", "payload", str(payload), "-o", "json").json["payload"]["digest"]
     export = ("bundle", "export", "--to", f"{TOP}-control", "--out", str(stick))
-    refused = zone(*export, "--payload", digest, code=5)
+    refused = zone(*export, "--with-payload", digest, code=5)
     assert "DATA_KEPT" in refused.err
-    audited = zone("audit", "list", "-o", "json").json
+    audited = zone("get", "audit", "-o", "json").json
     assert "DATA_KEPT" in str(audited)

@@ -191,11 +191,11 @@ def test_files_are_verified_offline_with_the_exporters_key(known: Running) -> No
 
 
 def test_exchanges_are_remembered_and_audited(known: Running) -> None:
-    [peer] = known.top("federation", "peers", "-o", "json").json["peers"]
+    [peer] = known.top("get", "peers", "-o", "json").json["peers"]
     assert peer["controller"] == f"{ZONE}-control"
     assert peer["importTime"]
     assert peer["exportTime"]
-    entries = known.top("audit", "list", "-o", "json").json["entries"]
+    entries = known.top("get", "audit", "-o", "json").json["entries"]
     actions = {entry["record"]["action"].rpartition("/")[2] for entry in entries}
     assert {"ExportBundle", "ImportBundle"} <= actions
 
@@ -209,7 +209,7 @@ def test_a_refused_file_is_on_record(known: Running, tmp_path: Path) -> None:
     known.zone("bundle", "import", str(cut), code=2)
 
     def reasons() -> set[str]:
-        entries = known.zone("audit", "list", "-o", "json").json["entries"]
+        entries = known.zone("get", "audit", "-o", "json").json["entries"]
         return {entry["record"].get("reason", "") for entry in entries}
 
     wait_until(
@@ -260,10 +260,10 @@ def test_a_version_is_brought_over_the_gap_and_a_node_updates(
         entry.size = len(content)
         packed.addfile(entry, io.BytesIO(content))
     digest = sha256_digest(archive.read_bytes())
-    known.top("payload", "upload", str(archive))
+    known.top("create", "payload", str(archive))
     known.top(
-        *("artifact", "create", f"{TOP}/gateway", "--kind", "package", "--component", "gateway"),
-        *("--version", version, "--payload", str(archive)),
+        *("create", "artifact", f"{TOP}/gateway", "--kind", "package", "--component", "gateway"),
+        *("--component-version", version, "--payload", str(archive)),
     )
     known.top("create", "policy", f"{TOP}/release", "--target-version", version)
     known.top("set", "domain", TOP, "--drift-correction", "correct")
@@ -273,7 +273,7 @@ def test_a_version_is_brought_over_the_gap_and_a_node_updates(
     assert digest in known.top("bundle", "inspect", str(volumes[0])).out
 
     def held_bytes() -> int:
-        payload = known.zone("payload", "status", digest, "-o", "json").json["payload"]
+        payload = known.zone("get", "payload", digest, "-o", "json").json["payload"]
         return int(payload.get("heldBytes", 0))
 
     damaged = tmp_path / "damaged.svxb"
@@ -298,7 +298,7 @@ def test_a_version_is_brought_over_the_gap_and_a_node_updates(
     described = ("describe", "node", "gateway-1")
     wait_until(lambda: "bandwidth kbps: " in known.zone.run(*described).out, "the bandwidth")
 
-    known.zone("payload", "delete", digest)
+    known.zone("delete", "payload", digest)
     known.zone("bundle", "import", *map(str, volumes))
     assert held_bytes() == archive.stat().st_size, "the same bundle brings it again"
 

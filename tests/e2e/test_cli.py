@@ -95,7 +95,7 @@ def test_a_node_is_created_described_changed_moved_and_deleted_from_the_top(
     listed = top("get", "nodes", "--domain", ZONE, "--filter", "tags:lab").out.splitlines()
     assert [line.split()[0] for line in listed] == ["ID", "gw-1"]
     desired = top(
-        "set", "desired-state", "gw-1", "--version", "2.1.0", "--config", "log.level=debug"
+        "set", "desired-state", "gw-1", "--target-version", "2.1.0", "--config", "log.level=debug"
     )
     assert "gw-1" in desired.out
     top("set", "node", "gw-1", "--display-name", "Gateway One")
@@ -103,7 +103,7 @@ def test_a_node_is_created_described_changed_moved_and_deleted_from_the_top(
     described = top("describe", "node", "gw-1").out
     assert "target version: 2.1.0" in described
     assert "master of record: edge-zone-a1-control" in described
-    moved = top("move", "node", "gw-1", "--to", OTHER_ZONE, "--reason", "rewired")
+    moved = top("set", "placement", "gw-1", "--domain", OTHER_ZONE, "--reason", "rewired")
     assert OTHER_ZONE in moved.out
     _seen(top, "get", "node", "gw-1", text=OTHER_ZONE)
     assert "2.1.0" in top("get", "node", "gw-1").out
@@ -140,13 +140,13 @@ def test_a_policy_round_trips_through_a_file_and_its_etag_counts(zone: Ctl, tmp_
     assert "ETAG_MISMATCH" in late.err
     assert "next step" in late.err
     assert "2.1.1" in zone("describe", "policy", f"{ZONE}/base").out
-    zone("set", "policy", f"{ZONE}/base", "--enforced", "--version", "policy-v2")
+    zone("set", "policy", f"{ZONE}/base", "--enforced", "--policy-version", "policy-v2")
     zone("delete", "policy", f"{ZONE}/base")
     zone("get", "policy", f"{ZONE}/base", code=3)
 
 
 def test_commands_reach_the_node_and_their_answers_are_shown(top: Ctl) -> None:
-    pinged = top("command", "ping", NODE, "--payload", "hello", "--wait")
+    pinged = top("command", "ping", NODE, "--text", "hello", "--wait")
     assert "SUCCEEDED" in pinged.out
     assert "payload=hello" in pinged.out
     top("command", "refresh-inventory", "--domain", "region-a", "--subtree", "--wait")
@@ -171,7 +171,7 @@ def test_a_command_to_an_absent_node_is_cancelled_and_watched_to_its_end(top: Ct
     )  # fmt: skip
     assert "it continues" in waited.err
     assert "cancel" in top("command", "cancel", issued["id"], "--reason", "not needed").out
-    ended = top("watch", "command", issued["id"], code=1)
+    ended = top("get", "command", issued["id"], "-w", code=1)
     assert "CANCELLED" in ended.out
     shown = top("get", "command", issued["id"]).out
     assert "CANCELLED" in shown
@@ -188,9 +188,9 @@ def test_a_command_to_an_absent_node_is_cancelled_and_watched_to_its_end(top: Ct
 
 def test_watches_show_what_is_there_and_then_each_change(zone: Ctl) -> None:
     watches = {
-        "nodes": zone.start("watch", "nodes", "-o", "json"),
-        "policies": zone.start("watch", "policies", "-o", "json"),
-        "audit": zone.start("audit", "watch"),
+        "nodes": zone.start("get", "nodes", "-w", "-o", "json"),
+        "policies": zone.start("get", "policies", "-w", "-o", "json"),
+        "audit": zone.start("get", "audit", "-w"),
     }
     try:
         first, audit = watches["nodes"].stdout, watches["audit"].stdout
@@ -200,12 +200,12 @@ def test_watches_show_what_is_there_and_then_each_change(zone: Ctl) -> None:
         numbers = itertools.count(1)
 
         def is_audit_watched() -> bool:
-            zone("create", "policy", f"{ZONE}/before-{next(numbers)}", "--version", "v1")
+            zone("create", "policy", f"{ZONE}/before-{next(numbers)}", "--policy-version", "v1")
             return bool(select.select([audit], [], [], 0)[0])
 
         wait_until(is_audit_watched, "an entry in the watch of the audit log")
         zone("create", "node", "watched-1")
-        zone("create", "policy", f"{ZONE}/watched-1", "--version", "v1")
+        zone("create", "policy", f"{ZONE}/watched-1", "--policy-version", "v1")
         for process in watches.values():
             assert process.stdout is not None
             assert any("watched-1" in line for line in process.stdout)
@@ -221,12 +221,12 @@ def test_observations_and_blobs_of_a_node_are_shown_at_the_top(top: Ctl, tmp_pat
     observed = top("get", "observations", NODE).out
     assert "inventory" in observed
     file = tmp_path / "packages.json"
-    top("values", "download", NODE, "--name", "packages", "--to", str(file))
+    top("get", "blob", NODE, "--name", "packages", "--out", str(file))
     document = json.loads(file.read_text())
     assert {"debian", "python"} <= document.keys()
     digest = top("get", "node", NODE, "-o", "json").json["node"]["inventory"]["blobs"][0]
-    assert top("values", "download", digest["digest"]).json == document
-    top("values", "download", "sha256:" + "0" * 64, code=3)
+    assert top("get", "blob", digest["digest"]).json == document
+    top("get", "blob", "sha256:" + "0" * 64, code=3)
 
 
 def test_a_payload_is_uploaded_at_the_top_and_downloaded_at_the_zone(
@@ -235,20 +235,20 @@ def test_a_payload_is_uploaded_at_the_top_and_downloaded_at_the_zone(
     file, copy = tmp_path / "image", tmp_path / "copy"
     file.write_bytes(os.urandom(2_000_000))
     details = (
-        "--kind", "files", "--component", "image", "--version", "1", "--payload", str(file)
+        "--kind", "files", "--component", "image", "--component-version", "1", "--payload", str(file)
     )  # fmt: skip
-    create = ("artifact", "create", "global/declared", *details, "--no-upload", "-o", "json")
+    create = ("create", "artifact", "global/declared", *details, "--no-upload", "-o", "json")
     digest = top(*create).json["artifact"]["spec"]["digest"]
-    assert "ABSENT" in top("payload", "status", digest).out
-    assert "is uploaded" in top("artifact", "create", "global/uploaded", *details).err
-    assert "PRESENT" in top("payload", "status", digest).out
-    assert top("payload", "upload", str(file)).out.split()[0] == digest
-    zone("payload", "download", digest, "--to", str(copy))
+    assert "ABSENT" in top("get", "payload", digest).out
+    assert "is uploaded" in top("create", "artifact", "global/uploaded", *details).err
+    assert "PRESENT" in top("get", "payload", digest).out
+    assert top("create", "payload", str(file)).out.split()[0] == digest
+    zone("get", "payload", digest, "--out", str(copy))
     assert copy.read_bytes() == file.read_bytes()
     for ctl in (top, zone):
-        ctl("payload", "delete", digest)
-        ctl("payload", "delete", digest, code=3)
-    zone("payload", "download", "sha256:" + "0" * 64, code=3)
+        ctl("delete", "payload", digest)
+        ctl("delete", "payload", digest, code=3)
+    zone("get", "payload", "sha256:" + "0" * 64, "--out", "-", code=3)
 
 
 def test_the_federation_is_shown_as_a_tree_and_in_numbers(top: Ctl, zone: Ctl) -> None:
@@ -258,17 +258,17 @@ def test_the_federation_is_shown_as_a_tree_and_in_numbers(top: Ctl, zone: Ctl) -
     document = top("federation", "status", "-o", "json").json
     assert set(document) == {"status", "topology", "peers"}
     assert "term 1.1.1" in top("federation", "topology").out
-    assert "region-a-control" in zone("federation", "peers").out
-    streams = zone("federation", "streams").out
+    assert "region-a-control" in zone("get", "peers").out
+    streams = zone("get", "streams").out
     assert "telemetry" in streams
     assert "in sync" in zone("federation", "sync-now").out
     assert "no parent" in top("federation", "sync-now", code=4).err
 
 
 def test_the_audit_log_tells_who_was_refused_and_verifies(top: Ctl, zone: Ctl) -> None:
-    zone("create", "policy", f"{ZONE}/audited", "--version", "v1")
-    top("set", "policy", f"{ZONE}/audited", "--version", "v2", "--etag", "stale", code=4)
-    denied = zone("audit", "list", "--by", "user:operator", "--outcome", "rejected").out
+    zone("create", "policy", f"{ZONE}/audited", "--policy-version", "v1")
+    top("set", "policy", f"{ZONE}/audited", "--policy-version", "v2", "--etag", "stale", code=4)
+    denied = zone("get", "audit", "--by", "user:operator", "--outcome", "rejected").out
     assert "ETAG_MISMATCH" in denied
     assert "controller:region-a-control" in denied
     verified = zone("audit", "verify", "--all-lanes")
@@ -294,44 +294,54 @@ def test_a_conflict_made_while_cut_off_is_listed_shown_and_restored(
 ) -> None:
     policy = f"{ZONE}/contended"
     zone("set", "domain", ZONE, "--conflict-strategy", "master-wins")
-    zone("create", "policy", policy, "--version", "v0")
+    zone("create", "policy", policy, "--policy-version", "v0")
     _seen(region, "get", "policies", "--subtree", text="contended")
     running.link.cut()
-    _seen(region, "federation", "peers", text="DISCONNECTED")
-    zone("set", "policy", policy, "--version", "by-the-zone")
-    unconfirmed = region("set", "policy", policy, "--version", "by-the-region")
+    _seen(region, "get", "peers", text="DISCONNECTED")
+    zone("set", "policy", policy, "--policy-version", "by-the-zone")
+    unconfirmed = region("set", "policy", policy, "--policy-version", "by-the-region")
     assert "unconfirmed" in unconfirmed.err
     running.link.heal()
-    _seen(zone, "conflicts", "list", "--open", text=policy.split("/")[1])
-    conflict = zone("conflicts", "list", "--open", "-o", "json").json["conflicts"][0]
+    _seen(zone, "get", "conflicts", "--open", text=policy.split("/")[1])
+    conflict = zone("get", "conflicts", "--open", "-o", "json").json["conflicts"][0]
     id = conflict["name"].removeprefix("conflicts/")
-    shown = zone("conflicts", "show", id).out
+    shown = zone("describe", "conflict", id).out
     assert "edge-zone-a1-control" in shown
     assert "region-a-control" in shown
     assert "the master-of-record wrote it" in shown
     assert "by-the-zone" in zone("describe", "conflict", id).out
     loser = next(each for each in conflict["values"] if not each.get("winner"))
-    zone("conflicts", "restore", id, "--controller", loser["controller"])
-    assert zone("conflicts", "list", "--open", "-o", "json").json == {}
+    zone("set", "conflict", id, "--winner", loser["controller"])
+    assert zone("get", "conflicts", "--open", "-o", "json").json == {}
     assert "by-the-region" in zone("get", "policy", policy).out
 
 
 def test_authority_is_transferred_and_shown(top: Ctl, region: Ctl) -> None:
-    assert "edge-zone-a2-control" in top("authority", "get", OTHER_ZONE).out
-    refused = region("authority", "transfer", OTHER_ZONE, "--to", "nobody-control", code=3)
+    assert "edge-zone-a2-control" in top("get", "authority", OTHER_ZONE).out
+    refused = region(
+        "federation", "transfer-authority", OTHER_ZONE, "--to", "nobody-control", code=3
+    )
     assert "nobody-control" in refused.err
-    region("authority", "transfer", OTHER_ZONE, "--to", "region-a-control", "--force", code=2)
+    region(
+        "federation",
+        "transfer-authority",
+        OTHER_ZONE,
+        "--to",
+        "region-a-control",
+        "--force",
+        code=2,
+    )
     moved = region(
-        "authority", "transfer", OTHER_ZONE, "--to", "region-a-control", "--reason", "repairs",
-        "--wait", "20s",
+        "federation", "transfer-authority", OTHER_ZONE, "--to", "region-a-control", "--reason", "repairs",
+        "--wait", "--wait-timeout", "20s",
     )  # fmt: skip
     assert "region-a-control" in moved.out
-    assert "1.1.2" in region("authority", "get", OTHER_ZONE).out
+    assert "1.1.2" in region("get", "authority", OTHER_ZONE).out
     assert "repairs" in region("describe", "domain", OTHER_ZONE).out
-    _seen(top, "authority", "get", OTHER_ZONE, text="1.1.2")
+    _seen(top, "get", "authority", OTHER_ZONE, text="1.1.2")
 
 
 def test_completion_scripts_and_the_version_are_printed(top: Ctl) -> None:
     for shell in ("bash", "zsh", "fish"):
         assert "souverixctl" in top("completion", shell).out
-    assert top("version").out.strip()
+    assert top("--version").out.strip()

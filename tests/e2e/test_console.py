@@ -58,7 +58,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         for node in ("n1", "n2"):
             ctl("create", "node", node)
         ctl("create", "policy", f"{TOP}/base", "--target-version", "2.0")
-        ctl("rollout", "start", ROLLOUT, "--target-version", "2.0")
+        ctl("create", "rollout", ROLLOUT, "--target-version", "2.0")
         with showing(ctl) as address:
             yield Running(federation, ctl, address)
 
@@ -164,7 +164,7 @@ def test_an_open_page_shows_a_change(running: Running) -> None:
     with running.browser() as browser, browser.stream("GET", "/live?page=/nodes/n1") as page:
         lines = page.iter_lines()
         assert any("Desired and actual" in line for line in lines)
-        running.ctl("set", "desired-state", "n1", "--version", "2.7")
+        running.ctl("set", "desired-state", "n1", "--target-version", "2.7")
         assert any("2.7" in line for line in lines)
 
 

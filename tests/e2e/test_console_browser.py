@@ -168,12 +168,12 @@ def _reach(page: Page, name: str) -> None:
 
 
 def _acknowledged(ctl: Ctl) -> bool:
-    return bool(ctl("attention", "list", "--state", "acknowledged", "-o", "json").json.get("items"))
+    return bool(ctl("get", "attention", "--state", "acknowledged", "-o", "json").json.get("items"))
 
 
 def test_a_change_appears_by_itself(page: Page, fleet: VariedFleet) -> None:
     page.goto(f"/nodes/{NODE}")
-    fleet.ctl("set", "desired-state", NODE, "--version", "2.7")
+    fleet.ctl("set", "desired-state", NODE, "--target-version", "2.7")
     expect(page.get_by_text("2.7").first).to_be_visible()
 
 

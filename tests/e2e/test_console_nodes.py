@@ -65,7 +65,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         often = ("--report-interval", "0.1", "--max-report-age", "0.01")
         federation.start_agent(ZONE, GATEWAY, *often, server=link.endpoint)
         top = ctl(TOP, "operator")
-        top("access", "grant", TOP, "viewer", "user:guest")
+        top("create", "role-binding", TOP, "--role", "viewer", "--member", "user:guest")
         people = [
             stack.enter_context(console_of(each))
             for each in (top, ctl(TOP, "guest"), ctl(ZONE, "operator"))
@@ -90,7 +90,7 @@ def test_a_node_shows_what_differs_and_who_declared_it(running: Running) -> None
     assert "configuration.log.files 3 by policy base of zone why? 3" in same
     assert "apply desired state succeeded" in shown
     running.waits_for(f"/nodes/{FIRST}", "decided alone")
-    running.ctl("set", "desired-state", FIRST, "--version", "2.0")
+    running.ctl("set", "desired-state", FIRST, "--target-version", "2.0")
     running.waits_for(f"/nodes/{FIRST}", "version 2.0 by user:operator why?")
 
 
@@ -156,7 +156,7 @@ def test_who_may_not_act_reads_why(running: Running) -> None:
 
 def test_a_rollout_is_undone_by_another_one(running: Running) -> None:
     page = f"/domains/{TOP}/rollouts/next"
-    running.ctl("rollout", "start", f"{TOP}/next", "--target-version", "3.0")
+    running.ctl("create", "rollout", f"{TOP}/next", "--target-version", "3.0")
     running.waits_for(page, "Undo rollout: not while it is running")
     running.operator.do("abort-rollout", name=page.removeprefix("/"))
     running.waits_for(page, "Abort rollout: not while it is aborted")
@@ -165,7 +165,9 @@ def test_a_rollout_is_undone_by_another_one(running: Running) -> None:
 
 def test_an_approval_is_for_the_content_that_the_page_showed(running: Running) -> None:
     name = f"domains/{TOP}/rollouts/careful"
-    running.ctl("rollout", "start", f"{TOP}/careful", "--target-version", "4.0", "--needs-approval")
+    running.ctl(
+        "create", "rollout", f"{TOP}/careful", "--target-version", "4.0", "--needs-approval"
+    )
     running.waits_for(f"/{name}", '"target_version": "4.0"')
     assert "has changed since" in running.operator.ask("approve-rollout", name=name, etag="old")
     running.ctl("delete", "rollout", f"{TOP}/careful")

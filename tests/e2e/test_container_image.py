@@ -105,5 +105,5 @@ def test_programs_have_no_permissions_and_write_to_volumes_only(compose: Compose
 
 
 def test_somebody_with_a_certificate_enters_the_console(compose: Compose) -> None:
-    login = ("souverixctl", "console", "login", "https://localhost:8443")
+    login = ("souverixctl", "auth", "login", "https://localhost:8443")
     assert "https://localhost:8443/enter?code=" in compose("exec", "-T", "console", *login)

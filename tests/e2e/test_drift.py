@@ -191,18 +191,18 @@ def test_the_command_line_shows_waives_and_revokes(
     federation: LocalFederation, top: Clients, zone: Clients
 ) -> None:
     ctl = Ctl(federation.server(ZONE))
-    ctl("set", "desired-state", NODE, "--version", "souverix-rempart-9.0.0")
-    shown = ctl("drift", NODE).out
+    ctl("set", "desired-state", NODE, "--target-version", "souverix-rempart-9.0.0")
+    shown = ctl("get", "drift", NODE).out
     assert "target_version" in shown
     assert "missing_major_release" in shown
-    assert "DRIFTING" in ctl("drift", ZONE).out
-    printed = ctl("drift", "-o", "json").json
+    assert "DRIFTING" in ctl("get", "drift", ZONE).out
+    printed = ctl("get", "drift", "-o", "json").json
     assert ZONE in [each["id"] for each in printed["domains"]]
-    ctl("drift", "waive", NODE, "target_version", "--reason", "no parts", "--for", "1h")
-    assert "no parts" in ctl("drift", NODE).out
+    ctl("create", "waiver", NODE, "target_version", "--reason", "no parts", "--duration", "1h")
+    assert "no parts" in ctl("get", "drift", NODE).out
     assert ctl("get", "nodes", "--filter", "score >= 1", "-o", "json").json.get("nodes", []) == []
-    ctl("drift", "revoke", NODE, "target_version")
-    watch = ctl.start("drift", ZONE, "--watch", "-o", "json")
+    ctl("delete", "waiver", NODE, "target_version")
+    watch = ctl.start("get", "drift", ZONE, "--watch", "-o", "json")
     try:
         assert watch.stdout is not None
         steps = map(json.loads, watch.stdout)
@@ -215,5 +215,5 @@ def test_the_command_line_shows_waives_and_revokes(
         watch.wait()
         assert watch.stdout is not None
         watch.stdout.close()
-    ctl("drift", "waive", NODE, "target_version", "--reason", "r", "--for", "1h", code=4)
-    ctl("drift", "nowhere", code=3)
+    ctl("create", "waiver", NODE, "target_version", "--reason", "r", "--duration", "1h", code=4)
+    ctl("get", "drift", "nowhere", code=3)

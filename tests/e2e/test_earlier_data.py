@@ -207,7 +207,7 @@ def test_logs_and_state_directories_keep_their_outcome(
             assert as_known_before(upgrade.outcome(domain), before[domain]) == before[domain]
         upgrade.ctl("global")("audit", "verify", "--all-lanes")
         digest, fetched = f"sha256:{hashlib.sha256(PAYLOAD).hexdigest()}", tmp_path / "fetched"
-        upgrade.ctl("zone", "alice")("payload", "download", digest, "--to", str(fetched))
+        upgrade.ctl("zone", "alice")("get", "payload", digest, "--out", str(fetched))
         assert fetched.read_bytes() == PAYLOAD
         upgrade.ctl("zone", "alice")("create", "node", "by-alice", "--wait-durable", "global")
         assert "role" in upgrade.ctl("zone", "bob").run("create", "node", "by-bob").err
@@ -259,7 +259,7 @@ def test_a_link_that_two_domains_with_one_id_kept_down_heals(release: Path, tmp_
 
         ctl = upgrade.ctl("second")
         ctl("create", "domain", "second-staging", "--parent", "second")
-        ctl("move", "node", "of-second", "--to", "second-staging")
+        ctl("set", "placement", "of-second", "--domain", "second-staging")
         ctl("delete", "domain", "staging")
         healed["of-second"] = "second-staging"
         wait_until(lambda: nodes_at("global") == healed, "the node of the domain that lost")

@@ -1,4 +1,4 @@
-"""The present release beside the last one: in either order, in one log, and on the way back (docs/how-to/upgrade.md)."""
+"""The present release beside the last one: in either order, in one log, and back (docs/how-to/upgrade.md)."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def earlier(release: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 def test_the_present_tools_show_a_controller_of_the_last_release(earlier: MixedFederation) -> None:
     ctl = Ctl(earlier.server("global"))
-    assert "n1" in ctl("node", "n1").out
+    assert "n1" in ctl("describe", "node", "n1").out
     with (
         showing(ctl) as address,
         httpx.Client(follow_redirects=True, timeout=DEADLINE_S) as browser,

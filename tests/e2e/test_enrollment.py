@@ -50,7 +50,7 @@ class Zone:
         return forked_programs.run([*command, "--tls", str(operator)])
 
     def token(self, *options: str) -> str:
-        ran = self.ctl("enrollment", "token", "create", ZONE, *options)
+        ran = self.ctl("create", "token", ZONE, *options)
         assert ran.returncode == 0, ran.stderr
         assert self.federation.certificates.root_fingerprint in ran.stdout
         found = re.search(rf"{ZONE}\.[0-9a-f]+\.[0-9a-f]{{64}}", ran.stdout)
@@ -119,10 +119,10 @@ def test_a_machine_waits_until_somebody_approves(zone: Zone, tmp_path: Path) -> 
             said = waiting.stdout.readline()
             key = re.search(r"[0-9a-f]{64}", said)
             assert key, said
-            step = f"souverixctl enrollment show {ZONE}/edge-8"
+            step = f"souverixctl describe enrollment {ZONE}/edge-8"
             wait_until(lambda: zone.steps() == [step], f"the item of attention: {zone.steps()}")
-            assert key.group() in zone.ctl("enrollment", "show", f"{ZONE}/edge-8").stdout
-            approved = zone.ctl("enrollment", "approve", f"{ZONE}/edge-8", "--reason", "seen")
+            assert key.group() in zone.ctl("describe", "enrollment", f"{ZONE}/edge-8").stdout
+            approved = zone.ctl("pki", "approve", f"{ZONE}/edge-8", "--reason", "seen")
             assert approved.returncode == 0, approved.stderr
             assert waiting.wait(2 * DEADLINE_S) == 0
         finally:

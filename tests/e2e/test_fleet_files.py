@@ -37,16 +37,35 @@ def _declare(ctl: Ctl) -> None:
     ctl("create", "domain", "cell-1", "--parent", "site-1")
     ctl("create", "domain", "site-2", "--parent", "global")
     ctl("create", "domain", "cell-2", "--parent", "site-2")
-    ctl("artifact", "create", "global/gateway-2", "--kind", "package", "--component", "gateway",
-        "--version", "2.0", "--digest", f"sha256:{'0' * 64}")  # fmt: skip
+    ctl(
+        "create",
+        "artifact",
+        "global/gateway-2",
+        "--kind",
+        "package",
+        "--component",
+        "gateway",
+        "--component-version",
+        "2.0",
+        "--digest",
+        f"sha256:{'0' * 64}",
+    )
     ctl("create", "policy", "site-1/base", "--target-version", "2.0", "--config", "log.level=debug")
     for node in ("gw-1", "gw-2"):
         ctl("create", "node", node, "--domain", "cell-1", "--kind", "gateway")
     ctl("set", "desired-state", "gw-1", "--policy", "base", "--config", "port=5060")
     ctl("create", "relationship", "gw-1", "gw-2", "--type", "signaling", "--id", "pair")
-    ctl("rollout", "start", "site-1/gateway", "--target-version", "2.0", "--wave", "10%",
-        "--needs-approval")  # fmt: skip
-    ctl("access", "grant", "site-1", "operator", "user:alice", "--id", "on-call")
+    ctl(
+        "create",
+        "rollout",
+        "site-1/gateway",
+        "--target-version",
+        "2.0",
+        "--wave",
+        "10%",
+        "--needs-approval",
+    )
+    ctl("create", "role-binding", "site-1/on-call", "--role", "operator", "--member", "user:alice")
 
 
 def test_a_fleet_is_exported_applied_elsewhere_changed_and_pruned(

@@ -126,7 +126,7 @@ def test_an_edge_between_zones_is_declared_at_the_top_held_by_the_region_and_kno
     assert state_at(REGION) == UNKNOWN
     top = running.stub("global").GetRelationship(name, timeout=DEADLINE_S).relationship
     assert top.health.HasField("unreachable_since_time")
-    document = json.loads(running.ctl("global", "graph", "domains/region-a", "-o", "json"))
+    document = json.loads(running.ctl("global", "get", "graph", "domains/region-a", "-o", "json"))
     session = next(e for e in document["edges"] if e["from"] == f"controllers/{ZONE_1}-control")
     assert session["health"]["state"] == "EDGE_HEALTH_STATE_DOWN"
     running.zone_link.heal()
@@ -164,16 +164,16 @@ def test_a_zone_declares_its_own_edges_while_it_is_cut_off_and_asks_for_others(
 def test_an_operator_draws_the_graph_and_asks_what_fails_with_a_node(running: Running) -> None:
     wait_until(lambda: all_live(running, "global"), "both nodes live at the top")
     running.ctl("global", "create", "relationship", TWO, ONE, "--type", "media", "--id", "back")
-    tree = running.ctl("global", "graph", "global", "--depth", "4")
+    tree = running.ctl("global", "get", "graph", "global", "--depth", "4")
     for vertex in (f"domains/{ZONE_1}", f"nodes/{ONE}", f"controllers/{REGION}-control"):
         assert vertex in tree
-    dot = running.ctl("global", "graph", "--depth", "4", "--format", "dot")
+    dot = running.ctl("global", "get", "graph", "--depth", "4", "--dot")
     assert dot.startswith("digraph fleet {")
     assert f'"nodes/{TWO}" -> "nodes/{ONE}" [label="media"' in dot
-    impact = running.ctl("global", "graph", "impact", ONE, "--type", "media")
+    impact = running.ctl("global", "get", "impact", ONE, "--type", "media")
     assert f"nodes/{TWO}" in impact
     assert "yes" in impact
-    ways = running.ctl("global", "graph", "paths", TWO, ONE)
+    ways = running.ctl("global", "get", "paths", TWO, ONE)
     assert f"nodes/{TWO} → nodes/{ONE}" in ways
     running.ctl("global", "delete", "relationship", f"{REGION}/back", "--reason", "rewired")
     assert "back" not in running.ctl("global", "get", "relationships", "--subtree")

@@ -43,7 +43,7 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
                 ctl(*arguments)
 
     def outside() -> set[str]:
-        drift = ctl("drift", NODE, "-o", "json").json["node"]["drift"]
+        drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]
         return {each["value"] for each in drift.get("policyDrift", {}).get("values", ())}
 
     wait_until(lambda: "peering_rules" in ctl.run("describe", "node", NODE).out, "the values")
@@ -51,6 +51,6 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
     certificate, down = "interconnect.stir_certificate_end", "interconnect.peering_rules_down"
     assert outside() == {certificate, down}
     told = f"limit of policy {ZONE}/interconnect: at least 30d ahead"
-    wait_until(lambda: told in ctl("attention").out, "the attention item")
+    wait_until(lambda: told in ctl("get", "attention").out, "the attention item")
     follow(waive)
     assert outside() == {down}

@@ -93,7 +93,7 @@ def incarnation(federation: LocalFederation) -> int:
 def back_up(federation: LocalFederation, file: Path) -> None:
     with Clients(federation.address(ROOT)) as client:
         client.create_policy(ROOT, "backed-up", "v1")
-    Ctl(federation.server(ROOT))("backup", "create", "--to", str(file))
+    Ctl(federation.server(ROOT))("backup", "create", "--out", str(file))
 
 
 def restore(federation: LocalFederation, file: Path) -> None:

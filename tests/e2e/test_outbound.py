@@ -106,7 +106,7 @@ def test_the_availability_of_nodes_is_written_to_a_file(running: Running, tmp_pa
     def reported(column: str) -> dict[str, str]:
         """Returns the node's row if a time in it is above 0. A mode is shown before it is recorded for reports."""
         path.unlink(missing_ok=True)
-        ctl("report", "availability", "--month", month, "--out", str(path))
+        ctl("get", "availability", "--month", month, "--out", str(path))
         with path.open(newline="") as file:
             return next((row for row in csv.DictReader(file) if float(row[column]) > 0), {})
 
@@ -117,5 +117,5 @@ def test_the_availability_of_nodes_is_written_to_a_file(running: Running, tmp_pa
 
     assert (row["month"], row["domain"], row["node"]) == (month, DOMAIN, "n1")
     assert (row["outages"], row["complete"]) == ("1", "yes")
-    assert DOMAIN in ctl("report", "availability", "--month", month).out
-    assert "already exists" in ctl("report", "availability", "--out", str(path), code=2).err
+    assert DOMAIN in ctl("get", "availability", "--month", month).out
+    assert "already exists" in ctl("get", "availability", "--out", str(path), code=2).err

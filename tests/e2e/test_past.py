@@ -53,14 +53,14 @@ def test_the_past_of_a_cut_is_told_after_it(
 ) -> None:
     link, federation = link_and_federation
     ctl = Ctl(federation.server(TOP))
-    by_mode = ("count-nodes", "mode")
-    conflicts = ("conflicts", "list", "--open")
+    by_mode = ("get", "nodes", "--count-by", "mode")
+    conflicts = ("get", "conflicts", "--open")
 
     def modes(*arguments: str) -> list[str]:
         return [each.get("value", "") for each in listed(ctl, *by_mode, *arguments)]
 
     def kinds(*arguments: str) -> set[str]:
-        return {each["kind"] for each in listed(ctl, "attention", *arguments)}
+        return {each["kind"] for each in listed(ctl, "get", "attention", *arguments)}
 
     with Clients(federation.address(TOP)) as top, Clients(federation.address(ZONE)) as zone:
         federation.start_agent(ZONE, "n1")
@@ -82,7 +82,7 @@ def test_the_past_of_a_cut_is_told_after_it(
         )
         wait_until(lambda: "ATTENTION_KIND_CONTROLLER_CUT_OFF" not in _all_kinds(ctl), "no cut")
         after = moment()
-        ctl("conflicts", "restore", conflict["name"], "--controller", f"{TOP}-control")
+        ctl("set", "conflict", conflict["name"], "--winner", f"{TOP}-control")
         wait_until(lambda: not listed(ctl, *conflicts), "the end of the conflict")
 
     assert modes("--as-of", during) == [""]
@@ -106,7 +106,7 @@ def test_the_past_of_a_cut_is_told_after_it(
 
 
 def _all_kinds(ctl: Ctl, *arguments: str) -> set[str]:
-    reply = ctl("attention", "--domain", TOP, "--subtree", *arguments, "-o", "json").json
+    reply = ctl("get", "attention", "--domain", TOP, "--subtree", *arguments, "-o", "json").json
     return {each["kind"] for each in reply.get("items", [])}
 
 

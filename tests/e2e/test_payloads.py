@@ -187,8 +187,8 @@ def test_an_update_waits_for_the_window_of_its_link_and_says_so(tree: Tree, tmp_
     operator = federation.certificates.leaf(ROOT, Kind.USER, "operator")
     ctl = Ctl(federation.server(ROOT), SOUVERIX_TLS=str(operator))
     ctl(
-        *("artifact", "create", f"{ROOT}/gateway", "--kind", "package", "--component", "gateway"),
-        *("--version", "2.0", "--digest", digest),
+        *("create", "artifact", f"{ROOT}/gateway", "--kind", "package", "--component", "gateway"),
+        *("--component-version", "2.0", "--digest", digest),
     )
     ctl("create", "policy", f"{ROOT}/release", "--target-version", "2.0")
     ctl("set", "domain", ROOT, "--drift-correction", "correct")

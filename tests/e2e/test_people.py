@@ -181,7 +181,9 @@ def test_who_has_no_role_is_denied_by_name(peopled: Peopled) -> None:
         )
     )
     assert reason_of(refusal) == "ACCESS_DENIED"
-    assert "souverixctl access grant global viewer oidc:mallory@corp" in str(refusal.details())
+    assert "souverixctl create role-binding global --role viewer --member oidc:mallory@corp" in str(
+        refusal.details()
+    )
 
 
 def test_listeners_take_what_they_are_for(peopled: Peopled) -> None:
@@ -242,13 +244,13 @@ def test_souverixctl_reads_its_token_from_a_file_at_each_call(
     ctl = Ctl(server, SOUVERIX_TOKEN_FILE=str(file), SOUVERIX_CA=str(peopled.roots))
     assert (
         f"oidc:carol@corp, token issued by {ISSUER}, accepted in domain {ROOT}"
-        in ctl("access", "whoami").out
+        in ctl("auth", "whoami").out
     )
     file.write_text(peopled.provider.token("carol", at=datetime.now(UTC) - timedelta(hours=1)))
-    assert "TOKEN_EXPIRED" in ctl("access", "whoami", code=5).err
+    assert "TOKEN_EXPIRED" in ctl("auth", "whoami", code=5).err
     file.chmod(0o644)
-    assert f"chmod 600 {file}" in ctl("access", "whoami", code=2).err
-    assert "--ca" in Ctl(server, SOUVERIX_TOKEN_FILE=str(file))("access", "whoami", code=2).err
+    assert f"chmod 600 {file}" in ctl("auth", "whoami", code=2).err
+    assert "--ca" in Ctl(server, SOUVERIX_TOKEN_FILE=str(file))("auth", "whoami", code=2).err
 
 
 def test_a_key_that_is_replaced_ends_its_watches_and_refuses_its_tokens(peopled: Peopled) -> None:

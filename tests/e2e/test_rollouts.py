@@ -59,9 +59,9 @@ healthy_s = 0.1
             entry.size = len(version)
             packed.addfile(entry, io.BytesIO(version.encode()))
         top, name = self.at(TOP), f"{TOP}/gateway-{version.replace('.', '-')}"
-        top("payload", "upload", str(archive))
-        kind = ("--kind", "package", "--component", "gateway", "--version", version)
-        top("artifact", "create", name, *kind, "--payload", str(archive))
+        top("create", "payload", str(archive))
+        kind = ("--kind", "package", "--component", "gateway", "--component-version", version)
+        top("create", "artifact", name, *kind, "--payload", str(archive))
 
     def versions(self, domain: str) -> dict[str, str]:
         """The versions of all nodes, as a controller knows them."""
@@ -100,7 +100,7 @@ def test_a_rollout_goes_on_where_links_are_down_and_stops_at_bad_versions(runnin
     top = running.at(TOP)
     running.offer("1.0", "good")
     waves = ("--wave", f"canary: id = {CANARY}", "--max-failures", "1", "--max-unavailable", "4")
-    top("rollout", "start", ROLLOUT, "--target-version", "1.0", "--soak-time", "100ms", *waves)
+    top("create", "rollout", ROLLOUT, "--target-version", "1.0", "--soak-time", "100ms", *waves)
     wait_until(lambda: set(running.versions(TOP).values()) == {"1.0"}, "version 1.0 everywhere")
     wait_until(partial(running.is_in, "COMPLETED"), "the first rollout to be completed")
 

@@ -38,7 +38,7 @@ class Rotated:
 
     def roots_at(self, domain: str) -> tuple[str, str]:
         """Configured and current root, as a controller says."""
-        told = self.ctl(domain)("root", "chain", "-o", "json").json
+        told = self.ctl(domain)("pki", "root", "chain", "-o", "json").json
         return hexed(told["configuredPublicKey"]), hexed(told["currentPublicKey"])
 
     def give_new_root(self, domain: str, *, with_chain: bool = True) -> None:
@@ -81,13 +81,12 @@ def rotated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rotated]:
         top = Ctl(federation.server(TOP))
         chain = directory / "root-chain.bin"
         printed = top(
-            "root", "succeed", "--genesis", str(federation.directory / "genesis.bin"),
-            "--old-key", str(federation.root_key), "--new-key", str(directory / "root-2.pem"),
-            "--out", str(chain),
+            "pki", "root", "succeed", "--genesis", str(federation.directory / "genesis.bin"),
+            "--old-key", str(federation.root_key), "--new-key", str(directory / "root-2.pem"), "--out", str(chain),
         ).out  # fmt: skip
         assert printed.strip() == new.public_key.hex()
         old = Ed25519Signer.load(federation.root_key).public_key.hex()
-        top("root", "publish", str(chain))
+        top("pki", "root", "publish", str(chain))
         yield Rotated(federation, directory, old, new.public_key.hex(), chain)
 
 
@@ -97,7 +96,7 @@ def test_a_succession_is_known_below_and_asked_for_attention(rotated: Rotated) -
     )
 
     def raised() -> bool:
-        items = rotated.ctl(REGION)("attention", "-o", "json").json.get("items", [])
+        items = rotated.ctl(REGION)("get", "attention", "-o", "json").json.get("items", [])
         return any(item["kind"] == "ATTENTION_KIND_ROOT_SUPERSEDED" for item in items)
 
     wait_until(raised, "the item of a root that was followed")
@@ -121,7 +120,7 @@ def test_a_new_zone_joins_with_the_new_root_alone(rotated: Rotated) -> None:
     rotated.federation.wait_for_master(ZONE)
     rotated.federation.wait_for_authority(ZONE)
     assert rotated.roots_at(ZONE) == (rotated.new, rotated.new)
-    held = rotated.ctl(ZONE)("federation", "unapplied", "-o", "json").json.get("batches", [])
+    held = rotated.ctl(ZONE)("get", "unapplied-batches", "-o", "json").json.get("batches", [])
     assert held == []
 
 

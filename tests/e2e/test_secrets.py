@@ -141,9 +141,15 @@ def test_only_the_nodes_programs_can_read_a_secret(running: Running, tmp_path: P
     top(*export, "--out", str(tmp_path / "bundle"))
     top("audit", "export", "--out", str(tmp_path / "audit.svxb"))
     [bundle] = (tmp_path / "bundle").iterdir()
-    verbs = (("describe", "node"), ("get", "node"), ("drift",), ("history",))
+    verbs = (
+        ("describe", "node"),
+        ("describe", "node", "--all-fields"),
+        ("get", "node"),
+        ("get", "drift"),
+        ("get", "history"),
+    )
     seen = [top(*verb, node, "-o", "json").out for verb in verbs for node in (GATEWAY, SENSOR)]
-    seen.append(top("audit", "list", "-o", "json").out)
+    seen.append(top("get", "audit", "-o", "json").out)
     told = [text.encode() for text in seen]
     told += [bundle.read_bytes(), (tmp_path / "audit.svxb").read_bytes()]
     assert not any(shows(data, text) for data in told for text in (FIRST, SECOND))

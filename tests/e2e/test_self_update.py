@@ -141,15 +141,17 @@ def test_souverix_updates_itself_and_falls_back(
         for component in COMPONENTS:
             path = str(host.archive(component, version, starts=starts))
             name = f"{TOP}/{component}-{version.replace('.', '-')}"
-            ctl("payload", "upload", path)
-            create = f"artifact create {name} --kind package --component {component}"
-            ctl(*shlex.split(create), "--version", version, "--payload", path)
+            ctl("create", "payload", path)
+            create = f"create artifact {name} --kind package --component {component}"
+            ctl(*shlex.split(create), "--component-version", version, "--payload", path)
         wanted = [f"--component={component}={version}" for component in COMPONENTS]
         ctl("set", "desired-state", NODE, *wanted)
 
     def updates() -> set[tuple[str, str, str]]:
         """The updates in the node's history: component, version and state."""
-        events = ctl("history", NODE, "--events", "-o", "json").json.get("events", [])
+        events = ctl("get", "history", NODE, "--type", "events", "-o", "json").json.get(
+            "events", []
+        )
         told = [each["document"] for each in events]
         return {
             tuple(each["values"][name] for name in ("component", "version", "state"))

@@ -97,9 +97,9 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
         )
         ctl("create", "node", "n1")
         ctl("create", "policy", f"{TOP}/base", "--target-version", "2.0")
-        ctl("rollout", "start", f"{TOP}/gateway", "--target-version", "2.0")
-        ctl("access", "grant", TOP, "domain-admin", "group:noc@corp")
-        ctl("access", "grant", TOP, "viewer", "group:guests@corp")
+        ctl("create", "rollout", f"{TOP}/gateway", "--target-version", "2.0")
+        ctl("create", "role-binding", TOP, "--role", "domain-admin", "--member", "group:noc@corp")
+        ctl("create", "role-binding", TOP, "--role", "viewer", "--member", "group:guests@corp")
         certificate = federation.certificates.leaf(TOP, Kind.CONTROLLER, "console")
         identity, roots = certificate / IDENTITY_FILE, certificate / ROOTS_FILE
         secret = directory / "secret"
@@ -190,7 +190,7 @@ def test_a_form_of_another_site_does_nothing(shared: Shared) -> None:
     def written() -> list[str]:
         """What the audit log says that alice has changed."""
         by_alice = ("--by", "oidc:alice@corp", "--outcome", "allowed", "-o", "json")
-        entries = shared.ctl("audit", "list", *by_alice).json.get("entries", [])
+        entries = shared.ctl("get", "audit", *by_alice).json.get("entries", [])
         return [entry["record"]["action"] for entry in entries]
 
     with shared.browser("alice") as alice, shared.browser("bob") as bob:
@@ -238,7 +238,7 @@ def test_a_session_lasts_as_long_as_the_provider_renews_its_token(
 
 
 def test_people_with_a_certificate_come_from_the_command_line(shared: Shared) -> None:
-    printed = shared.ctl("console", "login", shared.url).out.strip()
+    printed = shared.ctl("auth", "login", shared.url).out.strip()
     with shared.browser() as browser, shared.browser() as other:
         assert "signed in as <strong>operator</strong>" in browser.get(printed).text
         assert other.post("/enter").status_code == 403, "as if another site had sent a form"

@@ -151,7 +151,7 @@ def test_a_command_issued_while_its_zone_was_cut_off_is_one_trace_too(told: Told
 def test_a_write_that_is_passed_on_is_one_trace(told: Told) -> None:
     def attempt() -> str:
         name = f"t{time.monotonic_ns()}"
-        return told.ctl("create", "policy", f"{ZONE}/{name}", "--version", "v1")[1]
+        return told.ctl("create", "policy", f"{ZONE}/{name}", "--policy-version", "v1")[1]
 
     spans = told.wait_for_spans(attempt(), {"write.forward", "sync.forward", "log.append"})
     (served,) = [each for each in spans if each.name == "sync.forward"]
@@ -189,7 +189,7 @@ def test_metrics_reach_the_receiver(told: Told) -> None:
         catalogue.RECONCILE_ERRORS.name,
         catalogue.CERTIFICATE_REMAINING.name,
     }
-    told.ctl("rollout", "start", f"{ROOT}/gateway", "--target-version", "2.0")
+    told.ctl("create", "rollout", f"{ROOT}/gateway", "--target-version", "2.0")
     expected = {metric.name for metric in catalogue.METRICS} - absent
     wait_until(
         lambda: expected <= told.receiver.metrics("souverix-controller"),

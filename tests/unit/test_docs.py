@@ -10,14 +10,12 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-import click
 import pytest
 
-import souverix.cli.program
 from controller.config.sections import ControllerConfig
-from souverix.cli.session import ShowingVerbs
 from souverix.console.settings import ConsoleSettings
 from souverix.node.settings import Settings
+from tests.command_lines import misused
 from tests.simulation.planted import PLANTED
 from tools.docs import api, errors, log_lines, state_machines
 from tools.docs.commands import PROGRAMS
@@ -169,42 +167,6 @@ def shell_lines(page: Path) -> list[str]:
     return [line.strip().removeprefix("$ ") for line in lines]
 
 
-def misused(command: click.Command, arguments: list[str]) -> str | None:
-    """The first word that is no verb or option of the command, None when all are."""
-    context = click.Context(
-        command, resilient_parsing=True
-    )  # an unknown verb is None, not an error
-    known = options_of(command)
-    words = iter(arguments)
-    for word in words:
-        if word.startswith("-") and word != "-":
-            name, equals, _ = word.partition("=")
-            if name not in known:
-                return word
-            if known[name] and not equals:
-                next(words, None)
-        elif isinstance(command, click.Group):
-            _, found, _ = command.resolve_command(context, [word])
-            if found is None:
-                return word
-            command, context = found, click.Context(found, parent=context, resilient_parsing=True)
-            known |= options_of(command)
-    return None
-
-
-def options_of(command: click.Command) -> dict[str, bool]:
-    """Names of options, with whether they take a value."""
-    takes_value = {"--help": False, "-h": False}
-    if isinstance(command, ShowingVerbs):
-        # Options of the verb that is meant where none is named.
-        takes_value |= options_of(command.commands[command.default_verb])
-    for option in command.params:
-        if isinstance(option, click.Option):
-            for name in (*option.opts, *option.secondary_opts):
-                takes_value[name] = not (option.is_flag or option.count)
-    return takes_value
-
-
 def words_of(line: str) -> list[str]:
     words = shlex.split(line, comments=True)
     return words[: next((i for i, word in enumerate(words) if word in "|>&;"), len(words))]
@@ -231,18 +193,3 @@ def test_commands_shown_exist() -> None:
             assert words[1] in targets, line
         elif program in PROGRAMS:
             assert misused(PROGRAMS[program], words[1:]) is None, line
-
-
-def test_commands_in_messages_of_programs_exist() -> None:
-    for package in ("controller", "federation", "souverix"):
-        for path in (ROOT / package).rglob("*.py"):
-            text = re.sub(r"\{[^{}\n]*\}", "x", path.read_text())
-            shown = r"([\"'`(]|\n *)souverixctl ([a-z][^\"'`\n;,()…\\]*)"
-            for before, line in re.findall(shown, text):
-                words = line.partition("#")[0].split()
-                is_prose = (
-                    before.isspace() and words[0] not in souverix.cli.program.program.commands
-                )
-                assert is_prose or misused(souverix.cli.program.program, words) is None, (
-                    f"{path}: {line}"
-                )

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("outside")
 
 
 def test_its_output_and_exit_status_are_its_own() -> None:
-    version = run([sys.executable, "-m", "souverix.cli.main", "version"])
+    version = run([sys.executable, "-m", "souverix.cli.main", "--version"])
     assert (version.returncode, version.stderr) == (0, "")
     assert version.stdout.startswith("souverixctl ")
     bogus = run([sys.executable, "-m", "souverix.cli.main", "bogus"])
@@ -44,7 +44,7 @@ def test_it_obeys_signals_and_writes_its_log(tmp_path: Path) -> None:
 
 def test_a_signal_to_one_that_has_just_ended_does_nothing(tmp_path: Path) -> None:
     version = start_process(
-        tmp_path, "version", [sys.executable, "-m", "souverix.cli.main", "version"]
+        tmp_path, "version", [sys.executable, "-m", "souverix.cli.main", "--version"]
     )
     while version.process.poll() is None:
         version.process.send_signal(signal.SIGCONT)

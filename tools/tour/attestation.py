@@ -13,7 +13,7 @@ VERIFIED = supply_chain_pb2.INTEGRITY_STATE_VERIFIED
 SOUND = "mode = strict\n"
 CHANGED = "mode = open\n"
 
-#: Exit code of `attestation attest` if a node differs from what is expected.
+#: Exit code of `create attestation` if a node differs from what is expected.
 FAILED_CODE = 1
 
 
@@ -25,14 +25,14 @@ async def attest(stage: Stage) -> str:
     island, ctl = stage.client(ISLAND), souverixctl(stage, ISLAND)
     measured = measured_file(stage)
     pins = "--pin agent.program --pin files --on-failure quarantine"
-    await play_line(stage, f"{ctl} attestation set-policy {ISLAND} {pins}")
+    await play_line(stage, f"{ctl} set attestation-policy {ISLAND} {pins}")
     _, took_s = await stage.until(f"{ISLAND_NODE} is verified", lambda: _verified(island))
     stage.display.happened(
         f"{ISLAND_NODE} has signed what it measured over a challenge: VERIFIED", took_s
     )
     measured.write_text(CHANGED)
     stage.display.happened(f"somebody changes {measured.name} on the node")
-    demand = f"{ctl} attestation attest {ISLAND_NODE} --wait"
+    demand = f"{ctl} create attestation {ISLAND_NODE} --wait"
     told = await play_line(stage, demand, code=FAILED_CODE)
     expect(
         "NOT_AS_PINNED" in told and measured.name in told, f"it is not said what differs: {told}"
@@ -44,7 +44,7 @@ async def attest(stage: Stage) -> str:
     stage.display.happened(f"{ISLAND_NODE} is QUARANTINED, by the island alone: it has no link")
     measured.write_text(SOUND)
     await play_line(stage, demand, quiet=True)
-    release = f"lifecycle {ISLAND_NODE} release-from-quarantine --reason 'file restored'"
+    release = f"set lifecycle {ISLAND_NODE} release-from-quarantine --reason 'file restored'"
     await play_line(stage, f"{ctl} {release}")
     await stage.until(
         f"{ISLAND_NODE} released",

@@ -62,7 +62,7 @@ async def who_runs_it(stage: Stage) -> str:
     stage.display.happened(f"{GLOBAL} has read every SBOM that nodes have reported", took_s)
     names = {each.node for each in found.nodes}
     expect(names == THIS_HOST, f"found are {sorted(names)}, not the nodes that are this host")
-    line = f"who-runs {package.purl} {shlex.quote('>=' + package.version)} --unknown"
+    line = f"get affected-nodes {package.purl} {shlex.quote('>=' + package.version)} --unknown"
     told = await play_line(stage, f"{souverixctl(stage, GLOBAL)} {line}")
     expect(all(node in told for node in (*THIS_HOST, SPARE)), f"not all nodes are named: {told}")
     older, _ = await stage.until("the answer", lambda: _asked(top, package, "<"))

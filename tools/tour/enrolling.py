@@ -24,7 +24,7 @@ USED = "JOIN_TOKEN_USED"
 async def enroll(stage: Stage) -> str:
     """An administrator makes a token; a new machine enrolls with it and becomes LIVE. A second machine is refused."""
     top, directory = stage.client(GLOBAL), stage.federation.directory
-    create = f"enrollment token create {ZONE_A1} --node {NEW_NODE} --valid-for 1h"
+    create = f"create token {ZONE_A1} --node {NEW_NODE} --valid-for 1h"
     told = await play_line(stage, f"{souverixctl(stage, ZONE_A1)} {create}")
     found = TOKEN.search(told)
     expect(found is not None, f"no token is shown: {told}")

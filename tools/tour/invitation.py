@@ -78,32 +78,33 @@ def _souverixctl(stage: Stage) -> list[Line]:
     )
     return [
         Line("the tree: authority, terms, links", f"{above} federation status"),
-        Line("the fleet at a glance", f"{above} overview"),
-        Line("what to look at first", f"{above} attention"),
-        Line("what hangs together, with its health", f"{above} graph --depth 2"),
-        Line("how nodes differ from what is desired", f"{above} drift {ZONE_A2}"),
-        Line("what a node went through", f"{above} history {FIELD_NODE}"),
+        Line("the fleet at a glance", f"{above} get overview"),
+        Line("what to look at first", f"{above} get attention"),
+        Line("what hangs together, with its health", f"{above} get graph --depth 2"),
+        Line("how nodes differ from what is desired", f"{above} get drift {ZONE_A2}"),
+        Line("what a node went through", f"{above} get history {FIELD_NODE}"),
         Line(
-            "its return, as the zone measured it", f"{below} replay {FIELD_NODE} --domain {ZONE_A2}"
+            "its return, as the zone measured it",
+            f"{below} get reconnects {FIELD_NODE} --domain {ZONE_A2} --subtree",
         ),
-        Line("what it was like a while ago", f"{below} node {FIELD_NODE} --as-of 10s"),
-        Line("links of the region: two replicas are named", f"{region} federation peers"),
+        Line("what it was like a while ago", f"{below} describe node {FIELD_NODE} --as-of 10s"),
+        Line("links of the region: two replicas are named", f"{region} get peers"),
         Line("what is known of this host at global", f"{above} describe node {REAL_NODE}"),
         Line("nodes of a zone", f"{above} get nodes --domain {ZONE_A1} --limit 5"),
         Line(
             "a command to a whole zone, followed to its end",
             f"{above} command ping --domain {ZONE_A1} --wait",
         ),
-        Line("conflicts so far", f"{above} conflicts list"),
+        Line("conflicts so far", f"{above} get conflicts"),
         Line(
             "a policy written at global for everyone",
-            f"{above} create policy {GLOBAL}/handshake --version 1",
+            f"{above} create policy {GLOBAL}/handshake --policy-version 1 --yes",
         ),
         Line("policies as the zone knows them", f"{zone} get policies"),
-        Line("who you are, and what you may", f"{zone} access whoami"),
-        Line("who enrolled", f"{zone} enrollment list"),
-        Line("what was revoked", f"{below} certificate revocations --domain {ZONE_A2}"),
-        Line("who did what", f"{above} audit list --domain {ZONE_A1} --limit 10"),
+        Line("who you are, and what you may", f"{zone} auth whoami"),
+        Line("who enrolled", f"{zone} get enrollments"),
+        Line("what was revoked", f"{below} get revocations --domain {ZONE_A2}"),
+        Line("who did what", f"{above} get audit --domain {ZONE_A1} --limit 10"),
         Line("chains and seals recomputed", f"{above} audit verify --all-lanes"),
     ]
 

@@ -30,9 +30,7 @@ async def revoke(stage: Stage) -> str:
     await stage.until(f"the inventory of {LENT_NODE} at {GLOBAL}", lambda: _inventory(top))
     stage.display.happened(f"the true {LENT_NODE} has joined {ZONE_A2}, and is LIVE at {GLOBAL}")
     expect(not LINK_LOST.search(_log(agent)), f"{LENT_NODE} has lost its link by itself")
-    order = (
-        f"certificate revoke node:{LENT_NODE} --domain {ZONE_A2} --reason 'was lent, and misused'"
-    )
+    order = f"pki revoke node:{LENT_NODE} --domain {ZONE_A2} --reason 'was lent, and misused'"
     await play_line(stage, f"{souverixctl(stage, ZONE_A2)} {order}")
     await stage.until("its stream ends", lambda: _logged(agent, LINK_LOST))
     stage.display.happened("its stream has ended")

@@ -34,7 +34,7 @@ async def roll_out(stage: Stage) -> str:
     ctl = souverixctl(stage, REGION_A)
     await play_line(
         stage,
-        f"{ctl} rollout start {ROLLOUT} --nodes 'id = till-*' --target-version 5.0 --soak-time 1s "
+        f"{ctl} create rollout {ROLLOUT} --filter 'id = till-*' --target-version 5.0 --soak-time 1s "
         f"--wave 'canary: id = {CANARY}'",
     )
     _, first_s = await stage.until("version 5.0", lambda: _run(region, TILLS, "5.0"))
@@ -94,8 +94,8 @@ async def _offer(stage: Stage, version: str, file: str) -> None:
     ctl, artifact_id = souverixctl(stage, REGION_A), f"{COMPONENT}-{version.replace('.', '-')}"
     await play_line(
         stage,
-        f"{ctl} artifact create {REGION_A}/{artifact_id} --kind package --component {COMPONENT} "
-        f"--version {version} --payload {shown(archive)}",
+        f"{ctl} create artifact {REGION_A}/{artifact_id} --kind package --component {COMPONENT} "
+        f"--component-version {version} --payload {shown(archive)}",
         quiet=True,
     )
 

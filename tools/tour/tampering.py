@@ -166,8 +166,8 @@ async def _lead_out(stage: Stage, top: AsyncClient) -> float:
     _state_dir(stage).rename(stage.federation.directory / "evidence")
     stage.display.happened("the way out: its state directory is put aside as evidence")
     ctl = souverixctl(stage, ZONE_A2)
-    await play_line(stage, f"{ctl} reset-key {SHED_NODE} --reason 'disk was tampered with'")
-    release = f"lifecycle {SHED_NODE} release-from-quarantine --reason 'new disk'"
+    await play_line(stage, f"{ctl} delete agent-key {SHED_NODE} --reason 'disk was tampered with'")
+    release = f"set lifecycle {SHED_NODE} release-from-quarantine --reason 'new disk'"
     await play_line(stage, f"{ctl} {release}")
     _start(stage)
     _, took_s = await stage.until(

@@ -118,8 +118,8 @@ async def _offer(stage: Stage, version: str, program: str) -> None:
     is_known = version != FIRST
     await play_line(
         stage,
-        f"{ctl} artifact create {GLOBAL}/{artifact_id} --kind files --component {COMPONENT} "
-        f"--version {version} --payload {shown(archive)}",
+        f"{ctl} create artifact {GLOBAL}/{artifact_id} --kind files --component {COMPONENT} "
+        f"--component-version {version} --payload {shown(archive)}",
         quiet=is_known,
     )
 

@@ -24,7 +24,7 @@ class AttentionKind:
     weight: float
     #: Message of a group of such items, with `{count}` and `{domain}`.
     group: str
-    #: Arguments of the souverixctl command that shows the members of a group, with `{domain}`.
+    #: Arguments of `souverixctl` that show the members of a group, with `{domain}`.
     group_step: str = "get nodes --domain {domain}"
     #: False: no event records when the problem began. Then `since` is when this process first saw it, and a mark counts
     #: until it is withdrawn.
@@ -62,7 +62,7 @@ class Condition:
     since_ms: int
     #: Describes the cause. Contains no ages, because these would change all the time.
     message: str
-    #: A souverixctl command for the next step.
+    #: A command line for the next step.
     next_step: str
     #: How far the limit is exceeded, as a factor from 1.
     extent: float = 1.0

@@ -116,7 +116,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             if broken := forbidden(registers, expected):
                 raise WrongState(
                     f"{subject}: {', '.join(broken)} cannot be accepted, for a rule of the domain's policy does not "
-                    f"allow it, or it was not measured; see 'souverixctl attestation policy {domain}'",
+                    f"allow it, or it was not measured; see 'souverixctl describe attestation-policy {domain}'",
                     subject=subject,
                     registers=",".join(broken),
                 )
@@ -163,7 +163,7 @@ def _acceptable(
     held: attestation_pb2.NodeAttestation | None = ATTESTATION.read(facts, domain, subject)
     if held is None or not held.measurements_digest:
         raise WrongState(
-            f"no statement of {subject} is known here; demand one with 'souverixctl attestation attest "
+            f"no statement of {subject} is known here; demand one with 'souverixctl create attestation "
             f"{subject.partition('/')[2]} --wait'",
             subject=subject,
         )

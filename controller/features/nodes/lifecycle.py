@@ -131,7 +131,7 @@ class NodeLifecycle(Part):
                 return
         raise WrongState(
             f"the certificates of {subject} have not been revoked since its decommissioning began: souverixctl "
-            f'certificate revoke {principal} --domain {domain} --reason "decommissioned"',
+            f'pki revoke {principal} --domain {domain} --reason "decommissioned"',
             subject=subject,
         )
 

@@ -173,7 +173,7 @@ def _check_name_is_free(
         raise EnrollmentRefused(
             "ENROLLMENT_NAME_TAKEN",
             f"the name {newcomer.node} is taken; to enroll a machine as this node, have a token made for it "
-            f"(souverixctl enrollment token create --node {newcomer.node})",
+            f"(souverixctl create token --node {newcomer.node})",
             subject=node,
         )
 

@@ -185,7 +185,7 @@ def _check_attested(recorded: lifecycle_pb2.LifecycleState | None, asked: Asked)
     if asked.verified_ms is None or asked.verified_ms <= since_ms:
         raise WrongState(
             "its attestation failed, and it was not verified since: put right what is wrong, have it attest with "
-            "'souverixctl attestation attest NODE --wait', and release it then; or override that "
+            "'souverixctl create attestation NODE --wait', and release it then; or override that "
             "(override_attestation) with a reason",
             phase="QUARANTINED",
             state="",

@@ -180,7 +180,7 @@ class Identification:
                 evidence += f", and the node's agent is linked meanwhile, from {linked}"
         advice = (
             "if the node's agent lost its state directory, an operator gives the old key up with "
-            f"'souverixctl reset-key {hello.node}'"
+            f"'souverixctl delete agent-key {hello.node}'"
         )
         await self._refuse(
             home,

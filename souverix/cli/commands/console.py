@@ -83,7 +83,7 @@ def login(session: Session, url: str) -> None:
     domain that the console shows.
 
     \b
-    souverixctl console login https://console.example.net
+    souverixctl auth login https://console.example.net
     """
     context = session.connection.context
     if context.tls:

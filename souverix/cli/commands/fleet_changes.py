@@ -145,7 +145,7 @@ def _obstacle(where: str, before: Any, after: Any, owner: str, take_over: bool) 
     if before is not None and domain != getattr(before, "domain", ""):
         return BadInput(
             f"{where}: it is in {before.domain}, not in {domain}",
-            f"correct the file, or move it: souverixctl move node {before.id} --to {domain}",
+            f"correct the file, or move it: souverixctl set placement {before.id} --domain {domain}",
         )
     return None
 

@@ -59,7 +59,7 @@ async def _packages(client: AsyncClient, digest: str) -> list[Package]:
             content += chunk.data
             if chunk.size_bytes > MAX_BYTES:
                 raise ValueError(
-                    "The SBOM is too large for this page. Get it with souverixctl values download."
+                    "The SBOM is too large for this page. Get it with souverixctl get blob NODE --name sbom."
                 )
         if f"sha256:{hashlib.sha256(content).hexdigest()}" != digest:
             raise ValueError("The SBOM is damaged: it does not match its digest.")

@@ -324,7 +324,7 @@ async def enroll_into(
             presented = public_key_hash(key.public_key()).hex()
             click.echo(
                 f"{node} waits for approval; its key is {presented}. An operator approves it with:\n"
-                f"  souverixctl enrollment approve {domain}/{node}"
+                f"  souverixctl pki approve {domain}/{node}"
             )
         if time.monotonic() + outcome.retry_after_s > deadline_s:
             raise JoinUnavailable(

@@ -22,6 +22,7 @@ from grpc_status import rpc_status
 
 from souverix.cli.main import run
 from souverix.cli.program import PROGRAM, program
+from souverix.v1 import node_pb2
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +107,13 @@ class ScriptedController:
         return [call.request for call in self.calls if isinstance(call.request, request_type)]
 
     async def start(self, port: int = 0) -> grpc.aio.Server:
-        """Starts to listen on loopback."""
+        """Starts to listen on loopback. Unless it is scripted, a count of nodes finds none, and is not noted."""
+        self._handlers.setdefault("souverix.v1.NodeService", {}).setdefault(
+            "CountNodes",
+            grpc.unary_unary_rpc_method_handler(
+                _count_no_nodes, response_serializer=node_pb2.CountNodesResponse.SerializeToString
+            ),
+        )
         server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
         for name, handlers in self._handlers.items():
             generic = grpc.method_handlers_generic_handler(name, handlers)
@@ -142,6 +149,10 @@ class ScriptedController:
         self.calls.append(Call(method, request, metadata))
         turns = self._turns[type(request)]
         return turns.pop(0) if len(turns) > 1 else turns[0]
+
+
+async def _count_no_nodes(request: bytes, context: Any) -> node_pb2.CountNodesResponse:
+    return node_pb2.CountNodesResponse()
 
 
 async def _give(answer: Answer, context: Any) -> Message:

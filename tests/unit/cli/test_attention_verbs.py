@@ -30,7 +30,7 @@ def item(**fields: object) -> attention_pb2.AttentionItem:
         score=62.5,
         cause="differs from what is desired in target_version; drift score 5",
         since=Timestamp(seconds=int(time.time()) - 7205),
-        next_step="souverixctl drift n1",
+        next_step="souverixctl get drift n1",
         node_count=1,
         state=attention_pb2.ATTENTION_STATE_OPEN,
         etag="e1",
@@ -47,13 +47,13 @@ async def test_items_are_listed_with_cause_age_and_next_step(
     )
     controller.on(attention_pb2.ListAttentionItemsRequest, reply)
     address = await serve(controller)
-    ran = await ctl("attention", "--server", address)
+    ran = await ctl("get", "attention", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
     line = ran.out.splitlines()[1]
     assert line.split()[:9] == [
         "62.5", "HIGH", "node-drift", "a1", "nodes/n1", "1", "2h", "OPEN", ID,
     ]  # fmt: skip
-    assert line.endswith("souverixctl drift n1")
+    assert line.endswith("souverixctl get drift n1")
     assert "drift score 5" in line
     assert "7 items with lower scores" in ran.err
     (asked,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
@@ -69,11 +69,10 @@ async def test_what_is_asked_is_sent_and_programs_get_the_reply(
     )
     address = await serve(controller)
     ran = await ctl(
-        "attention", "list", "--domain", "region-a", "--subtree", "--kind", "node-drift",
-        "--kind", "conflict-open", "--state", "snoozed", "--min-score", "5", "-o", "json",
-        "--server", address,
+        "get", "attention", "--domain", "region-a", "--subtree", "--kind", "node-drift", "--kind", "conflict-open",
+        "--state", "snoozed", "--min-score", "5", "-o", "json", "--server", address,
     )  # fmt: skip
-    assert json.loads(ran.out)["items"][0]["nextStep"] == "souverixctl drift n1"
+    assert json.loads(ran.out)["items"][0]["nextStep"] == "souverixctl get drift n1"
     (asked,) = controller.requests(attention_pb2.ListAttentionItemsRequest)
     assert (asked.domain, asked.include_subtree, asked.min_score) == ("region-a", True, 5)
     assert list(asked.kinds) == [
@@ -93,7 +92,7 @@ async def test_marks_and_doubts_are_shown(serve: Serve, controller: ScriptedCont
         attention_pb2.ListAttentionItemsRequest,
         attention_pb2.ListAttentionItemsResponse(items=[marked]),
     )
-    ran = await ctl("attention", "--server", await serve(controller))
+    ran = await ctl("get", "attention", "--server", await serve(controller))
     assert "ACKNOWLEDGED by user:alice (as last known)" in ran.out
     assert "has not checked everything yet" in ran.err
 
@@ -103,7 +102,7 @@ async def test_an_item_is_shown_in_full(serve: Serve, controller: ScriptedContro
     controller.on(
         attention_pb2.GetAttentionItemRequest, attention_pb2.GetAttentionItemResponse(item=shown)
     )
-    ran = await ctl("attention", "show", ID, "--server", await serve(controller))
+    ran = await ctl("describe", "attention", ID, "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK, ran.err
     assert "1.25" in ran.out
     assert controller.requests(attention_pb2.GetAttentionItemRequest)[0].name == f"attention/{ID}"
@@ -121,9 +120,11 @@ async def test_a_watch_shows_items_as_they_come_and_end(
             Fail(grpc.StatusCode.PERMISSION_DENIED, "enough"),
         ],
     )
-    ran = await ctl("attention", "--watch", "--domain", "a1", "--server", await serve(controller))
+    ran = await ctl(
+        "get", "attention", "--watch", "--domain", "a1", "--server", await serve(controller)
+    )
     lines = ran.out.splitlines()
-    assert "souverixctl drift n1" in lines[1]
+    assert "souverixctl get drift n1" in lines[1]
     assert [word for word in lines[2].split() if word != "-"] == ["removed", ID]
     assert controller.requests(attention_pb2.WatchAttentionItemsRequest)[0].domain == "a1"
 
@@ -138,14 +139,34 @@ async def test_marks_are_sent(serve: Serve, controller: ScriptedController) -> N
     )
     address = await serve(controller)
     ran = await ctl(
-        "attention", "ack", ID, "--reason", "on it", "--etag", "e1", "--server", address
+        "set",
+        "attention",
+        ID,
+        "--state",
+        "acknowledged",
+        "--reason",
+        "on it",
+        "--etag",
+        "e1",
+        "--server",
+        address,
     )
     assert ran.out.startswith("node-drift of nodes/n1 acknowledged")
     ran = await ctl(
-        "attention", "snooze", ID, "--for", "2h", "--reason", "later", "--server", address
+        "set",
+        "attention",
+        ID,
+        "--state",
+        "snoozed",
+        "--duration",
+        "2h",
+        "--reason",
+        "later",
+        "--server",
+        address,
     )
     assert "snoozed until 2027-01-15T08:00:00Z" in ran.out
-    ran = await ctl("attention", "reopen", f"attention/{ID}", "--server", address)
+    ran = await ctl("set", "attention", f"attention/{ID}", "--state", "open", "--server", address)
     assert "reopened" in ran.out
     acknowledge, snooze, reopen = controller.requests(attention_pb2.MarkAttentionItemRequest)
     assert (acknowledge.name, acknowledge.reason) == (f"attention/{ID}", "on it")
@@ -158,13 +179,15 @@ async def test_marks_are_sent(serve: Serve, controller: ScriptedController) -> N
 @pytest.mark.parametrize(
     "arguments",
     [
-        ("ack", ID),
-        ("snooze", ID, "--for", "0s", "--reason", "r"),
-        ("snooze", ID, "--for", "soon", "--reason", "r"),
-        ("list", "--kind", "weather"),
-        ("nothing",),
+        ("set", "attention", ID, "--state", "acknowledged"),
+        ("set", "attention", ID, "--state", "snoozed", "--duration", "0s", "--reason", "r"),
+        ("set", "attention", ID, "--state", "snoozed", "--duration", "soon", "--reason", "r"),
+        ("set", "attention", ID, "--state", "snoozed", "--reason", "r"),
+        ("set", "attention", ID, "--state", "open", "--duration", "1h"),
+        ("get", "attention", "--kind", "weather"),
+        ("get", "attention", ID, "--state", "open"),
     ],
 )
 async def test_what_cannot_be_meant_is_not_sent(arguments: tuple[str, ...]) -> None:
-    ran = await ctl("attention", *arguments, "--server", "127.0.0.1:1")
+    ran = await ctl(*arguments, "--server", "127.0.0.1:1")
     assert ran.exit_code == ExitCode.USAGE

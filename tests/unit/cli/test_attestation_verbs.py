@@ -40,7 +40,7 @@ async def test_a_failed_node_is_shown_with_what_it_measured(
     controller.on(
         attestation_pb2.GetAttestationRequest, standing(supply_chain_pb2.INTEGRITY_STATE_FAILED)
     )
-    ran = await ctl("attestation", "show", "n1", "--server", await serve(controller))
+    ran = await ctl("describe", "attestation", "n1", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     for told in (
         "FAILED",
@@ -60,7 +60,7 @@ async def test_updates_are_shown_with_what_they_change(
     update.measurements.files.add(name="/opt/gateway", digest=DIGEST)
     update.measurements.registers.add(register="configuration", value=DIGEST)
     controller.on(attestation_pb2.GetAttestationRequest, reply)
-    ran = await ctl("attestation", "show", "n1", "--server", await serve(controller))
+    ran = await ctl("describe", "attestation", "n1", "--server", await serve(controller))
     for told in ("2.0", "domains/z/artifacts/a", "/opt/gateway, configuration"):
         assert told in ran.out
 
@@ -85,8 +85,7 @@ async def test_a_demand_waits_for_the_verdict_that_answers_it(
     controller.on(attestation_pb2.AttestNodeRequest, reply)
     controller.on(attestation_pb2.GetAttestationRequest, standing(state, demand_s))
     ran = await ctl(
-        "attestation", "attest", "n1", "--wait", "--wait-timeout", "10ms",
-        "--server", await serve(controller),
+        "create", "attestation", "n1", "--wait", "--wait-timeout", "10ms", "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == code
 
@@ -102,7 +101,7 @@ async def test_the_last_measurements_are_accepted_by_their_digest(
         attestation_pb2.AcceptMeasurementsResponse(receipt=RECEIPT),
     )
     server = await serve(controller)
-    ran = await ctl("attestation", "accept", "n1", "--reason", "new release", "--server", server)
+    ran = await ctl("set", "baseline", "n1", "--reason", "new release", "--server", server)
     assert ran.exit_code == ExitCode.OK
     (request,) = controller.requests(attestation_pb2.AcceptMeasurementsRequest)
     assert (request.measurements_digest, request.reason) == (DIGEST, "new release")
@@ -116,9 +115,9 @@ async def test_a_policy_is_put_together_from_options(
         attestation_pb2.UpdateAttestationPolicyResponse(receipt=RECEIPT),
     )
     ran = await ctl(
-        "attestation", "set-policy", "z", "--pin", "agent.program", "--allow", f"kernel={DIGEST}",
-        "--allow", "kernel=sha256:cd", "--interval", "15m", "--max-age", "1h",
-        "--on-failure", "quarantine", "--server", await serve(controller),
+        "set", "attestation-policy", "z", "--pin", "agent.program", "--allow", f"kernel={DIGEST}",
+        "--allow", "kernel=sha256:cd", "--interval", "15m", "--max-age", "1h", "--on-failure", "quarantine",
+        "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
     (request,) = controller.requests(attestation_pb2.UpdateAttestationPolicyRequest)
@@ -136,7 +135,7 @@ async def test_a_policy_that_says_nothing_clear_is_not_sent(
     serve: Serve, controller: ScriptedController, given: tuple[str, ...]
 ) -> None:
     server = await serve(controller)
-    ran = await ctl("attestation", "set-policy", "z", *given, "--server", server)
+    ran = await ctl("set", "attestation-policy", "z", *given, "--server", server)
     assert ran.exit_code == ExitCode.USAGE
     assert not controller.requests(attestation_pb2.UpdateAttestationPolicyRequest)
 
@@ -145,7 +144,7 @@ async def test_a_policy_that_says_nothing_clear_is_not_sent(
 async def test_a_register_that_no_agent_measures_is_refused_with_those_that_exist(
     given: tuple[str, ...],
 ) -> None:
-    ran = await ctl("attestation", "set-policy", "z", *given, "--server", "127.0.0.1:1")
+    ran = await ctl("set", "attestation-policy", "z", *given, "--server", "127.0.0.1:1")
     assert ran.exit_code == ExitCode.USAGE
     assert "register 'agent'" in ran.err
     assert "name one of agent.program, agent.runtime, boot.id," in ran.err
@@ -162,7 +161,9 @@ async def test_history_is_a_row_a_state(serve: Serve, controller: ScriptedContro
         event = reply.events.add(aspect="attestation")
         event.document.update({"state": f"INTEGRITY_STATE_{state}", "renewal": renewal})
     controller.on(node_pb2.ListNodeEventsRequest, reply)
-    ran = await ctl("attestation", "history", "n1", "--server", await serve(controller))
+    ran = await ctl(
+        "get", "history", "n1", "--type", "attestation", "--server", await serve(controller)
+    )
     assert ran.exit_code == ExitCode.OK
     assert ran.out.index("VERIFIED") < ran.out.index("FAILED")
     assert "EXPIRED" not in ran.out
@@ -173,8 +174,8 @@ async def test_a_release_may_override(serve: Serve, controller: ScriptedControll
     reply.node.lifecycle.phase = lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
     controller.on(node_pb2.TransitionNodeRequest, reply)
     ran = await ctl(
-        "lifecycle", "n1", "release-from-quarantine", "--override-attestation",
-        "--reason", "known good", "--server", await serve(controller),
+        "set", "lifecycle", "n1", "release-from-quarantine", "--override-attestation", "--reason", "known good",
+        "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
     (request,) = controller.requests(node_pb2.TransitionNodeRequest)

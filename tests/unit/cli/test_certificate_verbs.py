@@ -1,4 +1,4 @@
-"""`certificate revoke` and `certificate revocations`: what is asked for and shown."""
+"""`pki revoke` and `get revocations`: what is asked for and shown."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ async def test_an_identity_is_revoked_and_the_time_is_said(
     serve: Serve, revokes: ScriptedController
 ) -> None:
     ran = await ctl(
-        "certificate", "revoke", "node:edge-7", "--domain", "zone", *WHY,
-        "--issued-before", "2026-03-01T10:00:00Z", "--etag", "e0", "--server", await serve(revokes),
+        "pki", "revoke", "node:edge-7", "--domain", "zone", *WHY, "--issued-before", "2026-03-01T10:00:00Z",
+        "--etag", "e0", "--server", await serve(revokes),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
     assert "revoked in zone: node:edge-7 issued before 2026-03-01T10:00:00Z" in ran.out
@@ -65,9 +65,7 @@ async def test_a_certificate_says_itself_which_domain_it_is_of(
     (tmp_path / "bob.der").write_bytes(der)
     address = await serve(revokes)
     for path in (tmp_path / "bob", files.certificate, tmp_path / "bob.der"):
-        ran = await ctl(
-            "certificate", "revoke", "--certificate", str(path), *WHY, "--server", address
-        )
+        ran = await ctl("pki", "revoke", "--certificate", str(path), *WHY, "--server", address)
         assert ran.exit_code == ExitCode.OK, ran.err
         request = revokes.requests(revocation_pb2.RevokeCertificateRequest)[-1]
         assert (request.certificate, request.domain) == (der, "region-a")
@@ -80,7 +78,7 @@ async def test_of_an_authority_the_domain_above_is_the_controllers_to_tell(
     write_authority(tmp_path, authority.certificates, None)
     path = str(tmp_path / AUTHORITY_FILE)
     address = await serve(revokes)
-    ran = await ctl("certificate", "revoke", "--certificate", path, *WHY, "--server", address)
+    ran = await ctl("pki", "revoke", "--certificate", path, *WHY, "--server", address)
     assert ran.exit_code == ExitCode.OK
     (request,) = revokes.requests(revocation_pb2.RevokeCertificateRequest)
     assert request.domain == ""
@@ -92,8 +90,7 @@ async def test_one_certificate_goes_by_its_fingerprint_or_number(
     address = await serve(revokes)
     for option, value in (("--fingerprint", "ab" * 32), ("--serial", "1f")):
         await ctl(
-            "certificate", "revoke", option, value, *WHY,
-            "--expires", "2026-04-01T00:00:00Z", "--server", address,
+            "pki", "revoke", option, value, *WHY, "--expires", "2026-04-01T00:00:00Z", "--server", address,
         )  # fmt: skip
     first, second = revokes.requests(revocation_pb2.RevokeCertificateRequest)
     assert (first.fingerprint, second.serial_number) == ("ab" * 32, "1f")
@@ -103,8 +100,8 @@ async def test_one_certificate_goes_by_its_fingerprint_or_number(
 @pytest.mark.parametrize(
     ("revoked", "principal", "said"),
     [
-        ({"fingerprint": "ab" * 32}, "node:edge-7", "certificate revoke node:edge-7 --domain zone"),
-        ({"fingerprint": "ab" * 32}, "", "certificate revoke KIND:NAME --domain zone"),
+        ({"fingerprint": "ab" * 32}, "node:edge-7", "pki revoke node:edge-7 --domain zone"),
+        ({"fingerprint": "ab" * 32}, "", "pki revoke KIND:NAME --domain zone"),
         ({"serial_number": "1f"}, "", "certificates that were renewed from it stay valid"),
         ({"fingerprint": "ab" * 32}, "user:alice", ""),
         ({"identity": identity("node:edge-7")}, "", ""),
@@ -123,7 +120,7 @@ async def test_what_may_be_good_still_is_said_with_the_next_step(
     reply.revocation.spec.principal = principal
     controller.on(revocation_pb2.RevokeCertificateRequest, reply)
     ran = await ctl(
-        "certificate", "revoke", "--fingerprint", "ab" * 32, *WHY, "--server", await serve(controller)
+        "pki", "revoke", "--fingerprint", "ab" * 32, *WHY, "--server", await serve(controller)
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
     assert said in ran.err
@@ -143,7 +140,7 @@ async def test_what_may_be_good_still_is_said_with_the_next_step(
 async def test_what_cannot_be_meant_is_not_sent(
     serve: Serve, revokes: ScriptedController, given: tuple[str, ...]
 ) -> None:
-    ran = await ctl("certificate", "revoke", *given, *WHY, "--server", await serve(revokes))
+    ran = await ctl("pki", "revoke", *given, *WHY, "--server", await serve(revokes))
     assert ran.exit_code not in (ExitCode.OK, 1)
     assert not revokes.requests(revocation_pb2.RevokeCertificateRequest)
 
@@ -162,8 +159,8 @@ async def test_revocations_are_listed_by_what_they_are_of(
         revocation_pb2.ListRevocationsResponse(revocations=listed),
     )
     ran = await ctl(
-        "certificate", "revocations", "--domain", "zone", "--subtree", "--of", "node:edge-7",
-        "--expired", "--server", await serve(controller),
+        "get", "revocations", "--domain", "zone", "--subtree", "--of", "node:edge-7", "--expired",
+        "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
     for words in ("node:edge-7 issued before", "sha256 abab", "serial 1f", "2026-04-01T00:00:00Z"):

@@ -1,4 +1,4 @@
-"""`command` and `watch command`: what is sent, and what is shown while answers come."""
+"""`command` and `get command -w`: what is sent, and what is shown while answers come."""
 
 from __future__ import annotations
 
@@ -58,10 +58,10 @@ async def test_a_command_carries_targets_semantics_and_ttl(
 ) -> None:
     script_issue(controller)
     address = await serve(controller)
-    by_name = await ctl("command", "ping", "n1", "nodes/n2", "--payload", "hi", "--server", address)
+    by_name = await ctl("command", "ping", "n1", "nodes/n2", "--text", "hi", "--server", address)
     by_domain = await ctl(
         "command", "apply-config", "--domain", "a", "--subtree", "--at-most-once", "--ttl", "3.75h",
-        "--config", "log.level=debug", "--name", "log", "--server", address,
+        "--config", "log.level=debug", "--config-name", "log", "--yes", "--server", address,
     )  # fmt: skip
     assert by_name.exit_code == by_domain.exit_code == ExitCode.OK
     assert "command c1 issued to 2 nodes" in by_name.out
@@ -133,7 +133,7 @@ async def test_on_a_terminal_it_asks_before_a_command_for_many_nodes(
         monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
         monkeypatch.setattr(sys, "stdin", terminal)
         before = len(controller.requests(command_pb2.IssueCommandRequest))
-        ran = await ctl("command", "ping", "--domain", "a", *options, "--server", address)
+        ran = await ctl("command", "restart", "--domain", "a", *options, "--server", address)
         assert ran.exit_code == code, ran.err
         sent = controller.requests(command_pb2.IssueCommandRequest)[before:]
         assert [each.validate_only for each in sent] == dry_runs
@@ -220,7 +220,7 @@ async def test_a_wait_ends_in_time(serve: Serve, controller: ScriptedController)
     )  # fmt: skip
     assert ran.exit_code == ExitCode.TIMEOUT
     assert "DISPATCHED" in ran.out
-    assert "watch command c1" in ran.err
+    assert "get command c1 -w" in ran.err
 
 
 async def test_a_command_is_cancelled(serve: Serve, controller: ScriptedController) -> None:
@@ -275,7 +275,7 @@ async def test_watch_command_ends_when_it_is_done(
     steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
     controller.on(command_pb2.WatchDeliveriesRequest, steps)
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
-    ran = await ctl("watch", "command", "c1", "--server", await serve(controller))
+    ran = await ctl("get", "command", "c1", "-w", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     assert [line.split()[:2] for line in ran.out.splitlines()] == [
         ["n1", "PENDING"],
@@ -299,12 +299,13 @@ async def test_a_watch_resumes_by_its_token(serve: Serve, controller: ScriptedCo
         ],
         NOT_FOUND,
     )
-    ran = await ctl("watch", "nodes", "--server", await serve(controller))
+    ran = await ctl("get", "nodes", "-w", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.NOT_FOUND
     tokens = [each.resume_token for each in controller.requests(node_pb2.WatchNodesRequest)]
     assert tokens == ["", "t1", "", ""]
     assert "starting again" in ran.err
     assert [line.split()[:2] for line in ran.out.splitlines()] == [
+        ["EVENT", "ID"],
         ["existing", "n1"],
         ["changed", "n2"],
     ]
@@ -316,7 +317,7 @@ async def test_a_watch_prints_one_json_object_a_line(
     first = policy_pb2.WatchPoliciesResponse(changed=policy_pb2.Policy(id="p1"), resume_token="t1")
     second = policy_pb2.WatchPoliciesResponse(deleted="domains/a/policies/p1", resume_token="t2")
     controller.on(policy_pb2.WatchPoliciesRequest, [first, second], NOT_FOUND)
-    ran = await ctl("watch", "policies", "-o", "json", "--server", await serve(controller))
+    ran = await ctl("get", "policies", "-w", "-o", "json", "--server", await serve(controller))
     steps = [json.loads(line) for line in ran.out.splitlines()]
     assert [each["resumeToken"] for each in steps] == ["t1", "t2"]
     assert controller.requests(policy_pb2.WatchPoliciesRequest)[1].resume_token == "t2"
@@ -326,6 +327,6 @@ async def test_a_watch_that_only_ends_is_given_up(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(audit_pb2.WatchAuditEntriesRequest, [])
-    ran = await ctl("watch", "audit", "--server", await serve(controller))
+    ran = await ctl("get", "audit", "-w", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.UNAVAILABLE
     assert 1 < len(controller.calls) < 10

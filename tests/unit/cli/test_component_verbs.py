@@ -18,7 +18,9 @@ async def test_who_runs_names_a_few_of_what_was_built_from_a_source(
     reply = artifact_pb2.FindAffectedNodesResponse(nodes=[node])
     controller.on(artifact_pb2.FindAffectedNodesRequest, reply)
     address = await serve(controller)
-    ran = await ctl("who-runs", "pkg:deb/debian/gcc-12?arch=source", "--server", address)
+    ran = await ctl(
+        "get", "affected-nodes", "pkg:deb/debian/gcc-12?arch=source", "--server", address
+    )
     assert "pkg:deb/debian/lib2@1 and 2 more" in ran.out
     assert "lib3" not in ran.out
 
@@ -34,11 +36,13 @@ async def test_who_runs_says_of_how_many_it_cannot_be_told_and_why(
         artifact_pb2.FindAffectedNodesResponse(counts=counts, nodes=[node]),
     )
     address = await serve(controller)
-    plain = await ctl("who-runs", LOG4J, "[2.0,2.17.1)", "--server", address)
+    plain = await ctl("get", "affected-nodes", LOG4J, "[2.0,2.17.1)", "--server", address)
     assert "0 of 4 nodes affected, 1 not" in plain.out
     assert "unknown: 3 with an SBOM that does not cover this kind of package" in plain.out
     assert "--unknown lists" in plain.err
-    named = await ctl("who-runs", LOG4J, "[2.0,2.17.1)", "--unknown", "--server", address)
+    named = await ctl(
+        "get", "affected-nodes", LOG4J, "[2.0,2.17.1)", "--unknown", "--server", address
+    )
     assert "n1" in named.out
     assert "UNKNOWN_NOT_COVERED" in named.out
     assert "--unknown lists" not in named.err

@@ -277,7 +277,17 @@ async def test_a_refused_field_is_told_once_and_by_its_option(
             violations={"durable_at": message},
         ),
     )
-    command = ("move", "node", "n1", "--to", "a1", "--reason", "x", "--wait-durable", "mars")
+    command = (
+        "set",
+        "placement",
+        "n1",
+        "--domain",
+        "a1",
+        "--reason",
+        "x",
+        "--wait-durable",
+        "mars",
+    )
     ran = await ctl(*command, "--server", await serve(controller))
     assert ran.err.count("not on the path") == 1
     assert "next step: correct --wait-durable" in ran.err

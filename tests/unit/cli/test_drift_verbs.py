@@ -96,7 +96,7 @@ async def test_domains_are_shown_with_their_drifting_nodes_worst_first(
         node_pb2.ListNodesResponse(nodes=[twin("mild", 1), twin("grave", 9)]),
     )
     address = await serve(controller)
-    ran = await ctl("drift", "region-a", "--subtree", "--server", address)
+    ran = await ctl("get", "drift", "region-a", "--subtree", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
     assert "2 nodes with changes that are not included yet" in ran.err
     lines = ran.out.splitlines()
@@ -117,7 +117,7 @@ async def test_without_a_target_all_domains_are_shown_and_programs_get_one_docum
     controller.on(domain_pb2.ListDomainsRequest, HEAT)
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(nodes=[twin("n1", 1)]))
     address = await serve(controller)
-    ran = await ctl("--server", address, "drift", "-o", "json")
+    ran = await ctl("--server", address, "get", "drift", "-o", "json")
     printed = json.loads(ran.out)
     assert [each["id"] for each in printed["domains"]] == ["region-a", "a1"]
     assert [each["id"] for each in printed["nodes"]] == ["n1"]
@@ -131,7 +131,7 @@ async def test_a_policy_that_is_in_force_and_violated_is_not_shown_as_another_on
     found.drift.policy_drift.actual_policy = "base"
     found.drift.policy_drift.actual_version = "v2.1"
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=found))
-    ran = await ctl("drift", "nodes/n1", "--server", await serve(controller))
+    ran = await ctl("get", "drift", "nodes/n1", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK, ran.err
     assert "policy_version" not in ran.out
     assert "1 violation" in ran.err
@@ -141,7 +141,7 @@ async def test_a_node_is_shown_field_by_field(serve: Serve, controller: Scripted
     controller.on(domain_pb2.ListDomainsRequest, Fail(grpc.StatusCode.NOT_FOUND))
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=detailed()))
     address = await serve(controller)
-    ran = await ctl("drift", "n1", "--server", address)
+    ran = await ctl("get", "drift", "n1", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
     rows = {line.split()[0]: line.split()[1:] for line in ran.out.splitlines() if line}
     assert rows["target_version"] != []
@@ -155,7 +155,7 @@ async def test_a_node_is_shown_field_by_field(serve: Serve, controller: Scripted
     assert "missing_security_patch" in ran.out
     assert "UNKNOWN" in ran.out
     assert "1 more difference" in ran.err
-    named = await ctl("drift", "nodes/n1", "-o", "json", "--server", address)
+    named = await ctl("get", "drift", "nodes/n1", "-o", "json", "--server", address)
     assert json.loads(named.out)["node"]["drift"]["score"] == 4
     assert len(controller.requests(domain_pb2.ListDomainsRequest)) == 1
 
@@ -164,7 +164,7 @@ async def test_a_domain_named_as_one_is_not_looked_for_among_nodes(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(domain_pb2.ListDomainsRequest, Fail(grpc.StatusCode.NOT_FOUND))
-    ran = await ctl("drift", "domains/gone", "--server", await serve(controller))
+    ran = await ctl("get", "drift", "domains/gone", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.NOT_FOUND
     assert controller.requests(domain_pb2.ListDomainsRequest)[0].domain == "gone"
 
@@ -183,10 +183,10 @@ async def test_a_watch_shows_drift_as_it_comes_and_heals(
             Fail(grpc.StatusCode.PERMISSION_DENIED, "enough"),
         ],
     )
-    ran = await ctl("drift", "region-a", "--watch", "--server", await serve(controller))
+    ran = await ctl("get", "drift", "region-a", "--watch", "--server", await serve(controller))
     assert "existing" in ran.out
-    assert "score 3" in ran.out
-    assert "no longer matches" in ran.out
+    assert ran.out.splitlines()[1].split()[3:5] == ["DRIFTING", "3"]
+    assert "no longer matches" in ran.err
     (asked,) = controller.requests(node_pb2.WatchNodesRequest)
     assert (asked.domain, asked.include_subtree) == ("region-a", False)
 
@@ -195,8 +195,8 @@ async def test_one_node_can_be_watched(serve: Serve, controller: ScriptedControl
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin("n1", 1)))
     step = node_pb2.WatchNodesResponse(changed=twin("n1", 5))
     controller.on(node_pb2.WatchNodesRequest, [step, Fail(grpc.StatusCode.PERMISSION_DENIED)])
-    ran = await ctl("drift", "nodes/n1", "--watch", "--server", await serve(controller))
-    assert "score 5" in ran.out
+    ran = await ctl("get", "drift", "nodes/n1", "--watch", "--server", await serve(controller))
+    assert ran.out.splitlines()[1].split()[3:5] == ["DRIFTING", "5"]
     assert controller.requests(node_pb2.WatchNodesRequest)[0].filter == "id = n1"
 
 
@@ -206,8 +206,8 @@ async def test_a_waiver_is_sent_with_its_end(serve: Serve, controller: ScriptedC
     )
     address = await serve(controller)
     ran = await ctl(
-        "drift", "waive", "n1", "configuration.log", "--reason", "debugging", "--for", "12h",
-        "--any-value", "--etag", "e1", "--server", address,
+        "create", "waiver", "n1", "configuration.log", "--reason", "debugging", "--duration", "12h", "--any-value",
+        "--etag", "e1", "--server", address,
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ran.out.startswith("configuration.log of n1 waived until 20")
@@ -221,7 +221,15 @@ async def test_a_waiver_is_sent_with_its_end(serve: Serve, controller: ScriptedC
 @pytest.mark.parametrize("given", [("--for", "0s"), ("--for", "soon"), ()])
 async def test_a_waiver_without_a_usable_end_is_not_sent(given: tuple[str, ...]) -> None:
     ran = await ctl(
-        "drift", "waive", "n1", "target_version", "--reason", "r", *given, "--server", "127.0.0.1:1"
+        "create",
+        "waiver",
+        "n1",
+        "target_version",
+        "--reason",
+        "r",
+        *given,
+        "--server",
+        "127.0.0.1:1",
     )
     assert ran.exit_code == ExitCode.USAGE
 
@@ -232,7 +240,7 @@ async def test_a_waiver_is_revoked(serve: Serve, controller: ScriptedController)
         node_pb2.RevokeDriftWaiverResponse(node=twin("n1", 2), receipt=RECEIPT),
     )
     address = await serve(controller)
-    ran = await ctl("drift", "revoke", "n1", "target_version", "--server", address)
+    ran = await ctl("delete", "waiver", "n1", "target_version", "--server", address)
     assert ran.out.startswith("waiver of target_version of n1 revoked")
     (sent,) = controller.requests(node_pb2.RevokeDriftWaiverRequest)
     assert (sent.name, sent.field) == ("nodes/n1", "target_version")

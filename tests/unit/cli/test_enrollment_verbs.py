@@ -28,8 +28,8 @@ async def test_a_token_is_shown_once_with_the_root_to_believe(
     )
     controller.on(enrollment_pb2.CreateJoinTokenRequest, reply)
     ran = await ctl(
-        "enrollment", "token", "create", "zone-1", "--node", "edge-7", "--relay", "--needs-approval",
-        "--valid-for", "2h", "--reason", "rack 12", "--server", await serve(controller),
+        "create", "token", "zone-1", "--node", "edge-7", "--relay", "--needs-approval", "--valid-for", "2h",
+        "--reason", "rack 12", "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err
     assert SECRET in ran.out
@@ -54,7 +54,7 @@ async def test_a_token_is_written_for_the_machine_instead(
     )
     controller.on(enrollment_pb2.CreateJoinTokenRequest, reply)
     file = tmp_path / "enrollment-token"
-    command = ("enrollment", "token", "create", "zone-1", "--out", str(file), "-o", "json")
+    command = ("create", "token", "zone-1", "--out", str(file), "-o", "json")
     server = await serve(controller)
     ran = await ctl(*command, "--server", server)
     assert ran.exit_code == ExitCode.OK, ran.err
@@ -79,7 +79,7 @@ async def test_who_waits_is_listed_with_its_key(
     )
     reply = enrollment_pb2.ListEnrollmentsResponse(enrollments=[waiting])
     controller.on(enrollment_pb2.ListEnrollmentsRequest, reply)
-    ran = await ctl("enrollment", "list", "--pending", "--server", await serve(controller))
+    ran = await ctl("get", "enrollments", "--pending", "--server", await serve(controller))
     for shown in ("zone-1/edge-7", "PENDING", "0123456789abcdef"):
         assert shown in ran.out
     (request,) = controller.requests(enrollment_pb2.ListEnrollmentsRequest)
@@ -100,7 +100,7 @@ async def test_a_decision_names_the_machine_and_says_why(
     server = await serve(controller)
     for verb in ("approve", "reject"):
         ran = await ctl(
-            "enrollment",
+            "pki",
             verb,
             "zone-1/edge-7",
             "--reason",
@@ -121,6 +121,6 @@ async def test_a_decision_names_the_machine_and_says_why(
 async def test_what_names_nothing_is_not_sent(
     serve: Serve, controller: ScriptedController, name: str
 ) -> None:
-    ran = await ctl("enrollment", "token", "revoke", name, "--server", await serve(controller))
+    ran = await ctl("delete", "token", name, "--server", await serve(controller))
     assert ran.exit_code != ExitCode.OK
     assert "DOMAIN/ID" in ran.err

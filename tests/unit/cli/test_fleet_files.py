@@ -200,7 +200,7 @@ async def test_a_node_in_another_domain_is_not_moved(
     assert "it is in a2, not in a1" in change["obstacle"]
     ran = await ctl("apply", "-f", fleet, "--server", address)
     assert ran.exit_code == ExitCode.FAILED
-    assert "souverixctl move node n1 --to a1" in ran.err
+    assert "souverixctl set placement n1 --domain a1" in ran.err
 
 
 async def test_on_a_terminal_it_asks_before_the_first_change(

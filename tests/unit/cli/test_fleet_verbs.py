@@ -274,7 +274,7 @@ async def test_desired_state_keeps_what_is_not_named_and_guards_it_by_etag(
     )
     address = await serve(controller)
     ran = await ctl(
-        "set", "desired-state", "n1", "--version", "2.1.0", "--config", "stir.mode=enforce",
+        "set", "desired-state", "n1", "--target-version", "2.1.0", "--config", "stir.mode=enforce",
         "--requires-online", "--server", address,
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err
@@ -301,7 +301,7 @@ async def test_versions_of_components_change_only_those_that_are_named(
     held.desired_state.components["agent"].configuration.update({"log": "debug"})
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=held))
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(node=NODE))
-    changes = ("--component", "agent=1.5", "--component", "modem=")
+    changes = ("--target-component", "agent=1.5", "--target-component", "modem=")
     ran = await ctl("set", "desired-state", "n1", *changes, "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK, ran.err
     (sent,) = controller.requests(node_pb2.UpdateNodeRequest)
@@ -370,7 +370,7 @@ async def test_a_node_is_moved_and_deleted_with_a_reason(
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse(receipt=RECEIPT))
     address = await serve(controller)
     moved = await ctl(
-        "move", "node", "n1", "--to", "a1", "--reason", "rewired", "--server", address
+        "set", "placement", "n1", "--domain", "a1", "--reason", "rewired", "--server", address
     )
     gone = await ctl("delete", "node", "nodes/n1", "--reason", "scrapped", "--server", address)
     assert "moved to a1" in moved.out
@@ -395,7 +395,7 @@ async def test_validate_only_says_that_nothing_was_written(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse())
-    ran = await ctl("delete", "node", "n1", "--validate-only", "--server", await serve(controller))
+    ran = await ctl("delete", "node", "n1", "--dry-run", "--server", await serve(controller))
     assert "nothing was written" in ran.out
     assert controller.requests(node_pb2.DeleteNodeRequest)[0].validate_only
 
@@ -466,7 +466,7 @@ async def test_a_write_that_was_only_validated_is_not_waited_for(
 ) -> None:
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(receipt=WriteReceipt()))
     ran = await ctl(
-        "set", "node", "n1", "--zone", "north", "--wait-durable", "global", "--validate-only",
+        "set", "node", "n1", "--zone", "north", "--wait-durable", "global", "--dry-run",
         "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err

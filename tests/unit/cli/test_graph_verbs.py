@@ -66,7 +66,7 @@ async def test_the_tree_shows_each_vertex_once_and_edges_with_their_health(
 ) -> None:
     controller.on(graph_pb2.GetGraphRequest, answer())
     ran = await ctl(
-        "graph", "domains/a1", "--depth", "3", "--type", "signaling", "--kind", "node",
+        "get", "graph", "domains/a1", "--depth", "3", "--type", "signaling", "--kind", "node",
         "--direction", "out", "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
@@ -89,7 +89,7 @@ async def test_a_bare_name_is_a_domain_first_and_then_a_node(
 ) -> None:
     missing = Fail(grpc.StatusCode.NOT_FOUND, reason="NOT_FOUND")
     controller.on(graph_pb2.GetGraphRequest, missing, answer())
-    ran = await ctl("graph", "n1", "--server", await serve(controller))
+    ran = await ctl("get", "graph", "n1", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
     roots = [request.root for request in controller.requests(graph_pb2.GetGraphRequest)]
     assert roots == ["domains/n1", "nodes/n1"]
@@ -106,7 +106,7 @@ async def test_pages_are_joined_up_to_the_limit(
     del second.edges[:1]
     second.truncated = True
     controller.on(graph_pb2.GetGraphRequest, first, second)
-    ran = await ctl("graph", "domains/a1", "-o", "json", "--server", await serve(controller))
+    ran = await ctl("get", "graph", "domains/a1", "-o", "json", "--server", await serve(controller))
     shown = json.loads(ran.out)
     assert [v["name"] for v in shown["vertices"]] == ["domains/a1", "nodes/n1", "nodes/n2"]
     assert len(shown["edges"]) == 3
@@ -136,7 +136,7 @@ def test_a_quotation_is_ended_by_nothing_in_it(text: str) -> None:
 async def test_dot_is_printed_line_by_line(controller: ScriptedController, serve: Serve) -> None:
     controller.on(graph_pb2.GetGraphRequest, answer())
     address = await serve(controller)
-    ran = await ctl("graph", "domains/a1", "--format", "dot", "--server", address)
+    ran = await ctl("get", "graph", "domains/a1", "--dot", "--server", address)
     assert ran.out.splitlines() == list(dot_lines(answer()))
 
 
@@ -171,7 +171,7 @@ async def test_a_watch_draws_the_graph_and_then_each_change(
         ],
         Fail(grpc.StatusCode.PERMISSION_DENIED),
     )
-    ran = await ctl("graph", "a1", "--watch", "--server", await serve(controller))
+    ran = await ctl("get", "graph", "a1", "--watch", "--server", await serve(controller))
     lines = ran.out.splitlines()
     assert lines[0].startswith("domains/a1  EDGE_ZONE")
     assert [line for line in lines if line[0] in "+-~"] == [
@@ -191,7 +191,7 @@ async def test_a_watch_draws_the_graph_and_then_each_change(
 async def test_a_drawing_for_graphviz_is_not_watched(
     controller: ScriptedController, serve: Serve
 ) -> None:
-    ran = await ctl("graph", "--watch", "--format", "dot", "--server", await serve(controller))
+    ran = await ctl("get", "graph", "--watch", "--dot", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.USAGE
 
 
@@ -199,7 +199,7 @@ async def test_impact_names_what_is_lost(controller: ScriptedController, serve: 
     impact = graph_impact()
     controller.on(graph_pb2.GetImpactRequest, impact)
     ran = await ctl(
-        "graph", "impact", "nodes/r1", "--type", "control", "--server", await serve(controller)
+        "get", "impact", "nodes/r1", "--type", "control", "--server", await serve(controller)
     )
     assert re.search(r"nodes/n1 +CONTROL +yes +1 +nodes/r1 +0 +2", ran.out)
     (request,) = controller.requests(graph_pb2.GetImpactRequest)
@@ -221,7 +221,7 @@ def graph_impact() -> graph_pb2.GetImpactResponse:
 async def test_paths_are_shown_edge_by_edge(controller: ScriptedController, serve: Serve) -> None:
     way = graph_pb2.Path(edges=[edge("nodes/n1", "nodes/n2", "MEDIA", "OK")])
     controller.on(graph_pb2.FindPathsRequest, graph_pb2.FindPathsResponse(paths=[way]))
-    ran = await ctl("graph", "paths", "n1", "n2", "--server", await serve(controller))
+    ran = await ctl("get", "paths", "n1", "n2", "--server", await serve(controller))
     assert "nodes/n1 → nodes/n2" in ran.out
     (request,) = controller.requests(graph_pb2.FindPathsRequest)
     assert (getattr(request, "from"), request.to) == ("nodes/n1", "nodes/n2")
@@ -306,7 +306,7 @@ async def test_relationships_are_listed_watched_and_deleted(
         "nodes/n1",
         [graph_pb2.EDGE_TYPE_MEMBER],
     )
-    ran = await ctl("watch", "relationships", "--server", address)
+    ran = await ctl("get", "relationships", "-w", "--server", address)
     assert re.search("n1 +domains/c1 +MEMBER", ran.out)
     assert re.search("removed +a1/r1", ran.out)
     ran = await ctl("delete", "relationship", "a1/r1", "--reason", "gone", "--server", address)

@@ -44,7 +44,7 @@ async def test_maintenance_is_entered_until_a_time(
 ) -> None:
     controller.on(node_pb2.TransitionNodeRequest, moved("UPDATING", "MAINTENANCE_SCHEDULED"))
     ran = await ctl(
-        "lifecycle", "n1", "enter-maintenance", "--until", "4h", "--reason", "new fan",
+        "set", "lifecycle", "n1", "enter-maintenance", "--duration", "4h", "--reason", "new fan",
         "--server", await serve(controller),
     )  # fmt: skip
     assert "node n1 is UPDATING (MAINTENANCE_SCHEDULED)" in ran.out
@@ -61,17 +61,27 @@ async def test_a_checklist_step_and_new_hardware_are_sent(
     controller.on(node_pb2.TransitionNodeRequest, moved("PROVISIONING"))
     address = await serve(controller)
     await ctl(
-        "lifecycle", "n1", "confirm-decommission-step", "--step", "data-exported",
-        "--server", address,
+        "set", "lifecycle", "n1", "confirm-decommission-step", "--step", "data-exported", "--server", address,
     )  # fmt: skip
-    await ctl("lifecycle", "n1", "replace-hardware", "--serial", "HW-2", "--server", address)
+    await ctl(
+        "set",
+        "lifecycle",
+        "n1",
+        "replace-hardware",
+        "--hardware-serial",
+        "HW-2",
+        "--server",
+        address,
+    )
     step, hardware = controller.requests(node_pb2.TransitionNodeRequest)
     assert step.step == lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED
     assert not step.HasField("hardware")
     assert hardware.hardware.serial == "HW-2"
-    both = await ctl("lifecycle", "n1", "quarantine", "--until", "4h", "--exit-condition", "x")
+    both = await ctl(
+        "set", "lifecycle", "n1", "quarantine", "--duration", "4h", "--exit-condition", "x"
+    )
     assert both.exit_code == ExitCode.USAGE
-    assert "--until and --exit-condition" in both.err
+    assert "--duration and --exit-condition" in both.err
 
 
 async def test_all_nodes_that_match_are_moved_and_those_that_refuse_are_listed(
@@ -82,7 +92,7 @@ async def test_all_nodes_that_match_are_moved_and_those_that_refuse_are_listed(
     refused = Fail(grpc.StatusCode.FAILED_PRECONDITION, "it is retired")
     controller.on(node_pb2.TransitionNodeRequest, moved("QUARANTINED"), refused)
     address = await serve(controller)
-    asked = ("lifecycle-all", "quarantine", "--filter", "version = 1.4", "--server", address)
+    asked = ("set", "lifecycle", "quarantine", "--filter", "version = 1.4", "--server", address)
     trial = await ctl(*asked, "--dry-run")
     assert "nothing was changed" in trial.err
     assert all(each.validate_only for each in controller.requests(node_pb2.TransitionNodeRequest))
@@ -106,10 +116,10 @@ async def test_a_refusal_shows_the_legal_transitions(
         {"state": "PROVISIONING", "legal": "ENROLL, REPLACE_HARDWARE"},
     )
     controller.on(node_pb2.TransitionNodeRequest, refused)
-    ran = await ctl("lifecycle", "n1", "activate", "--server", await serve(controller))
+    ran = await ctl("set", "lifecycle", "n1", "activate", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.CONFLICT
     assert "ENROLL, REPLACE_HARDWARE" in ran.err
-    unheard = await ctl("lifecycle", "n1", "resurrect", "--server", controller.address)
+    unheard = await ctl("set", "lifecycle", "n1", "resurrect", "--server", controller.address)
     assert unheard.exit_code == ExitCode.USAGE
 
 
@@ -150,17 +160,21 @@ async def test_histories_are_shown_oldest_first(
     ]
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse(events=events))
     address = await serve(controller)
-    both = (await ctl("history", "n1", "--server", address)).out
+    both = (await ctl("get", "history", "n1", "--server", address)).out
     for shown in ("connection_lost", "45ms", "limit 10 s", "user:alice", "1/4", "GRACEFUL"):
         assert shown in both
     assert both.splitlines()[3].split()[:3] == ["10m", "-", "LIVE"]
-    assert (await ctl("history", "n1", "--connectivity", "--server", address)).exit_code == 0
+    assert (
+        await ctl("get", "history", "n1", "--type", "connectivity", "--server", address)
+    ).exit_code == 0
     asked = controller.requests(node_pb2.ListNodeEventsRequest)
     assert [list(each.aspects) for each in asked] == [
         ["lifecycle", "link_state", "local_event"],
         ["link_state"],
     ]
-    document = json.loads((await ctl("history", "n1", "-o", "json", "--server", address)).out)
+    document = json.loads(
+        (await ctl("get", "history", "n1", "-o", "json", "--server", address)).out
+    )
     assert document["events"][1]["document"]["reason"] == "connection_lost"
 
 
@@ -179,14 +193,24 @@ async def test_events_of_a_node_are_shown_with_the_time_of_the_node(
     controller.on(node_pb2.ListNodeEventsRequest, reply)
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
     address = await serve(controller)
-    command = ("history", "n1", "--events", "--severity", "warning", "--server", address)
+    command = (
+        "get",
+        "history",
+        "n1",
+        "--type",
+        "events",
+        "--severity",
+        "warning",
+        "--server",
+        address,
+    )
     shown = (await ctl(*command)).out.splitlines()[1]
     assert shown.split() == [
         "2h", "ERROR", "backup_failed", "no", "space", "left", "size_gb=3", "backup",
     ]  # fmt: skip
     [asked] = controller.requests(node_pb2.ListNodeEventsRequest)
     assert asked.min_severity == observation_pb2.EVENT_SEVERITY_WARNING
-    timeline = (await ctl("node", "n1", "--server", address)).out
+    timeline = (await ctl("describe", "node", "n1", "--server", address)).out
     assert "ERROR backup: backup_failed no space left" in timeline
 
 
@@ -209,7 +233,7 @@ async def test_the_overview_counts_by_mode_phase_and_drift(
     reply = domain_pb2.ListDomainsResponse(domains=[domain])
     reply.read_model.pending_node_count = 5
     controller.on(domain_pb2.ListDomainsRequest, reply)
-    ran = await ctl("overview", "region-a", "--server", await serve(controller))
+    ran = await ctl("get", "overview", "region-a", "--server", await serve(controller))
     for shown in (
         "region-a",
         "AUTONOMOUS",

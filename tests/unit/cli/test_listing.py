@@ -128,8 +128,8 @@ async def test_a_watch_shows_what_enters_and_leaves_the_selection(address: str) 
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (("certificate", "revocations", "-l", "a=b"), "no labels"),
-        (("certificate", "revocations", "-w"), "cannot watch"),
+        (("get", "revocations", "-l", "a=b"), "no labels"),
+        (("get", "revocations", "-w"), "cannot watch"),
         (("get", "nodes", "-w", "--order-by", "id"), "--order-by and --watch cannot be combined"),
         (("delete", "node", "edge-7", "-o", "csv"), "-o csv is for lists"),
     ],

@@ -115,7 +115,7 @@ def examples(command: click.Command) -> list[str]:
 async def test_every_help_shows_examples_that_the_program_understands() -> None:
     for path in [(), *leaves(program)]:
         shown = examples(command_at(path))
-        assert shown or path in {("completion",), ("version",)}
+        assert shown or path == ("completion",)
         for example in shown:
             ran = await ctl(*shlex.split(example)[1:])
             if path[:1] == ("config",) and ran.exit_code == ExitCode.OK:
@@ -142,7 +142,7 @@ def test_every_option_says_what_it_does_and_what_it_takes() -> None:
         ("bogus",),
         ("get", "nothing"),
         ("get", "nodes", "--what"),
-        ("-o", "xml", "version"),
+        ("-o", "xml", "get", "nodes"),
     ],
 )
 async def test_wrong_usage_is_said_on_stderr(arguments: tuple[str, ...]) -> None:
@@ -153,8 +153,7 @@ async def test_wrong_usage_is_said_on_stderr(arguments: tuple[str, ...]) -> None
 
 
 async def test_the_version_is_printed() -> None:
-    assert (await ctl("version")).out.startswith("souverixctl ")
-    assert '"souverixctl"' in (await ctl("version", "-o", "json")).out
+    assert (await ctl("--version")).out.startswith("souverixctl ")
 
 
 @pytest.mark.usefixtures("outside")
@@ -171,8 +170,8 @@ def test_completion_scripts_call_the_program_back(shell: str) -> None:
     ("words", "offered"),
     [
         ("souverixctl fed", {"federation"}),
-        ("souverixctl get no", {"node", "nodes"}),
-        ("souverixctl lifecycle n1 quar", {"quarantine"}),
+        ("souverixctl get no", {"nodes"}),
+        ("souverixctl set lifecycle n1 quar", {"quarantine"}),
         ("souverixctl get nodes -o y", {"yaml"}),
     ],
 )
@@ -211,7 +210,7 @@ async def test_an_interrupted_watch_ends_quietly(
     bookmark = audit_pb2.WatchAuditEntriesResponse(bookmark=True)
     controller.on(audit_pb2.WatchAuditEntriesRequest, [bookmark, entry, Silence()])
     process = await asyncio.create_subprocess_exec(
-        *COMMAND, "watch", "audit", "--server", await serve(controller),
+        *COMMAND, "get", "audit", "-w", "--server", await serve(controller),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     if process.stdout is None or process.stderr is None:
@@ -235,7 +234,7 @@ def test_a_reader_that_is_gone_ends_the_run_without_a_traceback() -> None:
     os.close(reader)
     try:
         ran = subprocess.run(
-            [*COMMAND, "version"],
+            [*COMMAND, "--version"],
             stdout=writer,
             stderr=subprocess.PIPE,
             check=False,

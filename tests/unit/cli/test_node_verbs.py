@@ -46,7 +46,7 @@ async def test_a_node_is_shown_desired_beside_actual_with_its_timeline(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
-    ran = await ctl("node", "n1", "--server", address)
+    ran = await ctl("describe", "node", "n1", "--server", address)
     for shown in (
         "1.4.7 by domains/global/policies/base", "1.4.6", "differs", "missing_security_patch",
         "version of agent", "components.agent.configuration",
@@ -54,7 +54,9 @@ async def test_a_node_is_shown_desired_beside_actual_with_its_timeline(
     ):  # fmt: skip
         assert shown in ran.out
     assert "a larger --events" in ran.err
-    document = json.loads((await ctl("node", "n1", "-o", "json", "--server", address)).out)
+    document = json.loads(
+        (await ctl("describe", "node", "n1", "-o", "json", "--server", address)).out
+    )
     assert document["node"]["id"] == "n1"
     assert document["events"][0]["aspect"] == "actual_state"
 
@@ -77,10 +79,10 @@ async def test_components_are_shown_with_their_health_and_last_update(
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=twin))
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     address = await serve(controller)
-    short = await ctl("node", "n1", "--server", address)
+    short = await ctl("describe", "node", "n1", "--server", address)
     row = r"gateway +2\.0\.0 +DEGRADED +disk almost full +2\.0\.1 ROLLED_BACK 5m ago: port 5060 is closed"
     assert re.search(row, short.out)
-    whole = await ctl("describe", "node", "n1", "--server", address)
+    whole = await ctl("describe", "node", "n1", "--all-fields", "--server", address)
     for shown in ("- name: gateway", "health reason: disk almost full", "state: ROLLED_BACK"):
         assert shown in whole.out
 
@@ -109,22 +111,24 @@ async def test_a_past_time_is_written_out_or_as_long_ago(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
-    await ctl("node", "n1", "--as-of", "2026-02-27T03:45:00Z", "--server", address)
-    await ctl("node", "n1", "--as-of", "2h", "--server", address)
+    await ctl("describe", "node", "n1", "--as-of", "2026-02-27T03:45:00Z", "--server", address)
+    await ctl("describe", "node", "n1", "--as-of", "2h", "--server", address)
     written, ago = known.requests(node_pb2.GetNodeRequest)
     assert written.as_of_time.ToJsonString() == "2026-02-27T03:45:00Z"
     assert abs(time.time() - 7200 - ago.as_of_time.seconds) < 60
     assert known.requests(node_pb2.ListNodeEventsRequest)[0].end_time == written.as_of_time
     for wrong in (["--as-of", "yesterday"], ["--as-of", "2h", "--watch"]):
-        assert (await ctl("node", "n1", *wrong, "--server", address)).exit_code == ExitCode.USAGE
+        assert (
+            await ctl("describe", "node", "n1", *wrong, "--server", address)
+        ).exit_code == ExitCode.USAGE
 
 
 async def test_reports_stay_out_of_the_timeline_unless_asked_for(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
-    await ctl("node", "n1", "--server", address)
-    await ctl("node", "n1", "--reports", "--server", address)
+    await ctl("describe", "node", "n1", "--server", address)
+    await ctl("describe", "node", "n1", "--reports", "--server", address)
     short, whole = known.requests(node_pb2.ListNodeEventsRequest)
     assert "actual_state" not in short.aspects
     assert "link_state" in short.aspects
@@ -135,11 +139,11 @@ async def test_events_show_their_domain_after_a_move(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
-    in_one_domain = await ctl("node", "n1", "--server", address)
+    in_one_domain = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"RECEIVED +TIME +ASPECT", in_one_domain.out)
     moved = [history_pb2.NodeEvent(aspect="placement", domain=each) for each in ("a2", "a1")]
     known.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse(events=moved))
-    for verb in (("node",), ("get", "observations")):
+    for verb in (("describe", "node"), ("get", "observations")):
         ran = await ctl(*verb, "n1", "--server", address)
         assert re.search(r"RECEIVED +TIME +DOMAIN +ASPECT", ran.out)
         assert re.search(r"a2 +placement", ran.out)
@@ -158,9 +162,9 @@ async def test_the_policy_in_force_is_shown_beside_the_one_to_follow(
     controller.on(node_pb2.GetNodeRequest, level, stale)
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     address = await serve(controller)
-    same = await ctl("node", "n1", "--server", address)
+    same = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"policy +base +base v2.0 +-", same.out)
-    differs = await ctl("node", "n1", "--server", address)
+    differs = await ctl("describe", "node", "n1", "--server", address)
     assert re.search(r"policy +base v2.1 +base v2.0 +differs", differs.out)
 
 
@@ -173,7 +177,7 @@ async def test_why_shows_the_events_behind_a_value(
     step = reply.chain.add(role=decides, note="taken into service")
     step.event.principal = "user:alice"
     controller.on(node_pb2.ExplainNodeRequest, reply)
-    ran = await ctl("node", "n1", "--why", "phase", "--server", await serve(controller))
+    ran = await ctl("describe", "node", "n1", "--why", "phase", "--server", await serve(controller))
     for shown in (
         "lifecycle.phase: LIFECYCLE_PHASE_ACTIVE",
         "decides",
@@ -191,8 +195,7 @@ async def test_lists_take_filters_and_orders(serve: Serve, controller: ScriptedC
     controller.on(node_pb2.ListNodesRequest, reply)
     address = await serve(controller)
     ran = await ctl(
-        "nodes", "--subtree", "--filter", "version < 1.4.7", "--order-by", "score desc",
-        "--server", address,
+        "get", "nodes", "--subtree", "--filter", "version < 1.4.7", "--order-by", "score desc", "--server", address,
     )  # fmt: skip
     assert "n1" in ran.out
     assert "3 nodes with changes that are not included yet: new nodes are missing" in ran.err
@@ -210,7 +213,9 @@ async def test_counts_are_shown_with_those_of_other_values_and_of_all(
         total=node_pb2.NodeCounts(node_count=8, drifting_node_count=2),
     )
     controller.on(node_pb2.CountNodesRequest, reply)
-    ran = await ctl("count-nodes", "version", "--limit", "1", "--server", await serve(controller))
+    ran = await ctl(
+        "get", "nodes", "--count-by", "version", "--limit", "1", "--server", await serve(controller)
+    )
     assert re.findall(r"^\S+ +\d+ +\d+", ran.out, re.MULTILINE) == [
         "1.4.7     5      0", "(others)  3      2", "(all)     8      2",
     ]  # fmt: skip

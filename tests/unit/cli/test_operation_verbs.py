@@ -63,18 +63,17 @@ async def test_conflicts_show_their_values_and_a_loser_is_restored(
         conflict_pb2.RestoreConflictValueResponse(conflict=conflict(), receipt=RECEIPT),
     )
     address = await serve(controller)
-    listed = await ctl("conflicts", "list", "--open", "--server", address)
+    listed = await ctl("get", "conflicts", "--open", "--server", address)
     same = await ctl("get", "conflicts", "--open", "--server", address)
-    shown = await ctl("conflicts", "show", "k1", "--server", address)
+    shown = await ctl("describe", "conflict", "k1", "--server", address)
     restored = await ctl(
-        "conflicts", "restore", "k1", "--controller", "a1-control", "--sequence", "9",
-        "--server", address,
+        "set", "conflict", "k1", "--winner", "a1-control", "--sequence", "9", "--server", address,
     )  # fmt: skip
     assert listed.out == same.out
     assert "region-a-control:4" in listed.out
     assert "2026-02-27T03:45:00.005Z" in shown.out
     assert "unconfirmed" in shown.out
-    assert "--controller CONTROLLER --sequence SEQUENCE" in shown.out + shown.err
+    assert "--winner CONTROLLER --sequence SEQUENCE" in shown.out + shown.err
     assert restored.exit_code == ExitCode.OK
     (sent,) = controller.requests(conflict_pb2.RestoreConflictValueRequest)
     assert (sent.name, sent.controller, sent.sequence) == ("conflicts/k1", "a1-control", 9)
@@ -144,7 +143,7 @@ async def test_audit_entries_are_listed_with_their_outcome(
         audit_pb2.ListAuditEntriesRequest, audit_pb2.ListAuditEntriesResponse(entries=[entry])
     )
     address = await serve(controller)
-    ran = await ctl("audit", "list", "--outcome", "denied", "--by", "user:eve", "--server", address)
+    ran = await ctl("get", "audit", "--outcome", "denied", "--by", "user:eve", "--server", address)
     for part in ("PolicyService/UpdatePolicy", "DENIED", "NOT_MASTER_OF_RECORD (x12)"):
         assert part in ran.out
     (sent,) = controller.requests(audit_pb2.ListAuditEntriesRequest)
@@ -244,7 +243,7 @@ async def test_peers_streams_and_authority_are_listed(
     )
     address = await serve(controller)
     peers = await ctl("get", "peers", "--server", address)
-    streams = await ctl("federation", "streams", "--server", address)
+    streams = await ctl("get", "streams", "--server", address)
     records = await ctl("get", "authority", "--server", address)
     assert "3.75h" in peers.out
     assert "UNAVAILABLE" in peers.out
@@ -281,7 +280,7 @@ async def test_sync_now_ends_well_only_when_level(
     level = controller_pb2.SyncNowResponse(in_sync=True)
     controller.on(controller_pb2.SyncNowRequest, [behind, level], [behind])
     address = await serve(controller)
-    good = await ctl("federation", "sync-now", "--wait", "17h", "--server", address)
+    good = await ctl("federation", "sync-now", "--wait-timeout", "17h", "--server", address)
     bad = await ctl("federation", "sync-now", "--server", address)
     assert good.exit_code == ExitCode.OK
     assert good.out.strip() == "in sync  both sides have the same events"
@@ -309,9 +308,9 @@ async def test_a_transfer_can_be_waited_for(serve: Serve, controller: ScriptedCo
         domain_pb2.GetDomainResponse(domain=governed_by(settled)),
     )
     address = await serve(controller)
-    arguments = ("authority", "transfer", "a1", "--to", "m2", "--server", address)
+    arguments = ("federation", "transfer-authority", "a1", "--to", "m2", "--server", address)
     at_once = await ctl(*arguments)
-    waited = await ctl(*arguments, "--wait", "10s")
+    waited = await ctl(*arguments, "--wait", "--wait-timeout", "10s")
     assert "m1 was asked to release the domain to m2" in at_once.out
     assert "master-of-record is m2, term 3" in waited.out
 
@@ -325,7 +324,16 @@ async def test_a_forced_transfer_needs_a_reason(
         domain_pb2.TransferAuthorityResponse(domain=governed_by(forced), receipt=RECEIPT),
     )
     address = await serve(controller)
-    arguments = ("authority", "transfer", "a1", "--to", "m2", "--force", "--server", address)
+    arguments = (
+        "federation",
+        "transfer-authority",
+        "a1",
+        "--to",
+        "m2",
+        "--force",
+        "--server",
+        address,
+    )
     refused = await ctl(*arguments)
     assert refused.exit_code == ExitCode.USAGE
     assert controller.calls == []

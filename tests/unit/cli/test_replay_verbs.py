@@ -1,4 +1,4 @@
-"""`replay` and `reset-key`: what is asked for and what is shown."""
+"""`replay` and `delete agent-key`: what is asked for and what is shown."""
 
 from __future__ import annotations
 
@@ -39,7 +39,15 @@ async def test_returns_are_shown_with_their_progress(
     )
     reply = node_pb2.ListReconnectsResponse(reconnects=[running(), refused], deferred_nodes=7)
     controller.on(node_pb2.ListReconnectsRequest, reply)
-    ran = await ctl("replay", "--domain", "edge-zone-a1", "--server", await serve(controller))
+    ran = await ctl(
+        "get",
+        "reconnects",
+        "--domain",
+        "edge-zone-a1",
+        "--subtree",
+        "--server",
+        await serve(controller),
+    )
     assert ran.exit_code == ExitCode.OK
     for shown in ("REPLAYING", "50", "200", "25 %", "25/s", "QUARANTINED", "CHAIN_BROKEN"):
         assert shown in ran.out
@@ -58,7 +66,7 @@ async def test_returns_are_followed(
     monkeypatch.setattr(reconnects, "LOOK_INTERVAL_S", 0)
     first, last = (node_pb2.ListReconnectsResponse(reconnects=[r]) for r in (running(), done))
     controller.on(node_pb2.ListReconnectsRequest, first, first, last, NOT_FOUND)
-    ran = await ctl("replay", "nodes/n1", "--watch", "--server", await serve(controller))
+    ran = await ctl("get", "reconnects", "nodes/n1", "--watch", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.NOT_FOUND
     lines = [line.split() for line in ran.out.splitlines()]
     assert [(line[0], line[2]) for line in lines] == [("n1", "REPLAYING"), ("n1", "LIVE")]
@@ -68,11 +76,13 @@ async def test_a_key_is_given_up_for_a_reason(serve: Serve, controller: Scripted
     reply = node_pb2.ResetAgentKeyResponse(node=node_pb2.Node(id="n1", etag="e2"))
     controller.on(node_pb2.ResetAgentKeyRequest, reply)
     address = await serve(controller)
-    ran = await ctl("reset-key", "n1", "--reason", "disk lost", "-o", "json", "--server", address)
+    ran = await ctl(
+        "delete", "agent-key", "n1", "--reason", "disk lost", "-o", "json", "--server", address
+    )
     assert ran.exit_code == ExitCode.OK
     assert json.loads(ran.out)["node"]["id"] == "n1"
     (request,) = controller.requests(node_pb2.ResetAgentKeyRequest)
     assert (request.name, request.reason) == ("nodes/n1", "disk lost")
     assert request.request_id
-    without = await ctl("reset-key", "n1", "--server", address)
+    without = await ctl("delete", "agent-key", "n1", "--server", address)
     assert without.exit_code == ExitCode.USAGE

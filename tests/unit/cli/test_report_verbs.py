@@ -1,4 +1,4 @@
-"""`report availability`."""
+"""`get availability`."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ async def test_nodes_are_written_to_a_file_and_domains_are_shown(
     )
     path = tmp_path / "out.csv"
     ran = await ctl(
-        "report", "availability", "--month", "2025-12", "--domain", "region-a", "--subtree",
-        "--out", str(path), "--server", await serve(controller),
+        "get", "availability", "--month", "2025-12", "--domain", "region-a", "--subtree", "--out", str(path),
+        "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
     (request,) = controller.requests(availability_pb2.ReportAvailabilityRequest)
@@ -60,7 +60,7 @@ async def test_nodes_are_written_to_a_file_and_domains_are_shown(
 
 async def test_the_default_month_is_named(serve: Serve, controller: ScriptedController) -> None:
     controller.on(availability_pb2.ReportAvailabilityRequest, [summary()])
-    ran = await ctl("report", "availability", "--server", await serve(controller))
+    ran = await ctl("get", "availability", "--server", await serve(controller))
     (request,) = controller.requests(availability_pb2.ReportAvailabilityRequest)
     assert f"this is {request.start_time.ToDatetime():%Y-%m}," in ran.err
 
@@ -70,9 +70,7 @@ async def test_a_report_that_breaks_off_leaves_no_file(
 ) -> None:
     controller.on(availability_pb2.ReportAvailabilityRequest, [node("n1", "a1", 1, 0)])
     path = tmp_path / "out.csv"
-    ran = await ctl(
-        "report", "availability", "--out", str(path), "--server", await serve(controller)
-    )
+    ran = await ctl("get", "availability", "--out", str(path), "--server", await serve(controller))
     assert ran.exit_code == ExitCode.FAILED
     assert not path.exists()
 
@@ -81,6 +79,6 @@ async def test_a_report_that_breaks_off_leaves_no_file(
 async def test_what_is_no_month_of_the_past_is_refused(
     serve: Serve, controller: ScriptedController, month: str
 ) -> None:
-    ran = await ctl("report", "availability", "--month", month, "--server", await serve(controller))
+    ran = await ctl("get", "availability", "--month", month, "--server", await serve(controller))
     assert ran.exit_code == ExitCode.USAGE
     assert month in ran.err

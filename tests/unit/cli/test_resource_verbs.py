@@ -18,8 +18,8 @@ async def test_a_role_binding_is_changed_in_the_fields_that_are_named(
     reply = access_pb2.UpdateRoleBindingResponse(receipt=RECEIPT)
     controller.on(access_pb2.UpdateRoleBindingRequest, reply)
     ran = await ctl(
-        "access", "update", "a1/b1", "--role", "domain-admin", "--member", "user:alice",
-        "--member", "user:bob", "--server", await serve(controller),
+        "set", "role-binding", "a1/b1", "--role", "domain-admin", "--member", "user:alice", "--member", "user:bob",
+        "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ran.out.startswith("role binding a1/b1 changed")
@@ -45,11 +45,11 @@ async def test_a_domains_only_resource_is_named_by_the_domain(
         artifact_pb2.UpdateSupplyPolicyResponse(policy=held, receipt=RECEIPT),
     )
     address = await serve(controller)
-    printed = await ctl("supply-policy", "get", "a1", "-o", "yaml", "--server", address)
+    printed = await ctl("describe", "supply-policy", "a1", "-o", "yaml", "--server", address)
     file = tmp_path / "policy.yaml"
     file.write_text(printed.out)
     for change in (("-f", str(file)), ("--gate", "enforce")):
-        ran = await ctl("supply-policy", "set", "a1", *change, "--server", address)
+        ran = await ctl("set", "supply-policy", "a1", *change, "--server", address)
         assert ran.exit_code == ExitCode.OK, ran.err
     whole, part = controller.requests(artifact_pb2.UpdateSupplyPolicyRequest)
     assert (whole.policy, list(whole.update_mask.paths)) == (held, ["spec"])

@@ -1,4 +1,4 @@
-"""`root succeed`, `publish`, `chain`, `verify`, and what bundles show of it: real keys in real files."""
+"""`pki root succeed`, `publish`, `chain`, `verify`, and what bundles show of it: real keys in real files."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def roots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Ed25519Signer
 
 async def succession(old: int, new: int, out: str, *options: str) -> Ran:
     return await ctl(
-        "root", "succeed", "--genesis", "genesis.bin", "--old-key", f"root-{old}.pem",
+        "pki", "root", "succeed", "--genesis", "genesis.bin", "--old-key", f"root-{old}.pem",
         "--new-key", f"root-{new}.pem", "--out", out, *options,
     )  # fmt: skip
 
@@ -89,15 +89,15 @@ async def test_an_encrypted_key_is_asked_for_its_passphrase(
 async def test_a_chain_is_verified_without_a_controller(roots: list[Ed25519Signer]) -> None:
     await succession(0, 1, "once.bin")
     for root in roots[:2]:
-        ran = await ctl("root", "verify", "once.bin", "--root-key", root.public_key.hex())
+        ran = await ctl("pki", "root", "verify", "once.bin", "--root-key", root.public_key.hex())
         assert ran.exit_code == ExitCode.OK
     assert "signed the bootstrap record" in ran.out
-    ran = await ctl("root", "verify", "once.bin", "--root-key", roots[2].public_key.hex())
+    ran = await ctl("pki", "root", "verify", "once.bin", "--root-key", roots[2].public_key.hex())
     assert ran.exit_code == ExitCode.NOT_INTACT
     data = bytearray(content("once.bin"))
     data[-1] ^= 1
     put("forged.bin", bytes(data))
-    ran = await ctl("root", "verify", "forged.bin")
+    ran = await ctl("pki", "root", "verify", "forged.bin")
     assert ran.exit_code == ExitCode.NOT_INTACT
     assert "ROOT_SUCCESSION_SIGNATURE_INVALID" in ran.err
 
@@ -110,13 +110,13 @@ async def test_a_chain_is_published_as_a_whole(
     reply = signing_key_pb2.PublishRootChainResponse(published_count=1, receipt=receipt)
     controller.on(signing_key_pb2.PublishRootChainRequest, reply)
     address = await serve(controller)
-    ran = await ctl("root", "publish", "once.bin", "--server", address)
+    ran = await ctl("pki", "root", "publish", "once.bin", "--server", address)
     assert ran.exit_code == ExitCode.OK
     assert "1 new root published" in ran.out
     (request,) = controller.requests(signing_key_pb2.PublishRootChainRequest)
     assert request.chain == read_chain(content("once.bin"))
     assert request.request_id
-    ran = await ctl("root", "publish", "genesis.bin", "--server", address)
+    ran = await ctl("pki", "root", "publish", "genesis.bin", "--server", address)
     assert ran.exit_code == ExitCode.USAGE
     assert len(controller.requests(signing_key_pb2.PublishRootChainRequest)) == 1
 
@@ -133,14 +133,14 @@ async def test_a_controllers_chain_is_shown_and_written(
     never = signing_key_pb2.GetRootChainResponse(configured_public_key=roots[0].public_key)
     controller.on(signing_key_pb2.GetRootChainRequest, reply, never)
     address = await serve(controller)
-    ran = await ctl("root", "chain", "--out", "out.bin", "--server", address)
+    ran = await ctl("pki", "root", "chain", "--out", "out.bin", "--server", address)
     assert ran.exit_code == ExitCode.OK
     [first, second] = [line for line in ran.out.splitlines() if len(line) > 64][-2:]
     assert roots[0].public_key.hex() in first
     assert "trusted" in first
     assert "current" in second
     assert read_chain(content("out.bin")) == chain
-    ran = await ctl("root", "chain", "--out", "none.bin", "--server", address)
+    ran = await ctl("pki", "root", "chain", "--out", "none.bin", "--server", address)
     assert "no rotation of the root" in ran.err
     assert not is_there("none.bin")
 

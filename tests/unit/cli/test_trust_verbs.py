@@ -66,7 +66,9 @@ async def test_unapplied_batches_are_listed_with_their_reason(
         controller_pb2.ListUnappliedBatchesRequest,
         controller_pb2.ListUnappliedBatchesResponse(batches=[run]),
     )
-    ran = await ctl("federation", "unapplied", "--domain", "z", "--server", await serve(controller))
+    ran = await ctl(
+        "get", "unapplied-batches", "--domain", "z", "--server", await serve(controller)
+    )
     assert ran.exit_code == ExitCode.OK
     for shown in (run.name, "5-7", "PENDING", "KEY_UNKNOWN"):
         assert shown in ran.out

@@ -36,12 +36,12 @@ async def test_a_broken_download_goes_on_where_it_ended(
     )
     target = tmp_path / "packages"
     address = await serve(controller)
-    ran = await ctl("values", "download", "n1", "--to", str(target), "--server", address)
+    ran = await ctl("get", "blob", "n1", "--out", str(target), "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
     assert target.read_bytes() == CONTENT
     offsets = [each.offset for each in controller.requests(node_pb2.DownloadBlobRequest)]
     assert offsets == [0, 1000]
-    again = await ctl("values", "download", DIGEST, "--to", str(target), "--server", address)
+    again = await ctl("get", "blob", DIGEST, "--out", str(target), "--server", address)
     assert again.exit_code == ExitCode.USAGE
     assert target.read_bytes() == CONTENT
 
@@ -52,8 +52,8 @@ async def test_bytes_that_do_not_match_the_digest_are_not_handed_out(
     controller.on(node_pb2.DownloadBlobRequest, [piece(0, b"x" * len(CONTENT))])
     target = tmp_path / "value"
     address = await serve(controller)
-    to_file = await ctl("values", "download", DIGEST, "--to", str(target), "--server", address)
-    to_stdout = await ctl("values", "download", DIGEST, "--server", address)
+    to_file = await ctl("get", "blob", DIGEST, "--out", str(target), "--server", address)
+    to_stdout = await ctl("get", "blob", DIGEST, "--server", address)
     assert to_file.exit_code == to_stdout.exit_code == ExitCode.NOT_INTACT
     assert os.listdir(tmp_path) == []
     assert to_stdout.out == ""

@@ -55,9 +55,10 @@ ASPECTS = (
 )  # fmt: skip
 
 COMMANDS = (
-    "nodes", "get nodes -o json", "node odd", "describe node odd", "history odd", "history odd --events",
-    "history odd --connectivity", "history odd --lifecycle", "get observations odd -o json", "attention list",
-    "attention list -o json", "overview", f"drift show {ZONE}", "drift show nodes/odd",
+    "get nodes", "get nodes -o json", "describe node odd", "describe node odd --all-fields", "get history odd",
+    "get history odd --type events", "get history odd --type connectivity", "get history odd --type lifecycle",
+    "get observations odd -o json", "get attention", "get attention -o json", "get overview", f"get drift {ZONE}",
+    "get drift nodes/odd",
 )  # fmt: skip
 
 PAGES = (
@@ -114,7 +115,7 @@ async def test_odd_values_of_one_node_break_no_list_and_no_page(
     served: tuple[Operated, Console], odd: Odd
 ) -> None:
     operated, console = served
-    await operated.done("set", "desired-state", "odd", "--version", "1", "--config", "x=1")
+    await operated.done("set", "desired-state", "odd", "--target-version", "1", "--config", "x=1")
     for aspect in ASPECTS:
         await operated.write("nodes/odd", aspect, fill(getattr(event_pb2.Event(), aspect), odd))
     broken = {}
@@ -143,7 +144,7 @@ async def test_operators_see_how_many_reports_were_dropped(
     async with asyncio.timeout(DEADLINE_S):
         items = ""
         while "7 dropped over its budget" not in items:
-            items = (await operated.run("attention", "list", "-o", "json")).out
+            items = (await operated.run("get", "attention", "-o", "json")).out
 
 
 def test_valid_values_of_every_kind_of_event_stay() -> None:

@@ -36,7 +36,9 @@ async def operated(outside: None, tmp_path: Path) -> AsyncIterator[Operated]:
                 while "global" not in (await found.run("get", "domains", by=ADMIN)).out:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
             await found.done("create", "domain", ZONE, "--parent", "global")
-            await found.done("access", "grant", ZONE, "operator", OPERATOR)
+            await found.done(
+                "create", "role-binding", ZONE, "--role", "operator", "--member", OPERATOR
+            )
             yield found
 
 
@@ -53,7 +55,7 @@ async def trouble(operated: Operated) -> None:
     await operated.write(
         "nodes/old", "actual_state", node_pb2.ActualState(reported_version="1.0.0")
     )
-    await operated.done("set", "desired-state", "old", "--version", "2.0.0")
+    await operated.done("set", "desired-state", "old", "--target-version", "2.0.0")
     incident = reconnect_pb2.ReturnIncident(
         kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="k1"
     )
@@ -72,10 +74,10 @@ async def test_next_steps_work_for_who_operates_the_domain_of_the_item(operated:
     items: list[Any] = []
     async with asyncio.timeout(DEADLINE_S):
         while len(items) < 5:
-            listed = await operated.run("attention", "--domain", ZONE, "-o", "json")
+            listed = await operated.run("get", "attention", "--domain", ZONE, "-o", "json")
             items = json.loads(listed.out).get("items", [])
     for item in items:
-        assert (await operated.run("attention", "show", item["id"])).exit_code == ExitCode.OK
+        assert (await operated.run("describe", "attention", item["id"])).exit_code == ExitCode.OK
         program_name, *words = shlex.split(item["nextStep"])
         assert program_name == "souverixctl"
         ran = await operated.run(*words)
@@ -84,7 +86,7 @@ async def test_next_steps_work_for_who_operates_the_domain_of_the_item(operated:
 
 async def test_a_node_is_found_by_its_bare_name_too(operated: Operated) -> None:
     await operated.done("create", "node", "n1", "--domain", ZONE)
-    ran = await operated.run("drift", "n1")
+    ran = await operated.run("get", "drift", "n1")
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ran.out.splitlines()[1].split()[:2] == ["n1", ZONE]
 
@@ -97,12 +99,13 @@ async def test_the_whole_federation_is_shown_to_who_may_see_a_part(operated: Ope
 
 #: Lines in which a domain or a node is mistyped.
 MISTYPED = [
-    "drift egde-a1", "get nodes --domain egde-a1", "get node n0", "get domain egde-a1", "get authority egde-a1",
-    "overview egde-a1", "attention --domain egde-a1", "get policies --domain egde-a1", "node n0 --why mode",
-    "create policy egde-a1/base --target-version 1", "create node n9 --domain egde-a1", f"move node n0 --to {ZONE}",
-    "create domain cell-1 --parent egde-a1", "command ping n0", "command ping --domain egde-a1",
-    "access grant egde-a1 viewer user:eve", "enrollment token create egde-a1", "attestation policy egde-a1",
-    "drift waive n0 target_version --reason x --for 1d",
+    "get drift egde-a1", "get nodes --domain egde-a1", "get node n0", "get domain egde-a1", "get authority egde-a1",
+    "get overview egde-a1", "get attention --domain egde-a1", "get policies --domain egde-a1",
+    "describe node n0 --why mode", "create policy egde-a1/base --target-version 1", "create node n9 --domain egde-a1",
+    f"set placement n0 --domain {ZONE}", "create domain cell-1 --parent egde-a1", "command ping n0",
+    "command ping --domain egde-a1", "create role-binding egde-a1 --role viewer --member user:eve",
+    "create token egde-a1", "describe attestation-policy egde-a1",
+    "create waiver n0 target_version --reason x --duration 1d",
 ]  # fmt: skip
 
 
@@ -112,7 +115,7 @@ async def test_a_mistyped_name_is_answered_with_the_advice_to_look_at_it(
 ) -> None:
     words = line.split()
     told = await operated.run(*words)
-    assert "access grant" not in told.err
+    assert "create role-binding" not in told.err
     assert re.search(r"not known|neither", told.err), told.err
     admin = await operated.run(*words, by=ADMIN)
     assert admin.exit_code in (ExitCode.NOT_FOUND, ExitCode.CONFLICT), admin.err

@@ -36,7 +36,7 @@ CONFLICT_OPEN = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONFLICT_OPEN,
     weight=12,
     group="{count} conflicts are open in {domain}",
-    group_step="conflicts list --domain {domain} --open",
+    group_step="get conflicts --domain {domain} --open",
 )
 AUTHORITY_MISMATCH = AttentionKind(
     attention_pb2.ATTENTION_KIND_AUTHORITY_MISMATCH,
@@ -65,7 +65,7 @@ def check_conflict(facts: Facts, key: Key) -> CheckResult:
         return CheckResult()
     writes = facts.siblings(key)
     kind, severity = CONFLICT_OPEN, CONFLICT_SEVERITIES.get(key.aspect, Severity.LOW)
-    step = f"souverixctl conflicts show {conflict_id}"
+    step = f"souverixctl describe conflict {conflict_id}"
     if key.aspect == EXISTENCE:
         # The value "exists" may come from the controller that noticed the change, so its writer is not named.
         deleted_at = _writers(write for write in writes if not write.body().exists)
@@ -216,6 +216,6 @@ def check_transfer(context: CheckContext, domain: str) -> CheckResult:
         Severity.MEDIUM,
         since_ms,
         f"{record.master_of_record} has not handed over to {record.next_master}; meanwhile nobody writes",
-        f"souverixctl authority transfer {domain} --to {record.next_master} --force --reason TEXT",
+        f"souverixctl federation transfer-authority {domain} --to {record.next_master} --force --reason TEXT",
     )
     return CheckResult((condition,))

@@ -96,4 +96,4 @@ def check_flapping(node: CheckedNode) -> Iterator[Condition]:
 
 
 def _history_step(node: CheckedNode) -> str:
-    return f"history {node.id} --connectivity"
+    return f"get history {node.id} --type connectivity"

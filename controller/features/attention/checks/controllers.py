@@ -25,7 +25,7 @@ CONTROLLER_CUT_OFF = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_CUT_OFF,
     weight=20,
     group="{count} controllers are cut off in {domain}",
-    group_step="federation peers",
+    group_step="get peers",
 )
 
 #: A periodic session is overdue after this many intervals without one: one session may be missed.
@@ -90,7 +90,7 @@ LOG_SET_BACK = AttentionKind(
     attention_pb2.ATTENTION_KIND_LOG_SET_BACK,
     weight=20,
     group="{count} logs of controllers were set back in {domain}",
-    group_step="conflicts list --domain {domain} --open",
+    group_step="get conflicts --domain {domain} --open",
 )
 
 
@@ -118,7 +118,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
         since_ms,
         f"the log of {controller} was set back to an earlier copy; it went on under incarnation "
         f"{rollback.incarnation}, {consequence}",
-        f"souverixctl conflicts list --domain {domain} --open",
+        f"souverixctl get conflicts --domain {domain} --open",
     )
     return CheckResult((condition,), end_ms)
 
@@ -127,7 +127,7 @@ EVENTS_DROPPED = AttentionKind(
     attention_pb2.ATTENTION_KIND_EVENTS_DROPPED,
     weight=25,
     group="{count} controllers have dropped events that have not come back in {domain}",
-    group_step="attention --kind events-dropped --domain {domain}",
+    group_step="get attention --kind events-dropped --domain {domain}",
 )
 
 #: How long dropped events are an item: 30 days, so that a loss outlasts a holiday.
@@ -156,6 +156,6 @@ def check_dropped_events(context: CheckContext, domain: str, subject: str) -> Ch
         f"{write.origin.controller} dropped events of {dropped.domain} after a restore, and "
         f"{format_dropped_count(dropped)} did not come back: {named}{'; …' if dropped.count > DROPS_NAMED else ''}. "
         "If their writer is linked and this item stays, make these changes again",
-        f"souverixctl audit list --domain {domain} --reason EVENTS_DROPPED -o yaml",
+        f"souverixctl get audit --domain {domain} --reason-code EVENTS_DROPPED -o yaml",
     )
     return CheckResult((condition,), end_ms)

@@ -25,7 +25,7 @@ NODE_DRIFT = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_DRIFT,
     weight=10,
     group="{count} nodes of {domain} drift",
-    group_step="drift domains/{domain}",
+    group_step="get drift domains/{domain}",
 )
 
 
@@ -48,7 +48,7 @@ def check_drift(node: CheckedNode) -> Iterator[Condition]:
         _drift_since_ms(node),
         f"differs from what is desired in {fields}; drift score {drift.score:g}",
         # With the prefix "nodes/", because a bare name is first looked up among the domains.
-        f"drift {node.subject}",
+        f"get drift {node.subject}",
         # Drift without a severity has no weight, but should still be reported.
         Severity(max(worst_first[0].severity, Severity.LOW)),
         max(1.0, drift.score / worst_weight) if worst_weight else 1.0,
@@ -168,5 +168,5 @@ def check_waivers(node: CheckedNode) -> Iterator[Condition]:
             f"the waiver of {field} ({reason}) ends within {format_exact_duration(notice_s)}, "
             "and the drift still exists"
         )
-        step = f"drift waive {node.id} {field} --reason TEXT --for 30d"
+        step = f"create waiver {node.id} {field} --reason TEXT --duration 30d"
         yield node.condition(WAIVER_EXPIRING, notice_ms, message, step, Severity.LOW)

@@ -13,7 +13,7 @@ ENROLLMENT_PENDING = AttentionKind(
     attention_pb2.ATTENTION_KIND_ENROLLMENT_PENDING,
     weight=8,
     group="{count} machines await enrollment approval in {domain}",
-    group_step="enrollment list --domain {domain} --pending",
+    group_step="get enrollments --domain {domain} --pending",
 )
 
 
@@ -31,7 +31,7 @@ def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckR
         Severity.MEDIUM,
         record.request_time.ToMilliseconds(),
         f"{node} came from {record.source} with token {record.token}, and awaits enrollment approval",
-        f"souverixctl enrollment show {domain}/{node}",
+        f"souverixctl describe enrollment {domain}/{node}",
         nodes=1,
     )
     return CheckResult((condition,), record.expire_time.ToMilliseconds())

@@ -29,7 +29,7 @@ def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
     lifecycle = node.lifecycle
     message = f"in quarantine: {lifecycle.reason or 'no reason was given'}"
     message += f"; to leave it: {lifecycle.exit_condition}" if lifecycle.exit_condition else ""
-    step = f"lifecycle {node.id} release-from-quarantine --reason TEXT"
+    step = f"set lifecycle {node.id} release-from-quarantine --reason TEXT"
     yield node.condition(NODE_QUARANTINED, node.stage_since_ms, message, step, Severity.HIGH)
 
 
@@ -50,7 +50,7 @@ def check_maintenance(node: CheckedNode) -> Iterator[Condition]:
     end_ms = optional_ms(node.lifecycle, "expire_time")
     if end_ms is not None and node.has_lasted(end_ms, 0):
         message = "its maintenance has expired, and its controller has not ended it"
-        step = f"lifecycle {node.id} leave-maintenance"
+        step = f"set lifecycle {node.id} leave-maintenance"
         yield node.condition(MAINTENANCE_OVERDUE, end_ms, message, step)
 
 
@@ -99,5 +99,5 @@ def check_decommissioning(node: CheckedNode) -> Iterator[Condition]:
         yield node.condition(WIPE_NOT_CONFIRMED, since_ms, message, severity=Severity.HIGH)
     elif node.has_lasted(since_ms, limit_s):
         message = f"decommissioning for longer than {format_exact_duration(limit_s)}"
-        step = f"history {node.id} --lifecycle"
+        step = f"get history {node.id} --type lifecycle"
         yield node.condition(DECOMMISSION_STUCK, since_ms, message, step, Severity.LOW)

@@ -18,7 +18,7 @@ NAME_CLASH = AttentionKind(
     attention_pb2.ATTENTION_KIND_NAME_CLASH,
     weight=15,
     group="{count} ids in {domain} have an owner elsewhere",
-    group_step="attention --kind name-clash --domain {domain}",
+    group_step="get attention --kind name-clash --domain {domain}",
 )
 
 

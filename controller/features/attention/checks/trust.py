@@ -98,7 +98,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
             Severity.HIGH if running else Severity.MEDIUM,
         )
         yield node.condition(
-            SUPPLY_CHAIN_VIOLATION, node.now_ms, message, "artifact list", severity
+            SUPPLY_CHAIN_VIOLATION, node.now_ms, message, "get artifacts", severity
         )
 
 
@@ -133,9 +133,9 @@ def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     since_ms = since.ToMilliseconds()
     if state is Integrity.FAILED:
         message = f"its measurements contradict what is expected: {format_findings(recorded)}"
-        step = f"attestation show {node.id}"
+        step = f"describe attestation {node.id}"
         yield node.condition(ATTESTATION_FAILED, since_ms, message, step, Severity.HIGH)
     elif state is not Integrity.VERIFIED and node.stage in IN_SERVICE:
         message = f"it must attest, and is not verified: {state.name}"
-        step = f"attestation attest {node.id} --wait"
+        step = f"create attestation {node.id} --wait"
         yield node.condition(ATTESTATION_MISSING, since_ms, message, step)

@@ -19,7 +19,7 @@ CERTIFICATE_ENDING = AttentionKind(
     # Without a valid certificate, a machine is locked out, and nothing else warns of it.
     weight=15,
     group="{count} certificates end soon or are not renewed in {domain}",
-    group_step="attention --kind certificate-ending --domain {domain}",
+    group_step="get attention --kind certificate-ending --domain {domain}",
     from_log=False,
 )
 
@@ -66,7 +66,7 @@ REVOKED_CALLER = AttentionKind(
     attention_pb2.ATTENTION_KIND_REVOKED_CALLER,
     weight=15,
     group="{count} callers present revoked certificates in {domain}",
-    group_step="attention --kind revoked-caller --domain {domain}",
+    group_step="get attention --kind revoked-caller --domain {domain}",
     dated=False,
     from_log=False,
 )
@@ -84,7 +84,7 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
             Severity.HIGH,
             caller.first_ms,
             f"{caller.principal} goes on calling: {caller.message}",
-            f"souverixctl certificate revocations --domain {caller.domain}",
+            f"souverixctl get revocations --domain {caller.domain}",
             nodes=int(kind == "node"),
         )
 
@@ -93,7 +93,7 @@ ROOT_SUPERSEDED = AttentionKind(
     attention_pb2.ATTENTION_KIND_ROOT_SUPERSEDED,
     weight=10,
     group="{count} controllers trust a superseded root key in {domain}",
-    group_step="root chain",
+    group_step="pki root chain",
     dated=False,
     from_log=False,
 )
@@ -117,5 +117,5 @@ def check_root(state: State, controller: str, domain: str, now_ms: int) -> Itera
             now_ms,
             f"its configuration trusts root {key_id_of(roots.root_key)}, which root {key_id_of(roots.current)} has "
             "followed",
-            "souverixctl root chain --out root-chain.bin",
+            "souverixctl pki root chain --out root-chain.bin",
         )

@@ -14,13 +14,13 @@ from controller.replica.children import refused_children
 from federation.sync.phases import Phase
 from souverix.v1 import attention_pb2
 
-_PEERS = "souverixctl federation peers"
+_PEERS = "souverixctl get peers"
 
 CONTROLLER_SYNC_DEBT = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_SYNC_DEBT,
     weight=10,
     group="{count} controllers are far behind in {domain}",
-    group_step="federation peers",
+    group_step="get peers",
     dated=False,
     from_log=False,
 )
@@ -28,7 +28,7 @@ CONTROLLER_CLOCK_OFF = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_OFF,
     weight=10,
     group="{count} controllers have a clock that is off in {domain}",
-    group_step="federation peers",
+    group_step="get peers",
     dated=False,
     from_log=False,
 )
@@ -76,7 +76,7 @@ CHILD_LIMIT = AttentionKind(
     attention_pb2.ATTENTION_KIND_CHILD_LIMIT,
     weight=10,
     group="{count} children have used up most of their limits in {domain}",
-    group_step="federation peers",
+    group_step="get peers",
     dated=False,
     from_log=False,
 )
@@ -125,7 +125,7 @@ CHILD_REFUSED = AttentionKind(
     attention_pb2.ATTENTION_KIND_CHILD_REFUSED,
     weight=15,
     group="{count} children of {domain} are refused, because their ids are taken",
-    group_step="attention --kind child-refused --domain {domain}",
+    group_step="get attention --kind child-refused --domain {domain}",
     dated=False,
     from_log=False,
 )

@@ -82,7 +82,7 @@ BACKUP_OVERDUE = AttentionKind(
     attention_pb2.ATTENTION_KIND_BACKUP_OVERDUE,
     weight=15,
     group="{count} controllers have no recent backup in {domain}",
-    group_step="attention --kind backup-overdue --domain {domain}",
+    group_step="get attention --kind backup-overdue --domain {domain}",
     dated=False,
     from_log=False,
 )

@@ -16,7 +16,7 @@ STREAM_QUARANTINED = AttentionKind(
     attention_pb2.ATTENTION_KIND_STREAM_QUARANTINED,
     weight=25,
     group="{count} streams have runs in quarantine in {domain}",
-    group_step="federation streams",
+    group_step="get streams",
     dated=False,
     from_log=False,
 )
@@ -24,7 +24,7 @@ STREAM_WAITING = AttentionKind(
     attention_pb2.ATTENTION_KIND_STREAM_WAITING,
     weight=10,
     group="{count} streams wait in {domain}",
-    group_step="federation streams",
+    group_step="get streams",
     from_log=False,
 )
 
@@ -47,7 +47,7 @@ def check_streams(state: State, domain: str, limits: Limits, now_ms: int) -> Ite
         lane = stream.lane.name.lower()
         subject = f"streams/{stream.domain}/{controller}/{incarnation}/{lane}"
         events = f"what {controller} wrote of {stream.domain}"
-        step = f"souverixctl federation unapplied --domain {stream.domain}"
+        step = f"souverixctl get unapplied-batches --domain {stream.domain}"
         first_ms = progress.index.time_ms_of(progress.applied + 1)
         if quarantined:
             last_ms = progress.index.time_ms_of(progress.received)

@@ -91,7 +91,7 @@ group = Verbs(
     "audit",
     help="Export and verify the audit log.\n\nThe log is signed and hash-chained. `get audit` lists its entries.\n\n"
     "\b\n"
-    "souverixctl audit list --by user:alice --limit 20\n"
+    "souverixctl get audit --by user:alice --limit 20\n"
     "souverixctl audit verify",
 )
 
@@ -117,8 +117,8 @@ def get_audit(session: Session, **given: Any) -> None:
     repeated.
 
     \b
-    souverixctl audit list --outcome denied --limit 20
-    souverixctl audit list --resource domains/edge-zone-a1/policies/base -o json
+    souverixctl get audit --outcome denied --limit 20
+    souverixctl get audit --resource domains/edge-zone-a1/policies/base -o json
     """
     columns = WATCHED if given["watch"] else COLUMNS
     send_list(session, audit_pb2.ListAuditEntriesRequest(), given, columns, "no audit entries")

@@ -75,8 +75,8 @@ def get_authority(session: Session, domain: str, **as_of: Any) -> None:
     rivals, the next master, and former masters that have not been heard from since.
 
     \b
-    souverixctl authority get edge-zone-a1
-    souverixctl authority get edge-zone-a1 --as-of 2h
+    souverixctl get authority edge-zone-a1
+    souverixctl get authority edge-zone-a1 --as-of 2h
     """
     if not domain:
         if as_of["as_of_time"]:
@@ -107,8 +107,8 @@ def transfer(session: Session, domain: str, **given: Any) -> None:
     writes of the old master-of-record are then kept, but they lose to writes of the new term.
 
     \b
-    souverixctl authority transfer edge-zone-a1 --to region-a-control --wait 1m
-    souverixctl authority transfer edge-zone-a1 --to region-a-control --force --reason "site lost"
+    souverixctl federation transfer-authority edge-zone-a1 --to region-a-control --wait --wait-timeout 1m
+    souverixctl federation transfer-authority edge-zone-a1 --to region-a-control --force --reason "site lost"
     """
     if given["force"] and not given["reason"]:
         raise BadInput("--force needs a reason", 'give one, such as --reason "site lost"')

@@ -77,8 +77,8 @@ def availability(
     part of the availability: the node's controller could not be reached, or the log no longer reaches back.
 
     \b
-    souverixctl report availability
-    souverixctl report availability --month 2026-11 --domain region-a --subtree --out november.csv
+    souverixctl get availability
+    souverixctl get availability --month 2026-11 --domain region-a --subtree --out november.csv
     """
     start, end = _bounds(month)
     request = availability_pb2.ReportAvailabilityRequest(

@@ -37,7 +37,7 @@ group = Verbs(
     "Once, on another host than the controller:\n"
     "  souverixctl backup new-key backup-key.pem     # its public key: backup.encrypt_to of the controller\n"
     "Then:\n"
-    "  souverixctl backup create --to /mnt/backups\n"
+    "  souverixctl backup create --out /mnt/backups\n"
     "  souverixctl backup verify /mnt/backups/* --key-file backup-key.pem",
 )
 
@@ -71,7 +71,7 @@ def create(session: Session, path: Path, recipient: bytes | None, without_payloa
 
     \b
     souverixctl backup create
-    souverixctl backup create --to /mnt/backups/global.tar --without-payloads
+    souverixctl backup create --out /mnt/backups/global.tar --without-payloads
     """
     request = backup_pb2.ExportBackupRequest(
         recipient_public_key=recipient or b"", without_payloads=without_payloads
@@ -165,7 +165,7 @@ def decrypt(session: Session, path: Path, key_file: Path | None, target: Path) -
     """Write an encrypted backup as a plain tar archive, for example to take a single file from it.
 
     \b
-    souverixctl backup decrypt global.tar.encrypted --key-file backup-key.pem --to global.tar
+    souverixctl backup decrypt global.tar.encrypted --key-file backup-key.pem --out global.tar
     tar --extract --to-stdout --file global.tar files/configuration
     """
     with _opened(path, key_file) as reader, new_file(target, private=True) as file:

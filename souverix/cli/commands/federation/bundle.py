@@ -282,7 +282,7 @@ def _show_import(session: Session, path: Path, result: controller_pb2.ImportResu
     ]
     if result.refused_batches:
         parts.append(
-            f"{counted(result.refused_batches, 'batch')} refused: see `federation unapplied`"
+            f"{counted(result.refused_batches, 'batch')} refused: see `get unapplied-batches`"
         )
     if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
         parts += [f"missing {each}" for each in _missing(result)]

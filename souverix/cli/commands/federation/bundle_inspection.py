@@ -62,7 +62,7 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
     """Show what bundles say about themselves, without verification: the creator of a file can write anything.
 
     Only the signatures in the chain of roots are checked. To find out whether it belongs to this federation, use
-    `root verify --root-key`.
+    `pki root verify --root-key`.
 
     \b
     souverixctl bundle inspect stick/region-b-control-to-edge-zone-b1-control-812.svxb
@@ -150,7 +150,7 @@ def verify(
 ) -> None:
     """Verify whole bundles: signature, hashes, declared ranges, the hash chains in the file, and the chain of roots.
 
-    Only a controller can check whether a bundle fits its log: `bundle import --check`.
+    Only a controller can check whether a bundle fits its log: `bundle import --dry-run`.
 
     \b
     souverixctl bundle verify stick/region-b-control-to-edge-zone-b1-control-812.svxb --exporter-key 9f…

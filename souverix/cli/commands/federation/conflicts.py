@@ -79,7 +79,7 @@ def describe_conflict(session: Session, name: str) -> None:
 )
 @option(
     "--sequence N",
-    "SEQUENCE of the value in `conflicts show`. Required if the controller wrote several of the values.",
+    "SEQUENCE of the value in `describe conflict`. Required if the controller wrote several of the values.",
     type=click.IntRange(min=0),
 )
 @options.change_options
@@ -89,7 +89,7 @@ def restore(session: Session, **given: Any) -> None:
     With --etag, this fails with exit code 4 if another value has arrived since you read that etag.
 
     \b
-    souverixctl conflicts restore 51ab… --controller edge-zone-a1-control
+    souverixctl set conflict 51ab… --winner edge-zone-a1-control
     """
     reply = send(session, conflict_pb2.RestoreConflictValueRequest(), given)
     done = f"value of {given['controller']} restored in {reply.conflict.resource}"

@@ -280,7 +280,7 @@ def list_peers(session: Session) -> None:
     """List the parent and the children: the link, how far each one is behind, and when bundles were exchanged.
 
     \b
-    souverixctl federation peers
+    souverixctl get peers
     """
     reply = session.connection.call(controller_pb2.ListPeersRequest())
     present_rows(session, reply, PEER_COLUMNS, reply.peers, "no peers")
@@ -313,7 +313,7 @@ def list_streams(session: Session, **given: Any) -> None:
     """List the streams that the controller holds. RECEIVED events are durable, APPLIED events are in effect.
 
     \b
-    souverixctl federation streams --domain edge-zone-a1
+    souverixctl get streams --domain edge-zone-a1
     """
     reply = send(session, controller_pb2.ListStreamsRequest(), given)
     present_rows(session, reply, STREAM_COLUMNS, reply.streams, "no streams")
@@ -327,7 +327,7 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
     Exit code 7: they were not in sync in time. The link then continues in its normal mode.
 
     \b
-    souverixctl federation sync-now --wait 5m
+    souverixctl federation sync-now --wait-timeout 5m
     """
     request = controller_pb2.SyncNowRequest(timeout=wait_timeout)
     last = controller_pb2.SyncNowResponse()
@@ -346,7 +346,7 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
     if not last.in_sync:
         raise WaitedTooLong(
             f"both sides were not in sync within {format_duration(seconds_of(wait_timeout))}",
-            "check the link with `souverixctl federation peers`, then repeat with a longer --wait-timeout",
+            "check the link with `souverixctl get peers`, then repeat with a longer --wait-timeout",
         )
 
 

@@ -104,7 +104,7 @@ def list_unapplied(session: Session, **given: Any) -> None:
     """List received events that have no effect, and why. They are pending, quarantined, refused or void.
 
     \b
-    souverixctl federation unapplied --domain edge-zone-a1
+    souverixctl get unapplied-batches --domain edge-zone-a1
     """
     request = controller_pb2.ListUnappliedBatchesRequest()
     send_list(session, request, given, BATCHES, "all received events are in effect")

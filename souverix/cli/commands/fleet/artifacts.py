@@ -247,7 +247,7 @@ def create_artifact(
     domain-admin.
 
     \b
-    souverixctl artifact create region-a/r-147 --kind package --component rempart --version 1.4.7 --payload r.deb
+    souverixctl create artifact region-a/gw-2 --kind package --component gw --component-version 2 --payload gw.deb
     """
     if (given["digest"] is None) == (payload is None):
         raise BadInput(
@@ -266,7 +266,7 @@ def create_artifact(
     elif certificates:
         raise BadInput(
             "--certificates works only with --payload-signature",
-            "add --payload-signature; to add the certificates of an envelope, use 'souverixctl artifact attach'",
+            "add --payload-signature; to add the certificates of an envelope, use 'souverixctl create envelope'",
         )
     measurements = expected_measurements(expected_files, expect_agent, expected_registers)
     if measurements.ByteSize():
@@ -293,7 +293,7 @@ def attach_envelope(session: Session, **given: Any) -> None:
     envelope, give the envelope again with --certificates.
 
     \b
-    souverixctl artifact attach edge-zone-b1/rempart-1-4-7 summary.json
+    souverixctl create envelope edge-zone-b1/rempart-1-4-7 summary.json
     """
     request = artifact_pb2.AttachEnvelopeRequest()
     fill(request.envelope, given)
@@ -308,7 +308,7 @@ def verify_artifact(session: Session, **given: Any) -> None:
     """Verify an artifact now, and show the result of each proof. Nothing is written.
 
     \b
-    souverixctl artifact verify region-a/rempart-1-4-7 --for-domain edge-zone-a1
+    souverixctl get verdict region-a/rempart-1-4-7 --for-domain edge-zone-a1
     """
     reply = send(session, artifact_pb2.VerifyArtifactRequest(), given)
     present(session, reply, lambda: _show_verdict(session, reply.verdict))
@@ -321,7 +321,7 @@ def list_unverified(session: Session, **given: Any) -> None:
     """List nodes that run a version without a verified artifact.
 
     \b
-    souverixctl artifact unverified --domain region-a --subtree
+    souverixctl get unverified-nodes --domain region-a --subtree
     """
     request = artifact_pb2.ListUnverifiedNodesRequest()
     reply = send_list(session, request, given, UNVERIFIED, "no such nodes are known")
@@ -339,16 +339,16 @@ def write_summary(session: Session, name: str, path: str) -> None:
     """Write the signed verification summary of an artifact. It is a SLSA VSA in a DSSE envelope, signed by the
     artifact's controller.
 
-    Domains below that have neither the SBOM nor the build's attestations can use it as proof: `artifact attach`.
+    Domains below that have neither the SBOM nor the build's attestations can use it as proof: `create envelope`.
 
     \b
-    souverixctl artifact summary region-a/rempart-1-4-7 --to summary.json
+    souverixctl get verification-summary region-a/rempart-1-4-7 --out summary.json
     """
     _, held = ARTIFACTS.fetch(session, name)
     if not held.verdict.summary or held.verdict_stale:
         raise BadInput(
             f"{options.short_name(name)} has no valid summary: its state is {_state(held.verdict)}",
-            f"see the reason with: souverixctl artifact verify {options.short_name(name)}",
+            f"see the reason with: souverixctl get verdict {options.short_name(name)}",
         )
     if path == "-":
         click.echo(held.verdict.summary.decode())

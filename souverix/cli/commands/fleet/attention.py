@@ -92,11 +92,11 @@ def get_attention(session: Session, name: str, **given: Any) -> None:
     controller that reports it.
 
     \b
-    souverixctl attention
-    souverixctl attention --domain region-a --subtree --kind node-drift
-    souverixctl attention list --state acknowledged --state snoozed
-    souverixctl attention --domain edge-zone-a1 --as-of 2h
-    souverixctl attention --watch -o json
+    souverixctl get attention
+    souverixctl get attention --domain region-a --subtree --kind node-drift
+    souverixctl get attention --state acknowledged --state snoozed
+    souverixctl get attention --domain edge-zone-a1 --as-of 2h
+    souverixctl get attention --watch -o json
     """
     if name and not ITEMS.watches_one(given):
         found, item = ITEMS.fetch(session, name)

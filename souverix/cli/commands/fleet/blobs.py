@@ -41,8 +41,8 @@ def get_blob(session: Session, source: str, name: str | None, path: str, replace
     The file is written only after the whole blob matches its digest. Exit code 8: it does not match.
 
     \b
-    souverixctl values download a1-gw-1 --name packages --to packages.json
-    souverixctl values download sha256:9f86d0… --to sbom.json
+    souverixctl get blob a1-gw-1 --name packages --out packages.json
+    souverixctl get blob sha256:9f86d0… --out sbom.json
     """
     digest = source if source.startswith("sha256:") else _digest_at(session, source, name)
     save(session, node_pb2.DownloadBlobRequest(digest=digest), path, replace, MAX_BLOB_BYTES)
@@ -107,7 +107,9 @@ def _fetch(session: Session, request: Any, file: IO[bytes], max_bytes: int) -> N
                     received += len(piece.data)
                     progress.update(task, total=size, completed=received)
             except Refused as refused:
-                if not refused.elsewhere or (received == before and breaks + 1 >= MAX_BREAKS):
+                if not refused.is_retryable_elsewhere or (
+                    received == before and breaks + 1 >= MAX_BREAKS
+                ):
                     raise
             breaks = breaks + 1 if received == before else 0
             if size == 0 or (size is not None and received == size):

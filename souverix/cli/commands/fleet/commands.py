@@ -187,7 +187,7 @@ def _issue(session: Session, action: command_pb2.Action, given: dict[str, Any]) 
         )
         return
     present_write(session, reply, _issued(reply.command))
-    session.output.note(f"follow it with: souverixctl watch command {reply.command.id}")
+    session.output.note(f"follow it with: souverixctl get command {reply.command.id} -w")
 
 
 def _issued(issued: command_pb2.Command) -> str:
@@ -229,7 +229,7 @@ def _wait(session: Session, issued: command_pb2.Command, limit_s: float) -> None
     if not last.done:
         raise WaitedTooLong(
             f"command {issued.id} is not finished after {format_duration(limit_s)}",
-            f"it continues; follow it with: souverixctl watch command {issued.id}",
+            f"it continues; follow it with: souverixctl get command {issued.id} -w",
         )
     _check(last)
 
@@ -355,7 +355,7 @@ def collect_logs(session: Session, **given: Any) -> None:
 
     \b
     souverixctl command collect-logs a1-gw-1 --wait
-    souverixctl values download a1-gw-1 --name logs --to logs.tar.gz
+    souverixctl get blob a1-gw-1 --name logs --out logs.tar.gz
     """
     _issue(session, command_pb2.Action(collect_logs=command_pb2.CollectLogs()), given)
 

@@ -61,9 +61,9 @@ def get_affected_nodes(session: Session, **given: Any) -> None:
     the versions cannot be compared. The exit code is 0 whether nodes are found or not.
 
     \b
-    souverixctl who-runs pkg:deb/debian/openssl '<3.0.11-1~deb12u2' --domain region-a --subtree
-    souverixctl who-runs 'pkg:deb/debian/gcc-12?arch=source' '<12.2.0-14+deb12u1'
-    souverixctl who-runs pkg:pypi/cryptography '<42' --unknown -o json
+    souverixctl get affected-nodes pkg:deb/debian/openssl '<3.0.11-1~deb12u2' --domain region-a --subtree
+    souverixctl get affected-nodes 'pkg:deb/debian/gcc-12?arch=source' '<12.2.0-14+deb12u1'
+    souverixctl get affected-nodes pkg:pypi/cryptography '<42' --unknown -o json
     """
     request = artifact_pb2.FindAffectedNodesRequest()
     reply = send_list(session, request, given, AFFECTED, "no node is known to run it")
@@ -107,7 +107,7 @@ def get_sboms(session: Session, name: str, **given: Any) -> None:
     To download the document itself, use `get blob NODE --name sbom`.
 
     \b
-    souverixctl sbom lineage a1-gw-1
+    souverixctl get sboms a1-gw-1
     """
     request = artifact_pb2.GetSbomLineageRequest(node=name.removeprefix("nodes/"))
     reply = send(session, request, given)

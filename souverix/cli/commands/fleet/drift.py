@@ -99,11 +99,11 @@ def get_drift(
     A name is looked up among the domains first. To be unambiguous, write domains/NAME or nodes/NAME.
 
     \b
-    souverixctl drift
-    souverixctl drift region-a --subtree
-    souverixctl drift a1-gw-1
-    souverixctl drift edge-zone-a1 --watch
-    souverixctl drift edge-zone-a1 --as-of 2h
+    souverixctl get drift
+    souverixctl get drift region-a --subtree
+    souverixctl get drift a1-gw-1
+    souverixctl get drift edge-zone-a1 --watch
+    souverixctl get drift edge-zone-a1 --as-of 2h
     """
     if watch:
         options.refuse_past(as_of)
@@ -203,13 +203,13 @@ def _watch(session: Session, **selected: Any) -> None:
 @option("--any-value", "Accept every value. Default: only the node's present value.")
 @options.change_options
 def waive(session: Session, **given: Any) -> None:
-    """Accept one drift of a node for some time. Write FIELD as `drift NODE` shows it.
+    """Accept one drift of a node for some time. Write FIELD as `get drift NODE` shows it.
 
     With --any-value, FIELD can also be an object of the configuration, or the whole configuration.
 
     \b
-    souverixctl drift waive a1-gw-1 target_version --reason "1.4.7 fails on rev B" --for 30d
-    souverixctl drift waive a1-gw-1 configuration.log --any-value --reason "debugging" --for 12h
+    souverixctl create waiver a1-gw-1 target_version --reason "1.4.7 fails on rev B" --duration 30d
+    souverixctl create waiver a1-gw-1 configuration.log --any-value --reason "debugging" --duration 12h
     """
     reply = send(session, node_pb2.WaiveDriftRequest(), given)
     until = format_time(given["expire_time"])
@@ -224,7 +224,7 @@ def revoke(session: Session, **given: Any) -> None:
     """Revoke the waiver of a field. The field counts as drift again.
 
     \b
-    souverixctl drift revoke a1-gw-1 target_version
+    souverixctl delete waiver a1-gw-1 target_version
     """
     reply = send(session, node_pb2.RevokeDriftWaiverRequest(), given)
     present_write(session, reply, f"waiver of {given['field']} of {reply.node.id} revoked")

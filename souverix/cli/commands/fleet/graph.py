@@ -96,10 +96,10 @@ def get_graph(
     among the domains, then among the nodes.
 
     \b
-    souverixctl graph edge-zone-a1 --depth 1
-    souverixctl graph a1-gw-1 --type signaling --type media --direction out
-    souverixctl graph region-a --kind domain --kind controller --watch
-    souverixctl graph region-a --kind domain --kind controller --dot > fleet.dot
+    souverixctl get graph edge-zone-a1 --depth 1
+    souverixctl get graph a1-gw-1 --type signaling --type media --direction out
+    souverixctl get graph region-a --kind domain --kind controller --watch
+    souverixctl get graph region-a --kind domain --kind controller --dot > fleet.dot
     """
     if watch:
         options.refuse_past(given)
@@ -156,8 +156,8 @@ def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
     LOST means that no other edge of this type remains. A domain fails with everything in it.
 
     \b
-    souverixctl graph impact a1-relay-1
-    souverixctl graph impact domains/edge-zone-a1 --type signaling
+    souverixctl get impact a1-relay-1
+    souverixctl get impact domains/edge-zone-a1 --type signaling
     """
     request = graph_pb2.GetImpactRequest()
 
@@ -187,7 +187,7 @@ def paths(session: Session, start: str, end: str, **given: Any) -> None:
     Without --type, paths use the edge types signaling, media, control and bypass.
 
     \b
-    souverixctl graph paths a1-gw-1 a1-core-1
+    souverixctl get paths a1-gw-1 a1-core-1
     """
     ends = {"from": _as_node(start), "to": _as_node(end)}
     reply = send(session, graph_pb2.FindPathsRequest(), {**given, **ends})

@@ -118,7 +118,7 @@ def _with_health(text: Text, edge: graph_pb2.Edge) -> Text:
 
 
 def dot_lines(reply: graph_pb2.GetGraphResponse) -> Iterator[str]:
-    """Yields the graph in the DOT language, for `… --format dot | dot -Tsvg`."""
+    """Yields the graph in the DOT language, for `… --dot | dot -Tsvg`."""
     yield "digraph fleet {"
     yield "  rankdir=LR;"
     for vertex in reply.vertices:

@@ -101,9 +101,9 @@ def set_lifecycle(session: Session, arguments: Sequence[str], **given: Any) -> N
     domain-admin.
 
     \b
-    souverixctl lifecycle a1-gw-1 enter-maintenance --duration 4h --reason "new fan"
-    souverixctl lifecycle a1-gw-1 quarantine --reason "bad seal" --exit-condition "firmware 2.1.3"
-    souverixctl lifecycle a1-gw-1 confirm-decommission-step --step data-exported
+    souverixctl set lifecycle a1-gw-1 enter-maintenance --duration 4h --reason "new fan"
+    souverixctl set lifecycle a1-gw-1 quarantine --reason "bad seal" --exit-condition "firmware 2.1.3"
+    souverixctl set lifecycle a1-gw-1 confirm-decommission-step --step data-exported
     souverixctl set lifecycle quarantine --filter 'version = 1.4.2' --reason CVE-2026-1 --dry-run
     """
     *nodes, transition = arguments

@@ -206,9 +206,9 @@ def describe_node(
     """Show one node: its desired and reported state, and its newest events.
 
     \b
-    souverixctl node a1-gw-1
-    souverixctl node a1-gw-1 --why target_version
-    souverixctl node a1-gw-1 --as-of 2h
+    souverixctl describe node a1-gw-1
+    souverixctl describe node a1-gw-1 --why target_version
+    souverixctl describe node a1-gw-1 --as-of 2h
     """
     as_of_time = as_of["as_of_time"]
     if field:

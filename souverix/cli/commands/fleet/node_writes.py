@@ -61,7 +61,7 @@ def move_node(session: Session, **given: Any) -> None:
     """Move a node to another domain. The master of the nearest domain above both domains decides.
 
     \b
-    souverixctl move node a1-gw-1 --to edge-zone-a2 --reason "rewired"
+    souverixctl set placement a1-gw-1 --domain edge-zone-a2 --reason "rewired"
     """
     reply = send(session, node_pb2.MoveNodeRequest(), given)
     present_write(session, reply, f"node {reply.node.id} moved to {reply.node.domain}")
@@ -94,8 +94,8 @@ def set_desired_state(
     meanwhile. With --etag, the write fails with exit code 4 if the node has changed since you read that etag.
 
     \b
-    souverixctl set desired-state a1-gw-1 --version 2.1.0
-    souverixctl set desired-state a1-gw-1 --component agent=1.5.0
+    souverixctl set desired-state a1-gw-1 --target-version 2.1.0
+    souverixctl set desired-state a1-gw-1 --target-component agent=1.5.0
     souverixctl set desired-state a1-gw-1 --config stir.mode=enforce --wait-durable global
     souverixctl set desired-state a1-gw-1 --secret db.password=password.txt
     souverixctl set desired-state a1-gw-1 --replace   # only the policies decide again
@@ -131,7 +131,7 @@ def delete_agent_key(session: Session, **given: Any) -> None:
     Use this if an agent has lost its state directory. Make sure that the right agent connects next.
 
     \b
-    souverixctl reset-key a1-gw-1 --reason "disk replaced"
+    souverixctl delete agent-key a1-gw-1 --reason "disk replaced"
     """
     reply = send(session, node_pb2.ResetAgentKeyRequest(), given)
     present_write(session, reply, f"key of the agent of node {reply.node.id} removed")

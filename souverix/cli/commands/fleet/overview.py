@@ -74,9 +74,9 @@ def overview(session: Session, domain: str, watch: bool, limit: int, **as_of: An
     you ask. If a controller cannot be reached, its nodes are UNKNOWN. Without DOMAIN, all domains are shown.
 
     \b
-    souverixctl overview region-a
-    souverixctl overview --watch
-    souverixctl overview edge-zone-a1 --as-of 2h
+    souverixctl get overview region-a
+    souverixctl get overview --watch
+    souverixctl get overview edge-zone-a1 --as-of 2h
     """
     if watch:
         options.refuse_past(as_of)

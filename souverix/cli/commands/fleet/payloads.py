@@ -38,7 +38,7 @@ def upload(session: Session, path: str, domain: str) -> None:
     """Upload a file to the controller. If it was interrupted, run it again: it continues where it stopped.
 
     \b
-    souverixctl payload upload rempart-1.4.7.deb
+    souverixctl create payload rempart-1.4.7.deb
     """
     reply = payload_pb2.UploadPayloadResponse(payload=upload_file(session, path, domain))
     present(session, reply, lambda: session.output.line(f"{reply.payload.digest} is uploaded"))
@@ -93,7 +93,7 @@ def _upload(
         except Refused as refused:
             breaks = breaks + 1 if held_bytes == held_before else 0
             held_before = held_bytes
-            goes_on = refused.elsewhere or refused.reason == "UPLOAD_OFFSET"
+            goes_on = refused.is_retryable_elsewhere or refused.reason == "UPLOAD_OFFSET"
             if not goes_on or breaks >= MAX_BREAKS:
                 raise
 
@@ -131,7 +131,7 @@ def delete(session: Session, digest: str) -> None:
     """Delete a payload at the controller. Controllers and nodes that have fetched it keep it.
 
     \b
-    souverixctl payload delete sha256:9f86d0…
+    souverixctl delete payload sha256:9f86d0…
     """
     session.connection.call(payload_pb2.DeletePayloadRequest(digest=digest))
     session.output.line(f"{digest} is deleted")

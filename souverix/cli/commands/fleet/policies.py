@@ -94,7 +94,7 @@ def advice(session: Session, name: str) -> None:
     --node-tag canary.
 
     \b
-    souverixctl advice edge-zone-a1/base
+    souverixctl get advice edge-zone-a1/base
     """
     reply = session.connection.call(policy_pb2.ExplainPolicyRequest(name=name))
     domain, policy = options.short_name(name).split("/")

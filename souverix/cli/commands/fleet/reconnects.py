@@ -63,9 +63,9 @@ def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> N
     arrived. They take effect after all of them have been verified.
 
     \b
-    souverixctl replay
-    souverixctl replay a1-gw-1 --watch
-    souverixctl replay --domain edge-zone-a1 --running
+    souverixctl get reconnects
+    souverixctl get reconnects a1-gw-1 --watch
+    souverixctl get reconnects --domain edge-zone-a1 --subtree --running
     """
     request = node_pb2.ListReconnectsRequest()
     fill(request, given)

@@ -158,7 +158,7 @@ group = Verbs(
     " `get rollouts` lists them. "
     "Each domain updates its own nodes, also while it is cut off. Nodes that are away are updated when they return. If"
     " too many updates fail, the rollout pauses.\n\n"
-    "\b\nsouverixctl rollout start global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%\n"
+    "\b\nsouverixctl create rollout global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%\n"
     "souverixctl rollout status global/gateway-2 --watch",
 )
 
@@ -168,7 +168,7 @@ group = Verbs(
 def plan(session: Session, **given: Any) -> None:
     """Say which nodes a rollout would update, and what would stop it. Nothing is written.
 
-    It takes the same options as `rollout start`.
+    It takes the same options as `create rollout`.
 
     \b
     souverixctl rollout plan global/gateway-2 --target-version 2.0 --wave 'canary: tags:lab' --wave 10%

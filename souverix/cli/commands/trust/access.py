@@ -125,7 +125,7 @@ def whoami(session: Session) -> None:
     """Show your identity as the controller sees it, and your roles there.
 
     \b
-    souverixctl access whoami
+    souverixctl auth whoami
     """
     reply = session.connection.call(access_pb2.WhoAmIRequest())
 
@@ -160,7 +160,7 @@ def check(session: Session, **given: Any) -> None:
     """Check whether a method may be called for a domain. The method itself is not called.
 
     \b
-    souverixctl access check souverix.v1.NodeService/UpdateNode --domain edge-zone-a1
+    souverixctl auth can-i souverix.v1.NodeService/UpdateNode --domain edge-zone-a1
     """
     reply = send(session, access_pb2.CheckAccessRequest(), given)
     verdict = "allowed" if reply.allowed else f"denied: {reply.reason}"

@@ -55,7 +55,7 @@ def show(session: Session, name: str) -> None:
     """Show the attestation of a node. It has a verdict with its age, the measured and expected values, and errors.
 
     \b
-    souverixctl attestation show a1-gw-1
+    souverixctl describe attestation a1-gw-1
     """
     reply = _read(session, name)
     present(session, reply, lambda: _show(session, reply.attestation))
@@ -71,7 +71,7 @@ def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
     """Request a new statement from a node now. If it is not connected, it receives the challenge when it connects.
 
     \b
-    souverixctl attestation attest a1-gw-1 --wait --reason "after the update"
+    souverixctl create attestation a1-gw-1 --wait --reason "after the update"
     """
     reply = send(session, attestation_pb2.AttestNodeRequest(name=name), given)
     if wait and not given["validate_only"]:
@@ -87,7 +87,7 @@ def attest(session: Session, name: str, wait: bool, **given: Any) -> None:
 @options.node_argument
 @option(
     "--digest DIGEST",
-    "Digest of the measurements that you have checked, as `attestation show` displays it. Default: the last ones.",
+    "Digest of the measurements that you have checked, as `describe attestation` displays it. Default: the last ones.",
 )
 @option("--reason TEXT", "Why they are correct.", required=True)
 @options.write_options
@@ -98,14 +98,14 @@ def accept(session: Session, name: str, digest: str | None, **given: Any) -> Non
     accepted: change the policy instead.
 
     \b
-    souverixctl attestation accept a1-gw-1 --reason "release 2.1.3"
+    souverixctl set baseline a1-gw-1 --reason "release 2.1.3"
     """
     id = options.short_name(name)
     measured = digest or _read(session, name).attestation.attestation.measurements_digest
     if not measured:
         raise BadInput(
             f"the controller knows no statement of node {id}",
-            f"request one with `souverixctl attestation attest {id} --wait`",
+            f"request one with `souverixctl create attestation {id} --wait`",
         )
     request = attestation_pb2.AcceptMeasurementsRequest(name=name, measurements_digest=measured)
     reply = send(session, request, given)
@@ -160,8 +160,8 @@ def set_policy(
     --measure), firmware, kernel, kernel.cmdline, os.release, packages
 
     \b
-    souverixctl attestation set-policy region-a --pin agent.program --pin files --on-failure quarantine
-    souverixctl attestation set-policy region-a --allow kernel=sha256:… --interval 15m --max-age 1h
+    souverixctl set attestation-policy region-a --pin agent.program --pin files --on-failure quarantine
+    souverixctl set attestation-policy region-a --allow kernel=sha256:… --interval 15m --max-age 1h
     """
     if bool(given["pinned_registers"] or allowed) == nothing_expected:
         raise BadInput(
@@ -205,7 +205,7 @@ def _wait(session: Session, name: str, demanded_ns: int, limit_s: float) -> None
             id = options.short_name(name)
             raise WaitedTooLong(
                 f"node {id} has not answered within {limit_s:g} s",
-                f"the request stays valid; `souverixctl attestation show {id}` shows the result later",
+                f"the request stays valid; `souverixctl describe attestation {id}` shows the result later",
             )
         time.sleep(LOOK_EVERY_S)
     present(session, reply, lambda: _show(session, reply.attestation))

@@ -56,7 +56,7 @@ def what_may_be_good(revocation: revocation_pb2.Revocation) -> str:
         )
     return (
         f"{left}; to revoke all certificates of this identity:"
-        f" souverixctl certificate revoke {whose} --domain {revocation.domain}"
+        f" souverixctl pki revoke {whose} --domain {revocation.domain}"
     )
 
 
@@ -105,9 +105,9 @@ def revoke(
     certificate itself is revoked.
 
     \b
-    souverixctl certificate revoke node:edge-7 --domain edge-zone-a1 --reason "stolen from the mast"
-    souverixctl certificate revoke --certificate alice/ --reason "laptop lost"
-    souverixctl certificate revoke --fingerprint 5f2a… --domain region-a --reason "key was logged"
+    souverixctl pki revoke node:edge-7 --domain edge-zone-a1 --reason "stolen from the mast"
+    souverixctl pki revoke --certificate alice/ --reason "laptop lost"
+    souverixctl pki revoke --fingerprint 5f2a… --domain region-a --reason "key was logged"
     """
     named = [given[each] for each in ("identity__principal", "fingerprint", "serial_number")]
     if sum(map(bool, (certificates, *named))) != 1:

@@ -106,8 +106,8 @@ def create_token(session: Session, out: Path | None, **given: Any) -> None:
     person who installs the machine. If possible, send the fingerprint in another way than the token.
 
     \b
-    souverixctl enrollment token create edge-zone-a1 --node edge-7 --valid-for 2h
-    souverixctl enrollment token create edge-zone-a1 --node edge-7 --out enrollment-token
+    souverixctl create token edge-zone-a1 --node edge-7 --valid-for 2h
+    souverixctl create token edge-zone-a1 --node edge-7 --out enrollment-token
     """
     if out is not None:
         require_new(out.parent, out.name)

@@ -48,10 +48,10 @@ group = Verbs(
     "\b\n"
     "On a machine without a network, with both keys:\n"
     "  souverix-controller keygen --out root-2.pem\n"
-    "  souverixctl root succeed --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out"
+    "  souverixctl pki root succeed --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out"
     " root-chain.bin\n"
     "At the root's controller, as fleet-admin:\n"
-    "  souverixctl root publish root-chain.bin\n"
+    "  souverixctl pki root publish root-chain.bin\n"
     "Then, on each controller: trust.root_public_key = the new key, trust.root_chain = the file; restart.",
 )
 
@@ -77,7 +77,7 @@ def succeed(
     Do this on a machine without a network. The file that it writes is public. It has no effect until you publish it.
 
     \b
-    souverixctl root succeed --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin
+    souverixctl pki root succeed --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin
     """
     began = _read(genesis, MAX_GENESIS_BYTES, read_genesis)
     before: Sequence[signing_key_pb2.RootSuccession] = ()
@@ -112,7 +112,7 @@ def publish(session: Session, file: Path, **given: Any) -> None:
     Ask the root's controller itself. Publishing cannot be undone.
 
     \b
-    souverixctl root publish root-chain.bin --validate-only
+    souverixctl pki root publish root-chain.bin --dry-run
     """
     chain = _read(file, MAX_CHAIN_BYTES, read_chain)
     reply = send(session, signing_key_pb2.PublishRootChainRequest(chain=chain), given)
@@ -125,7 +125,7 @@ def chain(session: Session, out: Path | None) -> None:
     """Show the root that the controller is configured with, and the chain of roots to which it belongs.
 
     \b
-    souverixctl root chain --out root-chain.bin
+    souverixctl pki root chain --out root-chain.bin
     """
     reply = session.connection.call(signing_key_pb2.GetRootChainRequest())
     successions = reply.chain.successions
@@ -157,13 +157,13 @@ def verify(session: Session, file: Path, root_key: bytes | None) -> None:
     """Verify the order of a chain of roots and both signatures of each change, and show the roots.
 
     \b
-    souverixctl root verify root-chain.bin --root-key "$(cat root.pub)"
+    souverixctl pki root verify root-chain.bin --root-key "$(cat root.pub)"
     """
     try:
         found = read_chain(read_bounded(file, MAX_CHAIN_BYTES))
     except RootFileRefused as error:
         raise NotIntact(
-            f"{file}: {error}", "get the file again: souverixctl root chain --out FILE"
+            f"{file}: {error}", "get the file again: souverixctl pki root chain --out FILE"
         ) from error
     roots = root_keys(found.successions)
     given = root_key.hex() if root_key else ""

@@ -53,7 +53,9 @@ async def test_a_binding_lets_its_members_do_what_nobody_else_may(enforced: Serv
     code, info, text = await refusal(enforced.stub.CreatePolicy(policy_in("region-a"), **ALICE))
     assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
     assert dict(info.metadata)["role"] == "domain-admin"
-    assert "souverixctl access grant region-a domain-admin user:alice" in text
+    assert (
+        "souverixctl create role-binding region-a --role domain-admin --member user:alice" in text
+    )
 
     binding = await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
 
@@ -74,7 +76,7 @@ async def test_a_denial_names_the_grant_so_that_a_shell_takes_it_as_it_is(
     name = "oidc:auth0|5f3c#1@corp"
     caller: Any = {"metadata": (("souverix-principal", name),)}
     _, _, text = await refusal(enforced.stub.CreatePolicy(policy_in("region-a"), **caller))
-    *_, domain, role, member = shlex.split(text.partition("souverixctl access grant ")[2])
+    domain, _, role, _, member = shlex.split(text.partition("souverixctl create role-binding ")[2])
     request = access_pb2.CreateRoleBindingRequest(
         domain=domain,
         binding_id="b1",

@@ -72,7 +72,7 @@ async def test_a_cut_off_node_is_an_item_until_it_is_back(root: Served) -> None:
     assert (item.domain, item.severity) == (ROOT, attention_pb2.ATTENTION_SEVERITY_HIGH)
     assert item.state == attention_pb2.ATTENTION_STATE_OPEN
     assert "agent_stopped" in item.cause
-    assert item.next_step == "souverixctl history n1 --connectivity"
+    assert item.next_step == "souverixctl get history n1 --type connectivity"
     parts = item.score_parts
     assert item.score == pytest.approx(parts.kind * parts.severity * parts.age)
     assert (

@@ -287,7 +287,7 @@ async def test_a_node_that_leaves_service_has_its_certificates_revoked_first(
     for transition in ("ENROLL", "ACTIVATE"):
         await move(transition)
     await move("BEGIN_DECOMMISSION", reason="end of life")
-    with pytest.raises(grpc.aio.AioRpcError, match=f"souverixctl certificate revoke {principal}"):
+    with pytest.raises(grpc.aio.AioRpcError, match=f"souverixctl pki revoke {principal}"):
         await move("CONFIRM_DECOMMISSION_STEP", **confirm)
     await revoke(controller, revoking(domain=ROOT, identity=identity))
     await move("CONFIRM_DECOMMISSION_STEP", step=lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED)

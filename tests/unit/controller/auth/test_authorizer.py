@@ -158,7 +158,9 @@ def test_a_denial_names_role_scope_and_next_step(federation: Federation) -> None
         "domain": ZONE,
     }
     assert "viewer over region-a" in str(caught.value)
-    assert f"souverixctl access grant {ZONE} domain-admin user:alice" in str(caught.value)
+    assert f"souverixctl create role-binding {ZONE} --role domain-admin --member user:alice" in str(
+        caught.value
+    )
 
 
 def test_a_deleted_binding_gives_nothing(federation: Federation) -> None:

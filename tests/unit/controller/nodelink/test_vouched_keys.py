@@ -350,7 +350,7 @@ async def test_another_key_is_refused_though_the_nodes_certificate_vouches_for_i
     await until(lambda: not len(served.service.links))
     other = key_of("other")
     answer = await ScriptedAgent(served, key=other, shown=own).greet()
-    found = await refused(served, answer, "reset-key n1")
+    found = await refused(served, answer, "delete agent-key n1")
     assert found.kind == reconnect_pb2.INCIDENT_KIND_WRONG_KEY
     assert found.offered_key_id == key_id_of(other.public_key)
     assert found.certificate == fingerprint(own.leaf)

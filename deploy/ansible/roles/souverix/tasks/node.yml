@@ -21,7 +21,7 @@
           trap 'rm -r "$directory"' EXIT
           souverixctl pki issue user ansible --life 5m --authority /etc/souverix/ca --out "$directory" > /dev/null
           souverixctl --tls "$directory" --server {{ souverix_servers | join(',') }} --output json \
-            enrollment token create {{ souverix_domain }} --node {{ souverix_node }} --valid-for 1h
+            create token {{ souverix_domain }} --node {{ souverix_node }} --valid-for 1h
       delegate_to: "{{ groups.souverix_controllers | first }}"
       register: souverix_token
       changed_when: true

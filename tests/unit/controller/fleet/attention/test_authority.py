@@ -73,7 +73,7 @@ def test_a_conflict_is_one_once_it_is_recorded_and_until_it_is_over() -> None:
     )
     assert "edge-a1-control and global-control wrote policy of policies/p1" in found.message
     conflict_id = found.subject.partition("/")[2]
-    assert found.next_step == f"souverixctl conflicts show {conflict_id}"
+    assert found.next_step == f"souverixctl describe conflict {conflict_id}"
     zone.write_policy(ZONE, "v3")
     assert check_conflict(zone.state, key) == CheckResult()
 

@@ -1,0 +1,80 @@
+"""The command lines in messages, docs, deployments, tools and slow tests name commands and options that exist."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from souverix.cli.program import program
+from tests.command_lines import ANY, misused
+
+ROOT = Path(__file__).resolve().parents[3]
+SUFFIXES = {".py", ".md", ".proto", ".html", ".yaml", ".yml", ".toml", ".sh", ".txt", ".json", ""}
+#: A line that begins with the program's name, or in the tour with `{ctl}`, and what stands before it.
+LINE = re.compile(
+    r"""(\S?)([ \t]*)(?:(?<![\w/.-])souverixctl|\{ctl\}) ((?:[a-z]|--)[^`\n;,()<>|#…\\]*)"""
+)
+
+
+def lines_in(path: Path) -> Iterator[list[str]]:
+    text = path.read_text(errors="replace")
+    text = re.sub(r"[ \t]*\\\n\s*", " ", text)  # continued in a shell
+    text = re.sub(r'(?<= )"\n\s*f?"|"\n\s*f?"(?= )', "", text)  # continued in Python
+    text = re.sub(r"\{\{.*?\}\}", ANY, text)  # a template
+    for before, gap, line in LINE.findall(text):
+        line = re.sub(r"""(?<= )('[^']*'|"[^"]*")|\{+[^{}]*\}+|\$\w+""", ANY, line)
+        words = re.split(r"""["']|[.:](?: |$)""", line)[0].split()
+        is_prose = before not in tuple("\"'`(") or gap
+        if words and (words[0] in program.commands or words[0].startswith("--") or not is_prose):
+            yield words
+
+
+@pytest.mark.parametrize(
+    "place",
+    ["controller", "federation", "souverix", "proto", "deploy", "tools", "docs", "README.md"],
+)
+def test_lines_in_texts(place: str) -> None:
+    paths = [ROOT / place, *(ROOT / place).rglob("*")]
+    files = [path for path in paths if path.is_file() and path.suffix in SUFFIXES]
+    wrong = [
+        (str(path.relative_to(ROOT)), " ".join(words))
+        for path in files
+        for words in lines_in(path)
+        if misused(program, words)
+    ]
+    assert not wrong
+
+
+def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
+    """Yields the arguments of calls, and the tuples, from the first word on that is a command of the program."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Call | ast.Tuple):
+            items = node.args if isinstance(node, ast.Call) else node.elts
+            words = [
+                each.value
+                if isinstance(each, ast.Constant) and isinstance(each.value, str)
+                else ANY
+                for each in items
+            ]
+            while words[:1] == [ANY]:
+                del words[0]
+            if len(words) > 1 and words[0] in program.commands:
+                yield node.lineno, words
+
+
+def test_arguments_in_slow_tests() -> None:
+    # Programs of earlier releases have other commands.
+    files = [
+        path
+        for path in [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/e2e/*.py")]
+        if re.search(r"\bCtl\b|\bctl\(", path.read_text()) and "earlier_ctl" not in path.read_text()
+    ]
+    found = [(path.name, line, words) for path in files for line, words in argument_lists(path)]
+    assert len(found) > 100
+    assert not [
+        each for each in found if misused(program, each[2]) not in (None, "--no-such-option")
+    ]
