@@ -28,6 +28,7 @@ from controller.readmodel.filter_syntax import (
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from federation.errors import InvalidWrite
+from souverix.cli.selectors import parse_selector
 from souverix.v1 import node_pb2
 from tests.examples import examples
 from tests.unit.controller.readmodel.fleets import RandomFleet, twins
@@ -344,3 +345,23 @@ def test_refusals_say_where_and_what_was_expected(text: str, told: str) -> None:
     with pytest.raises(InvalidWrite) as caught:
         compile_filter(text)
     assert told in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "site=s1",
+        "site!=s1",
+        "site in (s1,s2)",
+        "site notin (s1,s3)",
+        "site",
+        "!site",
+        "site!=,!a.b/c,site",
+    ],
+)
+def test_a_label_selector_selects_the_same_as_its_filter(text: str) -> None:
+    selector = parse_selector(text)
+    _, nodes = fleet()
+    selected = {node.id for node in nodes.values() if selector.matches(node.spec.labels)}
+    assert 0 < len(selected) < len(nodes)
+    assert by_columns(selector.as_filter()) == selected
