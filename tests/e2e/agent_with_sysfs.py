@@ -1,0 +1,15 @@
+"""Runs the agent on a host whose /proc and /sys are below the directory in the last argument."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+from souverix.node.host.linux_host import LinuxHost
+
+if __name__ == "__main__":
+    with mock.patch("souverix.node.process.LinuxHost", partial(LinuxHost, Path(sys.argv.pop()))):
+        runpy.run_module("souverix.node.main", run_name="__main__")
