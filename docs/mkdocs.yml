@@ -140,6 +140,7 @@ nav:
       - API: reference/api/README.md
       - reference/settings.md
       - reference/queries.md
+      - reference/node-fields.md
       - reference/errors.md
       - reference/log-lines.md
       - reference/metrics.md
@@ -157,6 +158,8 @@ nav:
       - Recipes:
           - develop/add-a-feature.md
           - develop/add-a-resource.md
+          - develop/add-an-attention-kind.md
+          - develop/add-a-reported-field.md
           - develop/change-the-contract.md
           - develop/write-docs.md
       - Protocol:

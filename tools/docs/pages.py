@@ -5,7 +5,17 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tools.docs import api, commands, errors, log_lines, metrics, settings, state_machines
+from tools.docs import (
+    api,
+    attention_kinds,
+    commands,
+    errors,
+    log_lines,
+    metrics,
+    node_fields,
+    settings,
+    state_machines,
+)
 from tools.docs.sources import DOCS
 
 
@@ -14,12 +24,15 @@ def reference_pages() -> dict[str, str]:
 
     Raises `ValueError` if errors.toml or log-lines.toml does not match the code.
     """
+    contract = api.compile_contract()
     pages = {
-        **{f"api/{name}": text for name, text in api.pages(api.compile_contract()).items()},
+        **{f"api/{name}": text for name, text in api.pages(contract).items()},
         **{f"commands/{name}": text for name, text in commands.pages().items()},
+        "attention-kinds.md": attention_kinds.page(contract),
         "errors.md": errors.page(),
         "log-lines.md": log_lines.page(),
         "metrics.md": metrics.page(),
+        "node-fields.md": node_fields.page(),
         "settings.md": settings.page(),
         "state-machines.md": state_machines.page(state_machines.machines()),
     }

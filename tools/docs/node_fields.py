@@ -1,0 +1,31 @@
+"""Generates the page of the fields of nodes in filters, from the declarations of the columns."""
+
+from __future__ import annotations
+
+from controller.readmodel.column_types import Field, FieldType
+from controller.readmodel.fields import FIELDS
+from souverix.formatting import enum_name
+from tools.docs.markdown import table
+
+HEAD = """\
+# Fields of nodes
+
+[Filters, orders and counts](queries.md) name these fields, by their path in the [node](api/node.md) or by a short name.
+"""
+
+
+def page() -> str:
+    """Returns the page."""
+    rows = [
+        (f"`{field.path}`", ", ".join(f"`{name}`" for name in field.names), _values(field))
+        for field in FIELDS
+    ]
+    return "\n".join([HEAD, table(("field", "short name", "compared as"), sorted(rows))])
+
+
+def _values(field: Field) -> str:
+    if field.type is FieldType.ENUM:
+        enum = field.descriptor.enum_type
+        return "one of " + ", ".join(enum_name(enum, value.number) for value in enum.values[1:])
+    unset = "" if field.unset_as is None else f"; as {field.unset_as} if it is not set"
+    return f"{field.type.value}{unset}"
