@@ -62,6 +62,8 @@ def test_a_rollout_waits_for_the_battery_that_the_agent_reports(fleet: Fleet) ->
     assert list(ordered.items()) == [("empty", "0"), ("charged", "90"), ("mains", "")]
     assert list(fleet.batteries("--filter", "battery < 30")) == ["empty"]
     assert list(fleet.batteries("--filter", "battery:*")) == ["charged", "empty"]
+    attention = ("get", "attention", "--kind", "node-battery-low")
+    wait_until(lambda: "nodes/empty" in fleet.ctl(*attention).out, "an item of attention")
 
     fleet.ctl("set", "domain", ROOT, "--min-battery", "30")
     fleet.ctl("create", "rollout", ROLLOUT, "--target-version", "2.0")

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from controller.features.attention.candidates import candidate_nodes
+from controller.features.attention.checks.battery import NODE_BATTERY_LOW
 from controller.features.attention.checks.connectivity import (
     NODE_AUTONOMOUS,
     NODE_DISCONNECTED,
@@ -229,6 +230,15 @@ def test_health_by_report_and_by_lifecycle(node: Node) -> None:
     node.enter(Stage.DEGRADED, 7, reason="fan")
     found = node.only(NODE_UNHEALTHY)
     assert (found.since_ms, found.message) == (7, "health DEGRADED: fan")
+
+
+def test_a_low_battery_is_shown_until_it_is_charged_and_no_battery_is_not_low(node: Node) -> None:
+    node.report(runtime={"battery_pct": 0})
+    assert node.only(NODE_BATTERY_LOW).message == "its battery has 0 %"
+    node.report(runtime={"battery_pct": 15})
+    assert node.kinds() == set()
+    node.report(runtime={})
+    assert node.kinds() == set()
 
 
 def test_drift_names_fields_and_counts_the_rest(node: Node) -> None:

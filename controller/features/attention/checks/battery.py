@@ -1,0 +1,29 @@
+"""Nodes whose battery is low."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from controller.features.attention.conditions import AttentionKind, Condition
+from controller.features.attention.node_check import IN_SERVICE, CheckedNode, node_check
+from souverix.v1 import attention_pb2
+
+#: Agents report in steps of 5 points, so the item appears while at least 10 % are left.
+LOW_PCT = 15
+
+NODE_BATTERY_LOW = AttentionKind(
+    attention_pb2.ATTENTION_KIND_NODE_BATTERY_LOW,
+    weight=8,
+    group="{count} nodes of {domain} have a low battery",
+    group_step=f"get nodes --domain {{domain}} --filter 'battery < {LOW_PCT}' -o wide",
+    dated=False,
+)
+
+
+@node_check(stages=IN_SERVICE, candidates=lambda fleet: fleet.column("battery_pct") < LOW_PCT)
+def check_battery(node: CheckedNode) -> Iterator[Condition]:
+    """Finds a low charge in the last report."""
+    runtime = node.report.runtime
+    if runtime.HasField("battery_pct") and runtime.battery_pct < LOW_PCT:
+        message = f"its battery has {runtime.battery_pct} %"
+        yield node.condition(NODE_BATTERY_LOW, node.now_ms, message)
