@@ -125,7 +125,7 @@ class MemoryController:
 
     def read(self, offset: int) -> event_pb2.Commit:
         """Returns a commit of the log."""
-        return self.state.validity.truncations.standing(self.commits[offset])
+        return self.state.validity.truncations.filter_commit(self.commits[offset])
 
     def set_back(self, end: int) -> None:
         """Restores an earlier copy of the log, with the commits before `end`."""

@@ -40,10 +40,10 @@ class MemoryStore:
         self._dirty.clear()
         return fresh
 
-    def take_note(self, applied: Applied) -> None:
+    def record_commit(self, applied: Applied) -> None:
         """Takes note of a commit."""
         assert self._recorder is not None
-        self._recorder.take_note(applied)
+        self._recorder.record_commit(applied)
         self._dirty.update((key.domain, key.subject) for key in applied.keys)
 
     def store(self, cools: Callable[[], bool] = lambda: False) -> None:
@@ -68,10 +68,10 @@ class MemoryStore:
     def load(self, domain: str, subject: str) -> Aspects:
         """See `ColdSubjects.load`."""
         self.loads += 1
-        return self.glance(domain, [subject])[subject]
+        return self.peek(domain, [subject])[subject]
 
-    def glance(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
-        """See `ColdSubjects.glance`."""
+    def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
+        """See `ColdSubjects.peek`."""
         assert self._state is not None
         decoder = self._state.decoder
         return {

@@ -139,7 +139,7 @@ def held_of(
     elif isinstance(facts, State):
         known = facts.table.hot(domain, subject)
     if known is not None:
-        return [(key, known.get(key[2], ())) for key in keys]
+        return [(key, known.get(key.aspect, ())) for key in keys]
     siblings = facts.siblings
     return [(key, siblings(key)) for key in keys]
 
@@ -149,9 +149,9 @@ def digest_of(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> str:
     (domain, subject, _), _ = held[0]
     parts = []
     for key, siblings in held:
-        aspect = key[2]
+        aspect = key.aspect
         if len(siblings) == 1:
-            (controller, incarnation), sequence = siblings[0][0], siblings[0][1]
+            (controller, incarnation), sequence = siblings[0].origin, siblings[0].sequence
             parts.append(f"{aspect};{controller}/{incarnation}/{sequence}")
             continue
         parts.append(aspect)
@@ -163,8 +163,7 @@ def digest_of(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> str:
 
 
 def _number(write: Write) -> str:
-    origin, sequence = write[0], write[1]
-    return f"{origin[0]}/{origin[1]}/{sequence}"
+    return f"{write.origin.controller}/{write.origin.incarnation}/{write.sequence}"
 
 
 def conflicted(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> list[str]:
@@ -186,7 +185,7 @@ def winners_of(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> dict[str, 
     """Returns the winning write of each aspect that was ever written."""
     rank = state_of(facts).rank
     return {
-        key[2]: siblings[0] if len(siblings) == 1 else winner_of(key, siblings, rank)
+        key.aspect: siblings[0] if len(siblings) == 1 else winner_of(key, siblings, rank)
         for key, siblings in held
         if siblings
     }

@@ -52,7 +52,7 @@ class PendingAudit:
         self.unaudited: dict[Fact, Tally] = {}
         self._state = state
 
-    def take_note(self, applied: Applied) -> None:
+    def record_commit(self, applied: Applied) -> None:
         """Updates the counts from one commit. Late writes count only if this controller is the domain's
         master-of-record. Other masters audit their own.
         """

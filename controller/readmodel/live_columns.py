@@ -415,17 +415,17 @@ class LiveColumns:
         for subject in applied.nodes(without=HISTORY_ASPECTS):
             dirty[subject] = None
         for key in applied.except_nodes():
-            subject = key[1]
+            subject = key.subject
             if subject.startswith("policies/"):
                 self._summariser.domain_inputs.forget()
-                self._dirty_domains.setdefault(key[0], COMPARE)
-            elif key[2] in (ADMISSION, AUTHORITY, SUPPLY_POLICY):
+                self._dirty_domains.setdefault(key.domain, COMPARE)
+            elif key.aspect in (ADMISSION, AUTHORITY, SUPPLY_POLICY):
                 self._summariser.domain_inputs.forget()
-                self._dirty_domains[key[0]] = READ
+                self._dirty_domains[key.domain] = READ
             elif subject.startswith("artifacts/"):
                 if self._gates_closed():
-                    self._dirty_domains[key[0]] = READ
-            elif key[2] == EXISTENCE:
+                    self._dirty_domains[key.domain] = READ
+            elif key.aspect == EXISTENCE:
                 self._forget_tree()
         if dirty or self._dirty_domains:
             self._wake.set()

@@ -97,8 +97,8 @@ class Reconciler(ABC, Generic[K]):
                             drafts[key] = outcome
                         else:
                             self.queue.done(key, outcome)
-                is_time = not self.queue.has_due and time.monotonic() >= next_commit_s
-                if drafts and (is_time or len(drafts) >= KEYS_PER_COMMIT):
+                commit_is_due = not self.queue.has_due and time.monotonic() >= next_commit_s
+                if drafts and (commit_is_due or len(drafts) >= KEYS_PER_COMMIT):
                     await self._commit(journal, drafts)
                     next_commit_s = time.monotonic() + self.pause_s
                 elif self.queue.has_due:

@@ -217,7 +217,7 @@ class Replica:
         With `control_only`, commits without events of the control lane may be left out. Runs that were truncated are
         always left out.
         """
-        without_truncated = self.state.validity.truncations.standing
+        without_truncated = self.state.validity.truncations.filter_commit
         if self._recent and first_offset >= self._recent[0][0].offset:
             found, size = [], 0
             for commit, bytes_ in islice(
@@ -335,8 +335,8 @@ class Replica:
             self._recent_bytes -= self._recent.popleft()[1]
         self.authorizer.note(applied)
         self.revocations.note(applied)
-        self.histories.take_note(applied)
-        self.store.take_note(applied, log_hash)
+        self.histories.record_commit(applied)
+        self.store.record_commit(applied, log_hash)
         self.changes.publish(applied)
         if applied.authority_changed and self._replayed.is_set():
             return self._on_control_change()

@@ -84,7 +84,7 @@ def run_job(job: Job) -> int:
     superseded = Superseded(streams.__contains__, is_old)
     for segment in reversed(segments):
         for commit in reversed(directory.read(segment).commits):
-            superseded.look_at(event_pb2.Commit.FromString(commit))
+            superseded.scan(event_pb2.Commit.FromString(commit))
     for parts, commits in _joined(directory, segments, superseded.events):
         left = [(each.offset, each.SerializeToString()) for each in shorten(commits, {})]
         directory.write(shortened_segment(parts, left), left)

@@ -235,11 +235,11 @@ class Writer:
                 )
         except ServiceError as error:
             if error.reason != OUTCOME_UNKNOWN:
-                self._forwarded.went_nowhere(request)
+                self._forwarded.not_executed(request)
             raise
         except ForwardedStatus as error:
             if error.code in _REFUSALS:
-                self._forwarded.went_nowhere(request)
+                self._forwarded.not_executed(request)
             raise
 
     def _check_forwarder(self, call: WriteCall) -> None:

@@ -16,7 +16,7 @@ from controller.rpc.services import Part
 from federation.errors import InvalidField, NotFound
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
-from federation.state.data_policy import BLOBS, keeper_of
+from federation.state.data_policy import BLOBS, restricting_domain
 from federation.state.scan import Scan
 from federation.state.state import State
 from souverix.v1 import node_pb2, observation_pb2
@@ -81,7 +81,7 @@ class BlobDownloads(Part):
 
     def _not_held(self, digest: str, domain: str) -> NotFound:
         """Returns the refusal for a blob that an inventory of `domain` names, or none that the caller sees."""
-        if keeper := keeper_of(self._state, BLOBS, domain, self._own_domain):
+        if keeper := restricting_domain(self._state, BLOBS, domain, self._own_domain):
             return NotFound(
                 f"{digest} is kept in {keeper} by its data policy; ask the controller of {keeper}",
                 digest=digest,

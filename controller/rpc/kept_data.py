@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.auth.caller import Caller
 from controller.errors.exceptions import DataKept
 from controller.replica.replica import Replica
-from federation.state.data_policy import OBSERVATIONS, keeper_of
+from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import State
 from souverix.formatting import enum_name
 from souverix.v1 import data_policy_pb2, node_pb2
@@ -17,7 +17,7 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
     Callers without a certificate or token are not refused: they only exist on loopback.
     """
     own, issuer = replica.config.controller.domain, caller.issued_by
-    keeper = keeper_of(replica.state, kind, own, issuer) if issuer else ""
+    keeper = restricting_domain(replica.state, kind, own, issuer) if issuer else ""
     if keeper:
         label = enum_name(data_policy_pb2.DataKind.DESCRIPTOR, kind).lower()
         raise DataKept(
@@ -32,7 +32,7 @@ def leave_out_kept(state: State, node: node_pb2.Node, caller: Caller) -> None:
     """Removes the observations of a node from the reply to a forwarded write, if they must not reach its client."""
     for controller in caller.via:
         reader = state.authority.domain_served_by(controller) or ""
-        keeper = keeper_of(state, OBSERVATIONS, node.domain, reader)
+        keeper = restricting_domain(state, OBSERVATIONS, node.domain, reader)
         if keeper:
             for field in ("inventory", "observations", "supply_chain"):
                 node.ClearField(field)

@@ -300,7 +300,7 @@ async def everything_at(replica: Replica, domains: Sequence[str], time_ms: int) 
     keys = (
         Key(domain, subject, aspect)
         for domain, subject in subjects
-        for aspect in state.table.glance(domain, subject)
+        for aspect in state.table.peek(domain, subject)
     )
     return await _facts_of(replica, keys, around, time_ms, "one of these domains", ahead=True)
 
@@ -347,7 +347,7 @@ def _conflicts_at(
         recorded_ms = reader.time_ms(record) if key in siblings else None
         if recorded_ms is not None and recorded_ms <= time_ms:
             conflicts.recorded[conflict_id] = (key, write)
-            conflicts.saw_rivals(key, concurrent_writes(key, siblings[key], state.rank))
+            conflicts.record_concurrent(key, concurrent_writes(key, siblings[key], state.rank))
     return conflicts
 
 

@@ -13,7 +13,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controller.errors.exceptions import ServiceError
 from federation.errors import InvalidField
-from federation.events.invalid_values import is_span, is_time
+from federation.events.invalid_values import is_valid_duration, is_valid_timestamp
 
 #: The package of the calls of people and programs. Agents and controllers first tell each other what they understand.
 _FOR_CLIENTS = "souverix.v1"
@@ -59,10 +59,10 @@ def check_times(message: Message, path: str = "") -> None:
         name = f"{path}{field.name}"
         for each in value if field.is_repeated else (value,):
             if kind == _TIMESTAMP:
-                if not is_time(each):
+                if not is_valid_timestamp(each):
                     raise InvalidField(name, "is no time between the years 1 and 9999")
             elif kind == _DURATION:
-                if not is_span(each):
+                if not is_valid_duration(each):
                     raise InvalidField(name, "is no duration of at most 10,000 years")
             else:
                 check_times(each, f"{name}.")

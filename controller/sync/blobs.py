@@ -33,7 +33,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import INVENTORY
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
-from federation.state.data_policy import BLOBS, keeper_of
+from federation.state.data_policy import BLOBS, restricting_domain
 from federation.state.scan import Scan
 from federation.sync.child_limits import Limited
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -259,12 +259,14 @@ class BlobExchange:
             return ""
         state, reader = self._replica.state, driver.session.peer_domain
         own = self._replica.config.controller.domain
-        return keeper_of(state, BLOBS, own, reader) or keeper_of(state, BLOBS, domain, reader)
+        return restricting_domain(state, BLOBS, own, reader) or restricting_domain(
+            state, BLOBS, domain, reader
+        )
 
     def _kept_from_here(self, domain: str) -> bool:
         """Returns whether the blobs of a domain are kept from this controller, so that it must not request them."""
         own = self._replica.config.controller.domain
-        return bool(keeper_of(self._replica.state, BLOBS, domain, own))
+        return bool(restricting_domain(self._replica.state, BLOBS, domain, own))
 
     async def _refuse(self, driver: SessionDriver, chunks: Sequence[Owned], keeper: str) -> None:
         """Refuses chunks. The parent requested them before it knew the policy, or in spite of it."""

@@ -17,7 +17,7 @@ from controller.replica.replica import Replica
 from federation.errors import PeerError
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
-from federation.state.data_policy import OBSERVATIONS, keeper_of
+from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.sync import fork_search
 from federation.sync.effects import Compare
 from federation.sync.session import Session
@@ -56,7 +56,7 @@ class StreamComparison:
             effect.positions,
             with_parent=self._session.peer_role is PeerRole.PARENT,
         )
-        outcome: fork_search.ForkFindings = await self._run(search)
+        outcome: fork_search.ForkResult = await self._run(search)
         if outcome.forgotten_incarnation:
             await self._replica.handle_log_rollback(outcome.forgotten_incarnation, peer)
         if outcome.here:
@@ -109,7 +109,7 @@ class StreamComparison:
         if stream.lane is not Lane.TELEMETRY:
             return
         state, reader = self._replica.state, self._session.peer_domain
-        if keeper := keeper_of(state, OBSERVATIONS, stream.domain, reader):
+        if keeper := restricting_domain(state, OBSERVATIONS, stream.domain, reader):
             raise DataKept(
                 f"observations of {stream.domain} are kept in {keeper} by its data policy",
                 domain=keeper,

@@ -29,14 +29,23 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.state.state import Applied
-from federation.sync.effects import Acknowledged, Close, Compare, Effect, Ingest, Live, Passed, Send
+from federation.sync.effects import (
+    Acknowledged,
+    Close,
+    Compare,
+    Deliver,
+    Effect,
+    Ingest,
+    Live,
+    Send,
+)
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import LogReading
 from federation.sync.session import Session
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
-from federation.writes.run_verification import Examiner
+from federation.writes.run_verification import RunVerifier
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 _log = logging.getLogger(__name__)
@@ -164,7 +173,7 @@ class SessionDriver:
         self._replica = replica
         self._journal = journal
         self._links = links
-        self._examiner = Examiner(replica.state)
+        self._verifier = RunVerifier(replica.state)
         self._comparison = StreamComparison(replica, journal, session, self._put)
         #: Streams of which a run was not taken. This session cannot accept later runs of them.
         self._quarantined: set[StreamId] = set()
@@ -241,7 +250,7 @@ class SessionDriver:
                 self._announce_in_sync()
             elif isinstance(effect, Compare):
                 self._spawn(self._compare(effect))
-            elif isinstance(effect, Passed):
+            elif isinstance(effect, Deliver):
                 if effect.frame.WhichOneof("kind") in COMPARING_FRAMES:
                     self._spawn(self._on_compare_frame(effect.frame))
                 else:
@@ -316,7 +325,7 @@ class SessionDriver:
         """
         scope = self.session.scope
         self._links.arriving(self, [r for r in effect.runs if scope.may_hold(r.stream.domain)])
-        examined = [self._examiner.examine(run) for run in effect.runs]
+        examined = [self._verifier.verify_run(run) for run in effect.runs]
 
         def receive(proposal: Proposal) -> list[Receipt]:
             return [receive_on_link(proposal, scope, each.run, each) for each in examined]

@@ -19,7 +19,7 @@ EMPTY: Context = ()
 
 def covers(context: Context, dot: Dot) -> bool:
     """Tells whether the writer with this context had seen the event."""
-    return has_seen(context, dot[0], dot[1])
+    return has_seen(context, dot.origin, dot.sequence)
 
 
 def has_seen(context: Context, origin: Origin, number: int) -> bool:

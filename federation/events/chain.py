@@ -53,10 +53,10 @@ class Verifier(Protocol):
 
 
 #: Number of h_0 values in the cache. Every seal needs one, and a controller often sees the same few streams.
-CHAIN_STARTS_KEPT = 16_384
+CHAIN_START_CACHE_SIZE = 16_384
 
 
-@functools.lru_cache(CHAIN_STARTS_KEPT)
+@functools.lru_cache(CHAIN_START_CACHE_SIZE)
 def chain_start(stream: StreamId) -> bytes:
     """Returns h_0 of a stream, 32 bytes."""
     digest = hashlib.sha256(CHAIN_TAG)
@@ -85,7 +85,7 @@ def lacks_events(run: event_pb2.Run) -> bool:
     return REMOVED in run.events and int(run.stream.lane) in SHORTENED_LANES
 
 
-def leads_to_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:
+def matches_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:
     """Tells whether the events of a run follow `chain_hash` and lead to the hash in its seal.
 
     The hash of a removed event cannot be computed. So a run that lacks events counts as good, and only its seal proves
@@ -116,7 +116,7 @@ def sealed_runs(
 
     A run has at most `MAX_OWN_RUN_BYTES`, unless it consists of a single larger event.
     """
-    for part in _cut(writes):
+    for part in _split(writes):
         events = [write.raw for write in part]
         chain_hash = extend(chain_hash, events)
         run = event_pb2.Run(
@@ -128,7 +128,7 @@ def sealed_runs(
         yield run, part
 
 
-def _cut(writes: Sequence[Write]) -> Iterator[list[Write]]:
+def _split(writes: Sequence[Write]) -> Iterator[list[Write]]:
     part: list[Write] = []
     size = 0
     for write in writes:

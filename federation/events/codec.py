@@ -128,7 +128,7 @@ _ASPECTS_OF_LANE: Final[dict[Lane, dict[str | None, str]]] = {
 }
 
 #: Smallest number of events in a run that are parsed together. For fewer, it costs more than it saves.
-TOGETHER: Final = 4
+MIN_BATCH_DECODE_EVENTS: Final = 4
 
 #: Builds a `Write` from a tuple of its fields, in their order.
 as_write: Final[Callable[[tuple[Any, ...]], Write]] = functools.partial(tuple.__new__, Write)
@@ -149,14 +149,14 @@ class EventDecoder:
         except DecodeError as error:
             raise InvalidWrite(f"event {sequence} of {stream} is not a protobuf Event") from error
         aspect = aspect_in(stream, event)
-        return None if aspect is None else self._write(stream[1], sequence, event, aspect, raw)
+        return None if aspect is None else self._write(stream.origin, sequence, event, aspect, raw)
 
     def decode_run(
         self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]
     ) -> list[Write | None]:
         """Decodes the events of a run, like `decode`, but together: that takes a third of the time per event."""
         first = run.first_sequence
-        if len(events) < TOGETHER:
+        if len(events) < MIN_BATCH_DECODE_EVENTS:
             return [self.decode(stream, number, raw) for number, raw in enumerate(events, first)]
         data = run.SerializeToString()
         try:
@@ -166,7 +166,7 @@ class EventDecoder:
         except DecodeError:
             # One of them is not a valid event, or it has the maximum nesting depth. Check each one separately.
             return [self.decode(stream, number, raw) for number, raw in enumerate(events, first)]
-        origin, of_lane = stream[1], _ASPECTS_OF_LANE[stream[2]]
+        origin, of_lane = stream.origin, _ASPECTS_OF_LANE[stream.lane]
         has_others, has_request = bool(used.context), bool(used.request_id or used.request_digest)
         is_usual = not (used.resolves or used.unconfirmed)
         writes: list[Write | None] = []
@@ -262,9 +262,9 @@ def aspect_in(stream: StreamId, event: event_pb2.Event) -> str | None:
     aspect: str | None = event.WhichOneof("body")
     if aspect is None:
         # A removed event (see `federation.storage.retention`) is empty, and has no subject either.
-        return UNKNOWN_ASPECTS.get(stream[2]) if event.subject else None
+        return UNKNOWN_ASPECTS.get(stream.lane) if event.subject else None
     rule = ASPECTS[aspect]
-    if rule.lane is not stream[2]:
+    if rule.lane is not stream.lane:
         raise InvalidWrite(
             f"aspect {aspect} belongs in lane {rule.lane.name}, not {stream.lane.name}"
         )
@@ -331,8 +331,8 @@ def with_context(raw: bytes, origin: Origin, context: Context, resolves: Context
 
 def _put_context(event: event_pb2.Event, origin: Origin, context: Context) -> None:
     for dot in context:
-        if dot[0] == origin:
-            event.own_seen = dot[1]
+        if dot.origin == origin:
+            event.own_seen = dot.sequence
         else:
             event.context.append(dot_to_message(dot))
 

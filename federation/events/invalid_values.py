@@ -18,7 +18,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 MIN_SECONDS, MAX_SECONDS = -62_135_596_800, 253_402_300_799
 
 #: Range of a Duration, positive or negative: 10,000 years.
-MAX_SPAN_SECONDS: Final = 315_576_000_000
+MAX_DURATION_SECONDS: Final = 315_576_000_000
 
 MAX_NANOS: Final = 999_999_999
 
@@ -48,23 +48,23 @@ def remove_invalid(message: Any) -> bool:
     return found
 
 
-def is_time(time: Any) -> bool:
+def is_valid_timestamp(time: Any) -> bool:
     """Tells whether a Timestamp is valid."""
     return bool(MIN_SECONDS <= time.seconds <= MAX_SECONDS and 0 <= time.nanos <= MAX_NANOS)
 
 
-def is_span(span: Any) -> bool:
+def is_valid_duration(duration: Any) -> bool:
     """Tells whether a Duration is valid: both parts in range and of the same sign."""
-    seconds, nanos = span.seconds, span.nanos
+    seconds, nanos = duration.seconds, duration.nanos
     return bool(
-        abs(seconds) <= MAX_SPAN_SECONDS and abs(nanos) <= MAX_NANOS and seconds * nanos >= 0
+        abs(seconds) <= MAX_DURATION_SECONDS and abs(nanos) <= MAX_NANOS and seconds * nanos >= 0
     )
 
 
 #: By type: tells whether a value is valid as a whole.
 _CHECKS: Final[dict[str, Callable[[Any], bool]]] = {
-    "google.protobuf.Timestamp": is_time,
-    "google.protobuf.Duration": is_span,
+    "google.protobuf.Timestamp": is_valid_timestamp,
+    "google.protobuf.Duration": is_valid_duration,
 }
 
 
@@ -88,12 +88,12 @@ def _remover(field: FieldDescriptor) -> _Remover | None:
         values = inner.fields_by_name["value"].message_type
         if values is None or not _removers(values):
             return None
-        return lambda held: sum(map(remove_invalid, getattr(held, name).values())) > 0
+        return lambda message: sum(map(remove_invalid, getattr(message, name).values())) > 0
     if not _removers(inner):
         return None
     if field.is_repeated:
-        return lambda held: sum(map(remove_invalid, getattr(held, name))) > 0
-    return lambda held: held.HasField(name) and remove_invalid(getattr(held, name))
+        return lambda message: sum(map(remove_invalid, getattr(message, name))) > 0
+    return lambda message: message.HasField(name) and remove_invalid(getattr(message, name))
 
 
 def _check_of(field: FieldDescriptor) -> Callable[[Any], bool] | None:

@@ -70,30 +70,30 @@ WIN_EXPLANATIONS = {
 }
 
 
-def merge(held: Siblings, write: Write) -> Siblings:
+def merge(siblings: Siblings, write: Write) -> Siblings:
     """Returns the concurrent values of a key after one more write.
 
     Returns the same object if the key already holds the write, or a write that has seen it.
     """
-    origin, sequence, context = write[0], write[1], write[5]
-    if len(held) == len(context) == 1:
+    origin, sequence, context = write.origin, write.sequence, write.context
+    if len(siblings) == len(context) == 1:
         # The usual case: the write has seen just the held value, which had seen nothing as late as the write.
-        before = held[0]
-        seen = before[5]
+        [before] = siblings
+        seen = before.context
         if (
-            context[0] == before[:2]
-            and before[1] < sequence
-            and (not seen or (len(seen) == 1 and seen[0][1] < sequence))
+            context[0] == (before.origin, before.sequence)
+            and before.sequence < sequence
+            and (not seen or (len(seen) == 1 and seen[0].sequence < sequence))
         ):
             return (write,)
     kept = []
-    for sibling in held:
-        number = sibling[1]
-        if sibling[0] == origin and number == sequence:
-            return held
-        if has_seen(sibling[5], origin, sequence):
-            return held
-        if not has_seen(context, sibling[0], number):
+    for sibling in siblings:
+        number = sibling.sequence
+        if sibling.origin == origin and number == sequence:
+            return siblings
+        if has_seen(sibling.context, origin, sequence):
+            return siblings
+        if not has_seen(context, sibling.origin, number):
             kept.append(sibling)
     return (*kept, write) if kept else (write,)
 
@@ -103,10 +103,11 @@ def context_of(siblings: Siblings) -> Context:
     if not siblings:
         return ()
     if len(siblings) == 1:
-        origin, sequence, context = siblings[0][0], siblings[0][1], siblings[0][5]
+        [only] = siblings
+        origin, sequence, context = only.origin, only.sequence, only.context
         # The usual case is a series of writes by one origin. The last number covers all earlier ones.
         if not context or (
-            len(context) == 1 and context[0][0] == origin and context[0][1] <= sequence
+            len(context) == 1 and context[0].origin == origin and context[0].sequence <= sequence
         ):
             return (as_dot((origin, sequence)),)
     return join((s.context, s.dot) for s in siblings)
@@ -144,18 +145,18 @@ def concurrent_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
         return ()
     ordered = sorted(siblings, key=lambda s: (*rank(key, s), s.origin, s.sequence), reverse=True)
     seen: set[tuple[str, str, bytes]] = set()
-    rivals = []
+    writes = []
     for sibling in ordered:
         request = (sibling.principal, sibling.request_id, sibling.request_digest)
         if sibling.request_id and request in seen:
             continue
         seen.add(request)
-        rivals.append(sibling)
-    said = _said(rivals[0])
-    return tuple(rivals) if any(_said(rival) != said for rival in rivals[1:]) else ()
+        writes.append(sibling)
+    value = _comparable_value(writes[0])
+    return tuple(writes) if any(_comparable_value(write) != value for write in writes[1:]) else ()
 
 
-def _said(write: Write) -> Any:
+def _comparable_value(write: Write) -> Any:
     """Returns the value to compare. For `existence`, the creation time does not matter."""
     body = write.body()
     return body.exists if write.aspect == EXISTENCE else body

@@ -63,7 +63,7 @@ def adopt_genesis(
     genesis: facts_pb2.Genesis = write.body()
     if genesis.domain != stream.domain or genesis.key.controller != stream.origin.controller:
         return False
-    if not keys.roots.genesis_is_good(genesis):
+    if not keys.roots.is_genesis_valid(genesis):
         return False
     keys.roots.adopt(genesis)
     keys.put(genesis.key)
@@ -92,7 +92,7 @@ def check_run(
         if not keys.knows(controller, seal.key_id):
             begins = first is not None and first.aspect == GENESIS
             return ROOT_UNKNOWN if begins else KEY_UNKNOWN
-    if not verified and not keys.seal_is_good(stream, seal):
+    if not verified and not keys.is_seal_valid(stream, seal):
         return "SEAL_INVALID"
     domain = stream.domain
     if table.path_of(domain) is None:
@@ -102,7 +102,7 @@ def check_run(
         ):
             return "DOMAIN_UNKNOWN"
         domain = parent
-    return keys.standing(stream, domain, first_sequence, seal.sequence, seal.key_id, table)
+    return keys.check_entitlement(stream, domain, first_sequence, seal.sequence, seal.key_id, table)
 
 
 def _parent_of_new(stream: StreamId, first: Write | None) -> str:
@@ -137,7 +137,7 @@ def check_event(
 def check_decision(stream: StreamId, write: Write, keys: KeyRing, table: AuthorityTable) -> str:
     """Returns why the writer of a fact of `GRANTING_ASPECTS` may not state it, or an empty string if it may."""
     author = stream.origin.controller
-    if stream.domain in keys.domains_of(author) and not _speaks_for_root(stream, write, table):
+    if stream.domain in keys.domains_of(author) and not _is_root_authority(stream, write, table):
         return "SELF_GRANT"
     body = write.body()
     if body.domain != stream.domain:
@@ -147,21 +147,21 @@ def check_decision(stream: StreamId, write: Write, keys: KeyRing, table: Authori
         if known is not None and known.parent != body.parent:
             return "PARENT_CHANGED"
     elif write.aspect in BATCH_DECISION_ASPECTS:
-        if not _rules_over(author, body.controller, stream.domain, keys, table):
+        if not _is_above(author, body.controller, stream.domain, keys, table):
             return "NOT_ABOVE_ORIGIN"
         if write.aspect == RUN_DECISION and not _is_decision(body):
             return "DECISION_INVALID"
     return ""
 
 
-def _speaks_for_root(stream: StreamId, write: Write, table: AuthorityTable) -> bool:
+def _is_root_authority(stream: StreamId, write: Write, table: AuthorityTable) -> bool:
     """Tells whether the root's controller names its own certificate authority, because no other could."""
     return write.aspect == CERTIFICATE_AUTHORITY and table.path_of(stream.domain) == (
         stream.domain,
     )
 
 
-def _rules_over(
+def _is_above(
     author: str, controller: str, domain: str, keys: KeyRing, table: AuthorityTable
 ) -> bool:
     """Tells whether `author` is above `controller` in a domain: no grant to `controller` is as high or higher. Grants
@@ -187,7 +187,7 @@ def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal) -> s
     """Only the controller itself may name its next key. It must also name the last event signed with the old key."""
     body: facts_pb2.KeySuccession = write.body()
     end = ends_of(body.controller, body.ends).get(stream)
-    honest = (
+    is_valid = (
         StreamId(body.domain, stream.origin, stream.lane) == stream
         and (body.controller, body.incarnation) == stream.origin
         and body.old_key_id == seal.key_id != body.key_id
@@ -195,7 +195,7 @@ def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal) -> s
         and end is not None
         and end.last_sequence == write.sequence == seal.sequence
     )
-    return "" if honest else "SUCCESSION_INVALID"
+    return "" if is_valid else "SUCCESSION_INVALID"
 
 
 def _check_root_succession(
@@ -204,8 +204,8 @@ def _check_root_succession(
     """Any writer may state a change of the root key in the root domain, because both roots sign it."""
     if table.path_of(stream.domain) != (stream.domain,):
         return "WRONG_DOMAIN"
-    objection = keys.roots.objection(body)
-    return objection.value if objection is not None else ""
+    rejection = keys.roots.objection(body)
+    return rejection.value if rejection is not None else ""
 
 
 def _check_timestamp_cap(

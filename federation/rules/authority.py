@@ -59,7 +59,7 @@ class AuthorityTable:
         self._paths: dict[str, tuple[str, ...] | None] = {}
         self._terms: dict[str, Term] = {}
         self._controllers: dict[str, tuple[str, ...]] = {}
-        self._spoken_for: dict[str, frozenset[str]] = {}
+        self._represented: dict[str, frozenset[str]] = {}
         self._served: dict[str, str] = {}
         self._children: dict[str, list[str]] = {}
 
@@ -70,7 +70,7 @@ class AuthorityTable:
         self._paths.clear()
         self._terms.clear()
         self._controllers.clear()
-        self._spoken_for.clear()
+        self._represented.clear()
         self._served.clear()
         self._children.clear()
 
@@ -136,11 +136,11 @@ class AuthorityTable:
         self._controllers[domain] = found
         return found
 
-    def spoken_for(self, controller: str) -> frozenset[str]:
+    def domains_represented_by(self, controller: str) -> frozenset[str]:
         """Returns the domains for which this controller is the nearest one, in the domain itself or above it."""
-        known = self._spoken_for.get(controller)
+        known = self._represented.get(controller)
         if known is None:
-            known = self._spoken_for[controller] = frozenset(
+            known = self._represented[controller] = frozenset(
                 domain
                 for domain in self.records
                 if (self.controllers_above(domain) or ("",))[0] == controller

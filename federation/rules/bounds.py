@@ -4,7 +4,7 @@ A controller above can revoke the streams of a controller below (`StreamSealed`)
 without effect. `federation.rules.acceptance` checks who may state such a fact.
 
 These facts apply to events whenever they arrive, also before the fact. If a replay applies events before it finds the
-fact that invalidates them, the state is *outdated*. It is then rebuilt with these facts *foreknown*, so that the result
+fact that invalidates them, the state must be rebuilt. The next replay preloads these facts, so that the result
 does not depend on the order of arrival.
 """
 
@@ -123,7 +123,7 @@ class Bounds:
     def concern(self, stream: StreamId) -> bool:
         """Tells whether a revocation, decision or contradiction affects this stream."""
         return (
-            stream[1][0] in self._sealed
+            stream.origin.controller in self._sealed
             or stream in self._decisions
             or stream in self._contradicted
         )
@@ -132,12 +132,14 @@ class Bounds:
         """Returns up to which event a stream counts, or None if it has no limit."""
         if stream in self._contradicted:
             return Limit(0, b"", CHAIN_CONTRADICTED)
-        sealed = self._sealed.get(stream[1][0])
+        sealed = self._sealed.get(stream.origin.controller)
         if sealed is None:
             return None
         lowest: Limit | None = None
         for fact in sealed:
-            if stream[1][1] > fact.incarnation or not is_within(stream[0], fact.domain):
+            if stream.origin.incarnation > fact.incarnation or not is_within(
+                stream.domain, fact.domain
+            ):
                 continue
             end = fact.positions.get(stream)
             found = Limit(end.last_sequence, end.chain_hash) if end is not None else Limit(0, b"")

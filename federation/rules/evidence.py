@@ -11,7 +11,7 @@ from souverix.internal.v1 import event_pb2, snapshot_pb2
 
 #: Refused runs kept per stream. This is enough to see what went wrong. A peer that repeats bad runs at each contact
 #: cannot fill the log.
-MAX_EVIDENCE_A_STREAM = 16
+MAX_EVIDENCE_PER_STREAM = 16
 
 #: Number of streams with refused runs, because a peer can invent any number of names.
 MAX_EVIDENCE_STREAMS = 1_024
@@ -22,10 +22,10 @@ class Evidence(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
 
     def wants(self, refused: event_pb2.Run) -> bool:
         """Tells whether to keep a refused run. False if it is held already or a limit is reached."""
-        held = self.get(stream_from_message(refused.stream))
-        if held is None:
+        runs = self.get(stream_from_message(refused.stream))
+        if runs is None:
             return len(self) < MAX_EVIDENCE_STREAMS
-        return len(held) < MAX_EVIDENCE_A_STREAM and refused.seal.chain_hash not in held
+        return len(runs) < MAX_EVIDENCE_PER_STREAM and refused.seal.chain_hash not in runs
 
     def undecided(self, stream: StreamId) -> int:
         """Returns how many refused runs of a stream have not been discarded by a decision."""

@@ -27,7 +27,7 @@ KEY_SUPERSEDED = "KEY_SUPERSEDED"
 _Key = tuple[str, str]
 
 
-class Title(NamedTuple):
+class Entitlement(NamedTuple):
     """One entitlement of a key: it may sign streams of this domain and below it."""
 
     domain: str
@@ -71,7 +71,7 @@ class KeyRing:
         self._sealed: dict[str, set[tuple[str, int]]] = {}
         #: Controllers with limits on their keys: successions, revocations, or grants from a certain incarnation on.
         self._bounded: set[str] = set()
-        self._titles: dict[_Key, tuple[Title, ...]] = {}
+        self._entitlements: dict[_Key, tuple[Entitlement, ...]] = {}
 
     # Adding facts.
 
@@ -86,7 +86,7 @@ class KeyRing:
         self._domains[controller] = self.domains_of(controller) | {grant.domain}
         if grant.first_incarnation:
             self._bounded.add(controller)
-        self._titles.clear()
+        self._entitlements.clear()
 
     def succeed(self, succession: facts_pb2.KeySuccession) -> None:
         """Adds a controller's next key. `end` ends the old one."""
@@ -97,7 +97,7 @@ class KeyRing:
         digest = succession.SerializeToString(deterministic=True)
         self._successions.setdefault(key, {})[digest] = succession
         self._bounded.add(succession.controller)
-        self._titles.clear()
+        self._entitlements.clear()
 
     def end(self, succession: facts_pb2.KeySuccession) -> None:
         """Ends the old key of a succession."""
@@ -142,7 +142,9 @@ class KeyRing:
 
     def domains_of_key(self, controller: str, key_id: str) -> frozenset[str]:
         """Returns the domains in which one key of a controller is valid."""
-        return frozenset(title.domain for title in self.titles(controller, key_id))
+        return frozenset(
+            entitlement.domain for entitlement in self.entitlements(controller, key_id)
+        )
 
     def knows(self, controller: str, key_id: str) -> bool:
         """Tells whether a key of a controller is known."""
@@ -160,15 +162,15 @@ class KeyRing:
         """Returns a controller's public key, or None if it is unknown."""
         return self._keys.get((controller, key_id))
 
-    def titles(self, controller: str, key_id: str) -> tuple[Title, ...]:
+    def entitlements(self, controller: str, key_id: str) -> tuple[Entitlement, ...]:
         """Returns all entitlements of a key."""
         key = (controller, key_id)
-        found = self._titles.get(key)
+        found = self._entitlements.get(key)
         if found is None:
-            found = self._titles[key] = tuple(self._find_titles(key))
+            found = self._entitlements[key] = tuple(self._find_entitlements(key))
         return found
 
-    def standing(
+    def check_entitlement(
         self,
         stream: StreamId,
         domain: str,
@@ -181,9 +183,9 @@ class KeyRing:
 
         `domain` is the stream's domain, or the nearest domain above it that has a place in the tree.
         """
-        controller, incarnation = stream[1]
-        titles = self.titles(controller, key_id)
-        reaching = [t for t in titles if table.is_within(domain, t.domain)]
+        controller, incarnation = stream.origin
+        entitlements = self.entitlements(controller, key_id)
+        reaching = [t for t in entitlements if table.is_within(domain, t.domain)]
         if not reaching:
             return OUT_OF_REACH
         if controller not in self._bounded:
@@ -191,15 +193,15 @@ class KeyRing:
         if self._is_ended(stream, domain, last, key_id, table):
             return KEY_SUPERSEDED
         sealed = self._sealed.get(controller, ())
-        for title in reaching:
-            begins = title.first_incarnation
+        for entitlement in reaching:
+            begins = entitlement.first_incarnation
             if begins > incarnation:
                 continue
-            before = title.ends.get(stream, 0) if title.ends is not None else 0
+            before = entitlement.ends.get(stream, 0) if entitlement.ends is not None else 0
             if begins == incarnation and first <= before:
                 continue
             if not any(
-                begins <= at < incarnation and table.is_within(title.domain, within)
+                begins <= at < incarnation and table.is_within(entitlement.domain, within)
                 for within, at in sealed
             ):
                 return ""
@@ -209,7 +211,7 @@ class KeyRing:
         self, stream: StreamId, domain: str, last: int, key_id: str, table: AuthorityTable
     ) -> bool:
         """Tells whether a key ended before event `last` of a stream."""
-        controller, incarnation = stream[1]
+        controller, incarnation = stream.origin
         for ended in self._ended.get((controller, key_id), ()):
             if not table.is_within(domain, ended.domain):
                 continue
@@ -218,7 +220,7 @@ class KeyRing:
                 return True
         return False
 
-    def seal_is_good(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
+    def is_seal_valid(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
         """Tells whether a seal was signed with a known key."""
         key = self._keys.get((stream.origin.controller, seal.key_id))
         if key is None:
@@ -226,15 +228,15 @@ class KeyRing:
         message = seal_message(stream, seal.sequence, seal.chain_hash)
         return self.verifier.verify(key, message, seal.signature)
 
-    def _find_titles(self, key: _Key) -> Iterator[Title]:
-        controller = key[0]
+    def _find_entitlements(self, key: _Key) -> Iterator[Entitlement]:
+        controller, _ = key
         for domain, incarnation in sorted(self._granted.get(key, ())):
-            yield Title(domain, incarnation)
+            yield Entitlement(domain, incarnation)
         for fact in self._successions.get(key, {}).values():
-            if self._rests_on_a_grant(controller, fact):
-                yield Title(fact.domain, fact.incarnation, _succession(fact).ends)
+            if self._derives_from_grant(controller, fact):
+                yield Entitlement(fact.domain, fact.incarnation, _succession(fact).ends)
 
-    def _rests_on_a_grant(self, controller: str, fact: facts_pb2.KeySuccession) -> bool:
+    def _derives_from_grant(self, controller: str, fact: facts_pb2.KeySuccession) -> bool:
         """Follows successions back and tells whether they begin with a key that was granted in their domain."""
         seen = {fact.old_key_id}
         waiting = [(fact.old_key_id, fact.incarnation)]

@@ -45,14 +45,14 @@ class RejectionReason(enum.StrEnum):
 
 
 _DESCRIPTIONS: Final = {
-    RejectionReason.MALFORMED: "a key, a hash or a number in it is none",
+    RejectionReason.MALFORMED: "it has a malformed key, hash or number",
     RejectionReason.SIGNATURE_INVALID: "one of the two roots did not sign it",
     RejectionReason.OUT_OF_ORDER: "it does not follow the one before it",
-    RejectionReason.FORKED: "the root was followed by another one already",
-    RejectionReason.ROOT_RETURNS: "the root that follows was a root of this chain before",
-    RejectionReason.OTHER_GENESIS: "it stands for the genesis of another federation",
+    RejectionReason.FORKED: "the root already has another successor",
+    RejectionReason.ROOT_RETURNS: "the new root is an earlier root of this chain",
+    RejectionReason.OTHER_GENESIS: "it vouches for the genesis of another federation",
     RejectionReason.TOO_MANY: f"a chain has at most {MAX_SUCCESSIONS} successions",
-    RejectionReason.FOREIGN: "the root that was given here is none of its roots",
+    RejectionReason.FOREIGN: "it does not include the configured root",
 }
 
 
@@ -106,20 +106,20 @@ def genesis_hash(genesis: facts_pb2.Genesis) -> bytes:
 
 def succeed(
     before: Sequence[signing_key_pb2.RootSuccession],
-    named_genesis: bytes,
+    genesis_digest: bytes,
     old: RootSigner,
     new: RootSigner,
 ) -> signing_key_pb2.RootSuccession:
     """Returns the next succession, signed by both roots, for a genesis with this hash. `check_chain` verifies it."""
-    made = signing_key_pb2.RootSuccession(
+    succession = signing_key_pb2.RootSuccession(
         number=len(before) + 1,
         old_public_key=old.public_key,
         new_public_key=new.public_key,
-        genesis_hash=named_genesis,
+        genesis_hash=genesis_digest,
     )
-    made.endorsement = old.sign(ENDORSEMENT_TAG + _said(made))
-    made.acceptance = new.sign(ACCEPTANCE_TAG + _said(made))
-    return made
+    succession.endorsement = old.sign(ENDORSEMENT_TAG + _signed_bytes(succession))
+    succession.acceptance = new.sign(ACCEPTANCE_TAG + _signed_bytes(succession))
+    return succession
 
 
 def check_chain(verifier: Verifier, chain: Sequence[signing_key_pb2.RootSuccession]) -> None:
@@ -127,7 +127,7 @@ def check_chain(verifier: Verifier, chain: Sequence[signing_key_pb2.RootSuccessi
     if len(chain) > MAX_SUCCESSIONS:
         raise RootChainRefused(RejectionReason.TOO_MANY)
     for at, succession in enumerate(chain):
-        objection = _objection_to(verifier, chain[:at], succession)
+        objection = _check_succession(verifier, chain[:at], succession)
         if objection is not None:
             raise RootChainRefused(objection, at + 1)
 
@@ -175,11 +175,11 @@ class RootChain:
         """Identifies the configured root and chain. Data derived under another configuration must not be reused."""
         parts = [
             self.root_key.hex(),
-            *(hashlib.sha256(_said(s)).hexdigest() for s in self.configured_chain),
+            *(hashlib.sha256(_signed_bytes(s)).hexdigest() for s in self.configured_chain),
         ]
         return " ".join(parts)
 
-    def genesis_is_good(self, genesis: facts_pb2.Genesis) -> bool:
+    def is_genesis_valid(self, genesis: facts_pb2.Genesis) -> bool:
         """Tells whether the configured root vouches for a genesis.
 
         If the chain has successions, this is the one genesis for which all its roots vouch.
@@ -199,13 +199,13 @@ class RootChain:
         """Returns why a succession cannot be added, or None if it is the next one or already known."""
         number, known = succession.number, len(self._chain)
         before = self._chain[: number - 1] if 0 < number <= known else self._chain
-        objection = _objection_to(self.verifier, before, succession)
+        objection = _check_succession(self.verifier, before, succession)
         if objection is not None:
             return objection
         if number <= known:
-            is_same = _said(self._chain[number - 1]) == _said(succession)
+            is_same = _signed_bytes(self._chain[number - 1]) == _signed_bytes(succession)
             return None if is_same else RejectionReason.FORKED
-        return None if before else self._objection_to_first(succession)
+        return None if before else self._check_first(succession)
 
     def take(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
         """Adds a succession. Returns the objection, if there is one."""
@@ -223,7 +223,10 @@ class RootChain:
         if known and known != other[0].genesis_hash:
             return Difference.FOREIGN
         if self._chain:
-            if all(_said(a) == _said(b) for a, b in zip(self._chain, other, strict=False)):
+            if all(
+                _signed_bytes(a) == _signed_bytes(b)
+                for a, b in zip(self._chain, other, strict=False)
+            ):
                 return None
             return Difference.FORKED if is_here else Difference.FOREIGN
         if not is_here:
@@ -232,9 +235,7 @@ class RootChain:
             return None
         return Difference.FORKED if self.genesis_hash else Difference.NEEDED_HERE
 
-    def _objection_to_first(
-        self, succession: signing_key_pb2.RootSuccession
-    ) -> RejectionReason | None:
+    def _check_first(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
         """Checks the first known succession: it must follow the configured root and vouch for the genesis in force."""
         if succession.old_public_key != self.root_key:
             return RejectionReason.OUT_OF_ORDER
@@ -243,7 +244,7 @@ class RootChain:
         return None
 
 
-def _objection_to(
+def _check_succession(
     verifier: Verifier,
     before: Sequence[signing_key_pb2.RootSuccession],
     succession: signing_key_pb2.RootSuccession,
@@ -258,13 +259,13 @@ def _objection_to(
         return RejectionReason.MALFORMED
     if succession.number > MAX_SUCCESSIONS:
         return RejectionReason.TOO_MANY
-    said = _said(succession)
+    signed = _signed_bytes(succession)
     if not (
-        verifier.verify(old, ENDORSEMENT_TAG + said, succession.endorsement)
-        and verifier.verify(new, ACCEPTANCE_TAG + said, succession.acceptance)
+        verifier.verify(old, ENDORSEMENT_TAG + signed, succession.endorsement)
+        and verifier.verify(new, ACCEPTANCE_TAG + signed, succession.acceptance)
     ):
         return RejectionReason.SIGNATURE_INVALID
-    if old in roots_of(before)[:-1] and said not in map(_said, before):
+    if old in roots_of(before)[:-1] and signed not in map(_signed_bytes, before):
         return RejectionReason.FORKED
     if succession.number != len(before) + 1 or (before and before[-1].new_public_key != old):
         return RejectionReason.OUT_OF_ORDER
@@ -275,7 +276,7 @@ def _objection_to(
     return None
 
 
-def _said(succession: signing_key_pb2.RootSuccession) -> bytes:
+def _signed_bytes(succession: signing_key_pb2.RootSuccession) -> bytes:
     """Returns the bytes that both roots sign, after their tags."""
     return b"".join(
         (

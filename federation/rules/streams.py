@@ -16,7 +16,7 @@ from federation.rules.stream_index import StreamIndex
 from souverix.internal.v1 import event_pb2
 
 #: Size of the cache of the controller's own stream names: its domains times their lanes.
-OWN_STREAMS_KEPT = 4_096
+OWN_STREAM_CACHE_SIZE = 4_096
 
 
 class ReceivedRun(NamedTuple):
@@ -36,7 +36,7 @@ class ReceivedRun(NamedTuple):
 
     def kinds(self) -> dict[str, int]:
         """Returns the number of events of each backlog kind. Removed and invalid events count as messages."""
-        aspects = [write[4] for write in self.writes if write]
+        aspects = [write.aspect for write in self.writes if write]
         kinds = {"message": len(self.writes) - len(aspects)}
         for aspect in set(aspects):
             kind = ASPECTS[aspect].backlog_kind
@@ -82,7 +82,7 @@ class StreamState:
             if key_id and first <= last:
                 yield first, min(last, self.applied), key_id
 
-    def pass_over(self, last: int) -> None:
+    def skip_to(self, last: int) -> None:
         """Skips the events up to `last`, so that they have no effect."""
         self.skipped.append((self.applied + 1, last))
         self.applied = last
@@ -112,7 +112,7 @@ class StreamState:
         return sequence > self.received or self.chain_hash_at(sequence, chain_hash) == chain_hash
 
 
-@lru_cache(OWN_STREAMS_KEPT)
+@lru_cache(OWN_STREAM_CACHE_SIZE)
 def own_stream(domain: str, origin: Origin, aspect: str) -> StreamId:
     """Returns the stream in which an origin writes an aspect of a domain."""
     return StreamId(domain, origin, ASPECTS[aspect].lane)

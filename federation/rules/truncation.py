@@ -45,23 +45,23 @@ class Truncations(dict[StreamId, list[Truncation]]):
         """Tells whether a stream was truncated before to continue with this peer's version."""
         return any(each.peer == peer for each in self.get(stream, ()))
 
-    def gave_up(self, stream: StreamId, chain_hash: bytes) -> bool:
+    def has_dropped(self, stream: StreamId, chain_hash: bytes) -> bool:
         """Tells whether this log gave up a version of a stream that ended with this chain hash."""
         return any(each.dropped_hash == chain_hash for each in self.get(stream, ()))
 
-    def hold_a_childs(self, stream: StreamId) -> bool:
+    def adopted_from_child(self, stream: StreamId) -> bool:
         """Returns whether a child's version of a stream was taken into this log, if others above wrote the stream."""
         return any(each.adopted_offset is not None for each in self.get(stream, ()))
 
     def add(self, truncations: Iterable[Truncation]) -> None:
         """Adds truncations."""
         for truncation in truncations:
-            held = self.setdefault(truncation.stream, [])
-            if truncation not in held:
-                held.append(truncation)
-                held.sort(key=lambda each: each.offset)
+            known = self.setdefault(truncation.stream, [])
+            if truncation not in known:
+                known.append(truncation)
+                known.sort(key=lambda each: each.offset)
 
-    def of_other_event(self, stream: StreamId, sequence: int, seen: int) -> Iterator[Truncation]:
+    def replacing(self, stream: StreamId, sequence: int, seen: int) -> Iterator[Truncation]:
         """Returns the truncations that dropped another event with the number `sequence`, which a writer may have seen
         that has seen the stream up to event `seen`.
         """
@@ -73,7 +73,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
         """Returns up to which event a stream stays, according to the truncation in the commit at offset `by`."""
         return next(t.last_sequence for t in self[stream] if t.offset == by)
 
-    def standing(self, commit: event_pb2.Commit) -> event_pb2.Commit:
+    def filter_commit(self, commit: event_pb2.Commit) -> event_pb2.Commit:
         """Returns the commit with only the runs that count. Returns the same object if nothing changes."""
         if not self:
             return commit
@@ -134,7 +134,7 @@ def truncations_of(commit: event_pb2.Commit) -> list[Truncation]:
     ]
 
 
-class Overlooked(NamedTuple):
+class MaskedWrite(NamedTuple):
     """An own write that came back, and was dropped because another write had seen another version of its stream."""
 
     stream: StreamId
@@ -144,7 +144,7 @@ class Overlooked(NamedTuple):
 
 
 class Reappending:
-    """Own events that must be appended again: those that only this log held, in log order, and the overlooked ones."""
+    """Own events that must be appended again: those that only this log held, in log order, and the masked ones."""
 
     def __init__(self) -> None:
         #: Offset of the truncating commit -> offsets of the commits with the dropped events.
@@ -153,10 +153,10 @@ class Reappending:
         self._events_done = 0
         #: Offset of the commit that truncated the streams.
         self.by = 0
-        self.overlooked: dict[Key, Overlooked] = {}
+        self.masked: dict[Key, MaskedWrite] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._offsets or self.overlooked)
+        return bool(self._offsets or self.masked)
 
     def dropped(self, offset: int, by: int) -> None:
         """Records that the commit at offset `by` drops an own run of the commit at `offset`."""
@@ -183,11 +183,11 @@ class Reappending:
         """Returns how many events of a due commit are appended again already."""
         return self._events_done if self._offsets and self._offsets[0] == offset else 0
 
-    def came(self, key: Key, write: Write) -> None:
-        """Handles an own write that took effect. An overlooked write is settled if this write repeats or follows it."""
-        due = self.overlooked.get(key)
+    def record_applied(self, key: Key, write: Write) -> None:
+        """Handles an own write that took effect. A masked write is settled if this write repeats or follows it."""
+        due = self.masked.get(key)
         if due is None:
             return
         follows = write.origin == due.write.origin and covers(write.context, due.write.dot)
         if follows or write.stamp == due.write.stamp:
-            del self.overlooked[key]
+            del self.masked[key]

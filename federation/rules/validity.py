@@ -1,7 +1,7 @@
 """Decides whether events that are in effect are still valid, and how far a stream may take effect.
 
 Some facts invalidate events, whether these events arrive before or after the fact. If such a fact is found after its
-events took effect, the state is `needs_rebuild`: a rebuild is required. The log is then replayed with the invalidations
+events took effect, the state must be rebuilt (`needs_rebuild`). The log is then replayed with the invalidations
 already known (`preloaded`). The result is final once the invalidations known beforehand equal those found in the log
 (see docs/develop/protocol/events.md).
 """
@@ -28,7 +28,7 @@ from federation.rules.bounds import (
 )
 from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
-from federation.rules.truncation import Overlooked, Truncation, Truncations
+from federation.rules.truncation import MaskedWrite, Truncation, Truncations
 
 #: Reasons that no later fact can remove. The following events of such a stream are not kept in memory.
 FINAL_REASONS = frozenset({STREAM_SEALED, CHAIN_CONTRADICTED})
@@ -94,7 +94,7 @@ class Validity:
             self._keys.succeed(body)
         if raw not in self.preloaded.facts.get(aspect, ()):
             self._put(aspect, body)
-            self.needs_rebuild = self.needs_rebuild or self._voids(body.controller)
+            self.needs_rebuild = self.needs_rebuild or self._has_invalid_events(body.controller)
 
     def truncate(self, truncations: Iterable[Truncation]) -> None:
         """Applies truncations: streams continue after an earlier event, or with events in earlier commits."""
@@ -102,36 +102,38 @@ class Validity:
             self.discovered.truncations.add(truncation)
             if truncation in self.preloaded.truncations:
                 continue
-            held = self._streams.get(truncation.stream)
-            is_dropped = held is not None and held.received > truncation.last_sequence
+            stream_state = self._streams.get(truncation.stream)
+            is_dropped = (
+                stream_state is not None and stream_state.received > truncation.last_sequence
+            )
             if is_dropped or truncation.adopted_offset is not None:
                 self.needs_rebuild = True
                 self.truncated_late.add(truncation.stream)
 
-    def overlooked(
+    def masked(
         self, stream: StreamId, merged: Siblings, siblings: Siblings
-    ) -> Iterator[Overlooked]:
+    ) -> Iterator[MaskedWrite]:
         """Returns own writes that a merge has dropped by mistake after a truncation.
 
         `merged` are the writes of a key before the merge, and `siblings` those that it kept. After a truncation, one
         event number can stand for two events: the dropped one and the present one. A write that has seen the dropped
         event then seems to have seen the present one.
         """
-        for gone in merged:
-            if gone in siblings or gone.origin.controller != self._controller:
+        for lost in merged:
+            if lost in siblings or lost.origin.controller != self._controller:
                 continue
-            own = StreamId(stream.domain, gone.origin, stream.lane)
+            own = StreamId(stream.domain, lost.origin, stream.lane)
             for other in siblings:
-                if other.origin == gone.origin:
+                if other.origin == lost.origin:
                     continue
-                seen = dict(other.context).get(gone.origin, 0)
-                beside = [s for s in siblings if s is not other]
-                for dropped in self.truncations.of_other_event(own, gone.sequence, seen):
-                    if self._may_have_seen(dropped, own, gone, other, beside):
-                        yield Overlooked(own, gone, dropped.last_sequence)
+                seen = dict(other.context).get(lost.origin, 0)
+                others = [s for s in siblings if s is not other]
+                for dropped in self.truncations.replacing(own, lost.sequence, seen):
+                    if self._may_have_seen(dropped, own, lost, other, others):
+                        yield MaskedWrite(own, lost, dropped.last_sequence)
 
     def _may_have_seen(
-        self, dropped: Truncation, own: StreamId, present: Write, other: Write, beside: list[Write]
+        self, dropped: Truncation, own: StreamId, present: Write, other: Write, others: list[Write]
     ) -> bool:
         """Tells whether the writer of `other` may have seen the dropped event instead of the present one.
 
@@ -147,7 +149,7 @@ class Validity:
         # A truncated stream may have come from the peer together with the present event.
         if theirs not in self.truncations and came_before:
             return True
-        return any(each.origin.controller == self._controller for each in beside)
+        return any(each.origin.controller == self._controller for each in others)
 
     @property
     def is_final(self) -> bool:
@@ -179,21 +181,21 @@ class Validity:
             lambda _, above: own or (bool(served) and all(is_within(d, above) for d in served)),
         )
 
-    def next_part(self, stream: StreamId, held: StreamState, run: ReceivedRun) -> Part:
+    def next_part(self, stream: StreamId, stream_state: StreamState, run: ReceivedRun) -> Part:
         """Decides what happens to the next part of the first waiting run of a stream with a limit or decisions."""
-        at, end = held.applied + 1, run.seal.sequence
+        at, end = stream_state.applied + 1, run.seal.sequence
         limit, vouched = self.limit(stream), False
         if limit is not None:
-            reason = self._check_limit(stream, held, run, limit)
+            reason = self._check_limit(stream, stream_state, run, limit)
             if reason:
                 return Part(reason=reason)
             end = min(end, limit.last)
             # The chain hash at the limit equals the one of the controller above. So that controller confirms the events
             # up to there, with their keys.
-            vouched = held.chain_hash_at(limit.last, limit.chain_hash) == limit.chain_hash
-        decision = self._decision_on(stream, held, at)
+            vouched = stream_state.chain_hash_at(limit.last, limit.chain_hash) == limit.chain_hash
+        decision = self._decision_on(stream, stream_state, at)
         if decision is not None and decision.discards:
-            if held.chain_hash_at(decision.last, decision.chain_hash) is None:
+            if stream_state.chain_hash_at(decision.last, decision.chain_hash) is None:
                 return Part(reason="DECISION_AHEAD")
             return Part(min(end, decision.last), skipped=True)
         if decision is not None:
@@ -202,30 +204,32 @@ class Validity:
         return Part(min([end, *starts]), vouched=vouched)
 
     def _check_limit(
-        self, stream: StreamId, held: StreamState, run: ReceivedRun, limit: Limit
+        self, stream: StreamId, stream_state: StreamState, run: ReceivedRun, limit: Limit
     ) -> str:
         """Returns why a stream may not go on: it has reached its limit, or is not the version to which the controller
         above refers. Returns an empty string if it may.
         """
-        if held.applied >= limit.last:
+        if stream_state.applied >= limit.last:
             return limit.reason
         if limit.chain_hash and run.seal.sequence >= limit.last:
-            found = held.chain_hash_at(limit.last, limit.chain_hash)
+            found = stream_state.chain_hash_at(limit.last, limit.chain_hash)
             if found is not None and found != limit.chain_hash:
                 self.bounds.contradict(stream)
                 self.discovered.contradicted.add(stream)
-                self.needs_rebuild = self.needs_rebuild or held.applied > 0
+                self.needs_rebuild = self.needs_rebuild or stream_state.applied > 0
                 return CHAIN_CONTRADICTED
         return ""
 
-    def _decision_on(self, stream: StreamId, held: StreamState, sequence: int) -> Decision | None:
+    def _decision_on(
+        self, stream: StreamId, stream_state: StreamState, sequence: int
+    ) -> Decision | None:
         """Returns the decision on an event if its chain hash matches.
 
         A discard is also returned while the hash is not known yet.
         """
         for decision in self.bounds.decisions(stream):
             if decision.first <= sequence <= decision.last:
-                found = held.chain_hash_at(decision.last, decision.chain_hash)
+                found = stream_state.chain_hash_at(decision.last, decision.chain_hash)
                 if found == decision.chain_hash or (found is None and decision.discards):
                     return decision
         return None
@@ -249,31 +253,33 @@ class Validity:
         else:
             self.bounds.decide(body)
 
-    def _voids(self, controller: str) -> bool:
+    def _has_invalid_events(self, controller: str) -> bool:
         """Tells whether an event of a controller is in effect that would not take effect now."""
         return any(
-            self._falls(stream, held)
-            for stream, held in self._streams.items()
-            if stream.origin.controller == controller and held.applied
+            self._is_invalidated(stream, stream_state)
+            for stream, stream_state in self._streams.items()
+            if stream.origin.controller == controller and stream_state.applied
         )
 
-    def _falls(self, stream: StreamId, held: StreamState) -> bool:
+    def _is_invalidated(self, stream: StreamId, stream_state: StreamState) -> bool:
         limit = self.limit(stream)
         if limit is not None and (
-            held.applied > limit.last
-            or (limit.chain_hash and not held.is_at(limit.last, limit.chain_hash))
+            stream_state.applied > limit.last
+            or (limit.chain_hash and not stream_state.is_at(limit.last, limit.chain_hash))
         ):
             return True
         if any(
             d.discards
-            and d.first <= held.applied
-            and not held.has_skipped(d.first)
+            and d.first <= stream_state.applied
+            and not stream_state.has_skipped(d.first)
             # Memory holds the hash of the last event only. For earlier events, a replay finds it.
-            and held.chain_hash_at(d.last, d.chain_hash) in (None, d.chain_hash)
+            and stream_state.chain_hash_at(d.last, d.chain_hash) in (None, d.chain_hash)
             for d in self.bounds.decisions(stream)
         ):
             return True
         return stream.origin.controller != self._controller and any(
-            self._keys.standing(stream, stream.domain, first, last, key_id, self._authority)
-            for first, last, key_id in held.key_ranges()
+            self._keys.check_entitlement(
+                stream, stream.domain, first, last, key_id, self._authority
+            )
+            for first, last, key_id in stream_state.key_ranges()
         )

@@ -29,7 +29,7 @@ class AuditItem(NamedTuple):
         """The event as a write. Raises `CorruptStore` if its body is unknown."""
         write = _DECODER.decode_stored(self.stream.origin, self.sequence, self.raw)
         if write is None:
-            raise CorruptStore(f"audit entry {self.sequence} of {self.stream} is none")
+            raise CorruptStore(f"audit entry {self.sequence} of {self.stream} has an unknown body")
         return write
 
 

@@ -29,13 +29,13 @@ class Confirmations:
         stream = own_stream(domain, write.origin, write.aspect)
         return write.sequence <= self.reached.get(stream, 0)
 
-    def saw_unconfirmed(self, stream: StreamId, key: Key, write: Write) -> None:
+    def record_unconfirmed(self, stream: StreamId, key: Key, write: Write) -> None:
         """Records an unconfirmed write that took effect."""
         if write.sequence > self.reached.get(stream, 0):
             self.waiting.setdefault(stream, {})[key] = write.sequence
             self.changes += 1
 
-    def saw_confirmation(self, domain: str, fact: facts_pb2.Confirmation) -> list[Key]:
+    def record_confirmation(self, domain: str, fact: facts_pb2.Confirmation) -> list[Key]:
         """Applies a confirmation written in a domain. Returns the keys that are now confirmed."""
         if fact.lane not in LANES:
             return []

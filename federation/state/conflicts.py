@@ -64,24 +64,24 @@ class ConflictLedger:
         self._due_of_key: dict[Key, set[str]] = {}
         self._recorded_dots: dict[Key, list[frozenset[Dot]]] = {}
 
-    def saw_rivals(self, key: Key, rivals: Siblings) -> None:
+    def record_concurrent(self, key: Key, concurrent: Siblings) -> None:
         """Handles the conflicting values of a key after a merge. Empty if there is no conflict any more."""
-        if not rivals:
+        if not concurrent:
             self.open_keys.pop(key, None)
             return
-        by_dot = {r.dot: r for r in rivals}
+        by_dot = {r.dot: r for r in concurrent}
         conflict_id = conflict_id_of(key, tuple(by_dot))
         self.open_keys[key] = conflict_id
         due = self._due(key, conflict_id, tuple(by_dot))
         if due is not None:
             due.siblings.update(by_dot)
 
-    def saw_resolution(
-        self, key: Key, write: Write, held: Siblings, was_here: Callable[[Key, Dot], bool]
+    def record_resolution(
+        self, key: Key, write: Write, siblings: Siblings, was_applied: Callable[[Key, Dot], bool]
     ) -> None:
         """Handles an event that lists the values it resolved.
 
-        `held` are the values held here before it. `was_here` tells whether an event ever took effect here.
+        `siblings` are the values held here before it. `was_applied` tells whether an event ever took effect here.
         """
         conflict_id = conflict_id_of(key, write.resolves)
         if conflict_id in self.due:
@@ -89,24 +89,24 @@ class ConflictLedger:
         due = self._due(key, conflict_id, write.resolves)
         if due is None:
             return
-        for sibling in held:
+        for sibling in siblings:
             if sibling.dot in write.resolves:
                 due.siblings[sibling.dot] = sibling
         for dot in due.dots:
             if dot in due.siblings:
                 continue
-            if was_here(key, dot):
+            if was_applied(key, dot):
                 due.gone.add(dot)
             else:
                 self._awaited.setdefault((key, dot), set()).add(conflict_id)
 
-    def saw_covered(self, key: Key, write: Write) -> None:
+    def record_superseded(self, key: Key, write: Write) -> None:
         """Handles an event that an event held here had already seen. A record may wait for its value."""
         for conflict_id in self._awaited.pop((key, write.dot), ()):
             if conflict_id in self.due:
                 self.due[conflict_id].siblings[write.dot] = write
 
-    def saw_record(self, conflict_id: str, key: Key, write: Write, dots: Collection[Dot]) -> None:
+    def add_record(self, conflict_id: str, key: Key, write: Write, dots: Collection[Dot]) -> None:
         """Handles a conflict record that took effect and lists these values."""
         self.recorded.pop(conflict_id, None)
         self.recorded[conflict_id] = (key, write)

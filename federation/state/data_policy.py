@@ -21,7 +21,9 @@ OBSERVATIONS: Final = data_policy_pb2.DATA_KIND_OBSERVATIONS
 PAYLOADS: Final = data_policy_pb2.DATA_KIND_PAYLOADS
 
 
-def keeper_of(state: State, kind: data_policy_pb2.DataKind, domain: str, reader: str) -> str:
+def restricting_domain(
+    state: State, kind: data_policy_pb2.DataKind, domain: str, reader: str
+) -> str:
     """Returns the domain that keeps data of `domain` from the domain `reader`, or an empty string.
 
     This is `domain` itself or one above it. Of several, it is the highest. Who keeps observations keeps their blobs.

@@ -58,7 +58,7 @@ class DroppedEvents:
                 del missing[next(iter(missing))]
         self.changes += 1
 
-    def came(self, domain: str, writes: Iterable[Write | None]) -> None:
+    def record_applied(self, domain: str, writes: Iterable[Write | None]) -> None:
         """Forgets the dropped events that are among these new ones."""
         missing = self.missing.get(domain)
         if missing:

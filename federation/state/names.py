@@ -49,7 +49,7 @@ def is_declined(state: State, link: str, domain: str) -> bool:
     )
 
 
-def means_another(state: State, writer: str, domain: str) -> bool:
+def means_other_domain(state: State, writer: str, domain: str) -> bool:
     """Tells whether a controller means another domain by this id than this one does: a declined link is between."""
     is_within = state.authority.is_within
 
@@ -69,5 +69,5 @@ def is_stranded(state: State, stream: StreamId) -> bool:
     return (
         stream in state.blocked
         and not state.streams[stream].applied
-        and means_another(state, stream.origin.controller, stream.domain)
+        and means_other_domain(state, stream.origin.controller, stream.domain)
     )

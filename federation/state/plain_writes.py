@@ -70,19 +70,19 @@ def merge_plain(
             applied.audits.append(item)
             continue
         aspects = aspects_of(domain, subject)
-        held = aspects.get(aspect)
-        if held is None:
+        previous = aspects.get(aspect)
+        if previous is None:
             values, is_reported = (write,), False
         else:
-            values = merge(held, write)
-            if values is held or len(values) + len(held) > 2:
+            values = merge(previous, write)
+            if values is previous or len(values) + len(previous) > 2:
                 yield write
                 continue
-            is_reported = held[0][1] > earlier and held[0][0] == origin
+            is_reported = previous[0].sequence > earlier and previous[0].origin == origin
         if aspect in _CONTESTED:
             # Another controller may have deleted the subject meanwhile (see `federation.state.deletions`).
             existence = aspects.get(EXISTENCE)
-            if existence and (len(existence) > 1 or existence[0][0] != origin):
+            if existence and (len(existence) > 1 or existence[0].origin != origin):
                 yield write
                 continue
         aspects[aspect] = values

@@ -52,7 +52,7 @@ class Progress:
             return
         previous_reason, state.quarantine_reason = state.quarantine_reason, ""
         while waiting:
-            reason = self._run_into_effect(stream, state, waiting[0], applied, merges)
+            reason = self._apply_run(stream, state, waiting[0], applied, merges)
             state.waiting_reason = reason
             if reason:
                 break
@@ -69,7 +69,7 @@ class Progress:
                 waiting.clear()
                 self.blocked.discard(stream)
 
-    def _run_into_effect(
+    def _apply_run(
         self,
         stream: StreamId,
         state: StreamState,
@@ -77,7 +77,7 @@ class Progress:
         applied: Applied,
         merges: Merges,
     ) -> str:
-        own = stream[1][0] == self.controller
+        own = stream.origin.controller == self.controller
         last = run.seal.sequence
         before = last - len(run.writes)
         term_of = self.authority.term_of
@@ -89,7 +89,7 @@ class Progress:
                 if part.reason:
                     return part.reason
                 if part.skipped:
-                    state.pass_over(part.last)
+                    state.skip_to(part.last)
                     continue
                 end, vouched = part.last, part.vouched
             if vouched:
@@ -98,8 +98,8 @@ class Progress:
                 return reason
             writes = filter(None, run.writes[done : end - before])
             for write in merges.plain(stream, writes, applied):
-                state.applied = write[1] - 1
-                if not own and (stream[2] is Lane.CONTROL or write[6] > term_of(stream[0])):
+                state.applied = write.sequence - 1
+                if not own and (stream.lane is Lane.CONTROL or write.term > term_of(stream.domain)):
                     reason = check_event(stream, write, run.seal, self.keys, self.authority)
                     if reason:
                         return reason

@@ -67,7 +67,8 @@ class RememberedRequests:
 
     def get(self, request: tuple[str, str]) -> RequestOutcome | None:
         """Returns the outcome of the request (principal, request_id), or None if it is not remembered or has no id."""
-        if not request[1]:
+        _, request_id = request
+        if not request_id:
             return None
         packed = self._outcomes.get(_digest(*request))
         return self.unpacked(packed) if packed is not None else None
@@ -79,9 +80,12 @@ class RememberedRequests:
 
     def note(self, stream: StreamId, write: Write, offset: int) -> None:
         """Remembers a write of the commit at `offset` as the outcome of its request, unless one is known already."""
-        digest = _digest(write[8], write[7])
+        digest = _digest(write.principal, write.request_id)
         if digest not in self._outcomes:
-            self.restore(digest, (write[3], write[4], stream, write[1], offset, write[12]))
+            self.restore(
+                digest,
+                (write.subject, write.aspect, stream, write.sequence, offset, write.request_digest),
+            )
 
     def packed(self, count: int) -> list[tuple[bytes, bytes]]:
         """Returns digests and packed outcomes of the `count` newest requests, oldest first."""

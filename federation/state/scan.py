@@ -21,7 +21,7 @@ class Scan:
 
     def __init__(self, state: State, ahead: Iterable[str] = ()) -> None:
         self.state = state
-        self._ahead = state.table.glance_all(ahead)
+        self._ahead = state.table.peek_all(ahead)
         self._domain = self._subject = ""
         self._aspects: Aspects = {}
 
@@ -36,12 +36,12 @@ class Scan:
         if aspects is None:
             if subject != self._subject or domain != self._domain:
                 known = self._ahead.get((domain, subject))
-                self._aspects = self.state.table.glance(domain, subject) if known is None else known
+                self._aspects = self.state.table.peek(domain, subject) if known is None else known
                 self._domain, self._subject = domain, subject
             aspects = self._aspects
         return aspects
 
     def winner(self, key: Key) -> Write | None:
         """Like `State.winner`."""
-        held = self.siblings(key)
-        return winner_of(key, held, self.state.rank) if held else None
+        siblings = self.siblings(key)
+        return winner_of(key, siblings, self.state.rank) if siblings else None

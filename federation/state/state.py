@@ -66,7 +66,7 @@ from souverix.v1 import controller_pb2, signing_key_pb2
 ACCUMULATING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.accumulates)
 
 #: Audit entries kept in memory for listing. Verification and export read older ones from the log.
-MAX_AUDIT_AT_HAND = 100_000
+MAX_AUDITS_IN_MEMORY = 100_000
 
 
 class State:
@@ -103,7 +103,7 @@ class State:
         self.requests = RememberedRequests()
         #: subject -> domains that hold a write about it.
         self.domains_of_subject = self.table.domains_of_subject
-        self.audits: deque[AuditItem] = deque(maxlen=MAX_AUDIT_AT_HAND)
+        self.audits: deque[AuditItem] = deque(maxlen=MAX_AUDITS_IN_MEMORY)
         #: Number of audit entries that ever took effect.
         self.audits_seen = 0
         self.decoder = EventDecoder()
@@ -133,10 +133,10 @@ class State:
 
     def winner(self, key: Key) -> Write | None:
         """Returns the winning write of a key, or None if the key was never written."""
-        held = self.siblings(key)
-        if not held:
+        siblings = self.siblings(key)
+        if not siblings:
             return None
-        return held[0] if len(held) == 1 else winner_of(key, held, self.rank)
+        return siblings[0] if len(siblings) == 1 else winner_of(key, siblings, self.rank)
 
     def rank(self, key: Key, write: Write) -> Precedence:
         """Returns the precedence of a write among the concurrent values of its key."""
@@ -157,13 +157,13 @@ class State:
 
     def received(self, stream: StreamId) -> int:
         """Returns the number of the last event held of a stream, or 0."""
-        held = self.streams.get(stream)
-        return held.received if held else 0
+        stream_state = self.streams.get(stream)
+        return stream_state.received if stream_state else 0
 
     def chain_hash(self, stream: StreamId) -> bytes:
         """Returns the stream's chain hash after its last received event."""
-        held = self.streams.get(stream)
-        return held.chain_hash if held else chain_start(stream)
+        stream_state = self.streams.get(stream)
+        return stream_state.chain_hash if stream_state else chain_start(stream)
 
     def positions_at(self, stream: StreamId, offset: int) -> tuple[tuple[StreamId, int], ...]:
         """Returns the last event numbers that the commit at `offset` brought, by stream.
@@ -173,8 +173,8 @@ class State:
         found = []
         for lane in (Lane.CONTROL, Lane.STATE, Lane.TELEMETRY):
             sibling = StreamId(stream.domain, stream.origin, lane)
-            held = self.streams.get(sibling)
-            last = held.index.last_at(offset) if held is not None else None
+            stream_state = self.streams.get(sibling)
+            last = stream_state.index.last_at(offset) if stream_state is not None else None
             if last is not None:
                 found.append((sibling, last))
         return tuple(found)
@@ -205,8 +205,8 @@ class State:
     def own_streams(self) -> dict[StreamId, StreamState]:
         """Returns the streams of this controller, except those of the audit lane, whose events are not merged."""
         return {
-            stream: held
-            for stream, held in self.streams.items()
+            stream: stream_state
+            for stream, stream_state in self.streams.items()
             if stream.origin.controller == self.controller and stream.lane is not Lane.AUDIT
         }
 
@@ -258,10 +258,10 @@ class State:
                 else:
                     self.dropped.add(stream.domain, decode_run(self.decoder, stream, run).writes)
                 continue
-            ready = prepared.get((stream, run.first_sequence)) if prepared else None
-            if ready is None:
-                ready = decode_run(self.decoder, stream, run)
-            self._take(stream, run, ready, commit, applied)
+            decoded = prepared.get((stream, run.first_sequence)) if prepared else None
+            if decoded is None:
+                decoded = decode_run(self.decoder, stream, run)
+            self._append_run(stream, run, decoded, commit, applied)
         for refused in commit.quarantined:
             stream = stream_from_message(refused.run.stream)
             decisions = self.validity.bounds.decisions(stream)
@@ -283,11 +283,11 @@ class State:
             self.reappending.done(repair.reappended.offset, repair.reappended.events)
             applied.authority_changed |= not self.reappending
 
-    def _take(
+    def _append_run(
         self,
         stream: StreamId,
         run: event_pb2.Run,
-        ready: ReceivedRun,
+        decoded: ReceivedRun,
         commit: event_pb2.Commit,
         applied: Applied,
     ) -> None:
@@ -300,25 +300,25 @@ class State:
         follows = state.chain_hash
         state.received = run.seal.sequence
         state.chain_hash = run.seal.chain_hash
-        last = ready.writes[-1]
-        stamp = last[2] if last is not None else run.removed_stamp
-        state.index.add(state.received, offset, commit.time_ms, ready.kinds(), stamp)
+        last = decoded.writes[-1]
+        stamp = last.stamp if last is not None else run.removed_stamp
+        state.index.add(state.received, offset, commit.time_ms, decoded.kinds(), stamp)
         if self.validity.bounds.concern(stream):
-            ready = ready.kept(run.events, follows)
-        state.waiting.append(ready)
+            decoded = decoded.kept(run.events, follows)
+        state.waiting.append(decoded)
         if stream.origin.controller != self.controller:
             self.timestamp_caps.note_ahead(
-                stream, run.seal.chain_hash, ready.writes, commit.time_ms, commit.clock
+                stream, run.seal.chain_hash, decoded.writes, commit.time_ms, commit.clock
             )
-            self.dropped.came(stream.domain, ready.writes)
+            self.dropped.record_applied(stream.domain, decoded.writes)
         applied.streams.add(stream)
         control = self.control_offsets
         if stream.lane is Lane.CONTROL and not (control and control[-1] == offset):
             control.append(offset)
         merges = Merges(self._merge_plain, self._merge)
         self._progress.advance(stream, state, applied, merges)
-        if state.waiting and state.waiting[-1] is ready:
-            state.waiting[-1] = ready.kept(run.events, follows)
+        if state.waiting and state.waiting[-1] is decoded:
+            state.waiting[-1] = decoded.kept(run.events, follows)
         while self._recheck:
             self._recheck = False
             for blocked in sorted(self.blocked, key=lambda s: (s.lane, s)):
@@ -330,70 +330,67 @@ class State:
         return merge_plain(self, stream, writes, applied)
 
     def _merge(self, stream: StreamId, write: Write, applied: Applied) -> None:
-        aspect = write[4]
+        domain, subject, aspect = stream.domain, write.subject, write.aspect
         if aspect == AUDIT:
-            item = as_audit_item((stream, write[1], write[11]))
+            item = as_audit_item((stream, write.sequence, write.raw))
             self.audits.append(item)
             self.audits_seen += 1
             applied.audits.append(item)
             return
-        key = as_key((stream[0], write[3], aspect))
+        key = as_key((domain, subject, aspect))
         if aspect in TRANSITION_ASPECTS:
             applied.transitions.append((key, write))
-        if write[9]:
+        if write.unconfirmed:
             # Include superseded writes: a controller that has such a write but not its successor waits for the
             # confirmation.
-            self.confirmations.saw_unconfirmed(stream, key, write)
-        aspects = self.table.aspects_to_change(key[0], key[1])
-        held = aspects.get(aspect)
-        if self.validity.truncations and write[0][0] == self.controller:
-            self.reappending.came(key, write)
-        if held is None:
+            self.confirmations.record_unconfirmed(stream, key, write)
+        aspects = self.table.aspects_to_change(domain, subject)
+        previous = aspects.get(aspect)
+        if self.validity.truncations and write.origin.controller == self.controller:
+            self.reappending.record_applied(key, write)
+        if previous is None:
             aspects[aspect] = (write,)
         else:
-            siblings = merge(held, write)
+            siblings = merge(previous, write)
             if self.validity.truncations:
-                for overlooked in self.validity.overlooked(stream, (*held, write), siblings):
-                    self.reappending.overlooked[key] = overlooked
-            if siblings is held:
-                self._note_covered(stream, key, write, held, applied)
+                for masked in self.validity.masked(stream, (*previous, write), siblings):
+                    self.reappending.masked[key] = masked
+            if siblings is previous:
+                self._note_covered(stream, key, write, previous, applied)
                 return
             aspects[aspect] = siblings
-            if len(held) > 1 or len(siblings) > 1:
-                self.conflicts.saw_rivals(key, concurrent_writes(key, siblings, self.rank))
-        if write[10]:
-            self.conflicts.saw_resolution(key, write, held or (), self._is_applied)
+            if len(previous) > 1 or len(siblings) > 1:
+                self.conflicts.record_concurrent(key, concurrent_writes(key, siblings, self.rank))
+        if write.resolves:
+            self.conflicts.record_resolution(key, write, previous or (), self._is_applied)
         applied.keys.append(key)
-        if write[7]:
+        if write.request_id:
             self.requests.note(stream, write, applied.offset)
         if ASPECTS[aspect].contested:
-            if write[6] < self.authority.term_of(key[0]):
+            if write.term < self.authority.term_of(domain):
                 self._note_superseded(key, write, applied)
             # A writer has seen its own deletions.
             existence = aspects.get(EXISTENCE, ())
-            if (
-                aspect == EXISTENCE
-                or len(existence) > 1
-                or (existence and existence[0][0] != write[0])
-            ):
+            by_other = len(existence) > 1 or (existence and existence[0].origin != write.origin)
+            if by_other or aspect == EXISTENCE:
                 self._note_lost_changes(key, aspects)
-        if stream[2] is Lane.CONTROL:
+        if stream.lane is Lane.CONTROL:
             self._control(stream, key, write, applied)
         elif aspect == CONFLICT:
             self._note_conflict_record(write)
         elif aspect == CONFIRMATION:
-            applied.keys += self.confirmations.saw_confirmation(stream.domain, write.body())
+            applied.keys += self.confirmations.record_confirmation(stream.domain, write.body())
 
     def _note_covered(
-        self, stream: StreamId, key: Key, write: Write, held: Siblings, applied: Applied
+        self, stream: StreamId, key: Key, write: Write, siblings: Siblings, applied: Applied
     ) -> None:
         """Handles a write that arrives after a write that had seen it.
 
         The value is superseded. Its request id and conflict resolutions still count.
         """
-        self.conflicts.saw_covered(key, write)
+        self.conflicts.record_superseded(key, write)
         if write.resolves:
-            self.conflicts.saw_resolution(key, write, held, self._is_applied)
+            self.conflicts.record_resolution(key, write, siblings, self._is_applied)
         if write.request_id:
             self.requests.note(stream, write, applied.offset)
         if write.aspect in ACCUMULATING_ASPECTS:
@@ -407,16 +404,15 @@ class State:
         if write.unconfirmed or key.aspect == AUTHORITY:
             return
         term = self.authority.term_of(key.domain)
-        if self.authority.rank_term(
-            key.domain, write
-        ) < term and write.stamp > self.mastery_began.get(key.domain, 0):
+        is_outranked = self.authority.rank_term(key.domain, write) < term
+        if is_outranked and write.stamp > self.mastery_began.get(key.domain, 0):
             applied.superseded.append((key, write))
 
     def _note_lost_changes(self, key: Key, aspects: Aspects) -> None:
         if lost_values(aspects):
-            self.lost_changes.add(key[:2])
+            self.lost_changes.add((key.domain, key.subject))
         else:
-            self.lost_changes.discard(key[:2])
+            self.lost_changes.discard((key.domain, key.subject))
 
     def _is_applied(self, key: Key, dot: Dot) -> bool:
         lane = ASPECTS[key.aspect].lane
@@ -427,7 +423,7 @@ class State:
         record = write.body()
         key = Key(record.domain, record.subject, record.aspect)
         dots = tuple(Dot(Origin(s.controller, s.incarnation), s.sequence) for s in record.siblings)
-        self.conflicts.saw_record(record.conflict_id, key, write, dots)
+        self.conflicts.add_record(record.conflict_id, key, write, dots)
 
     def _control(self, stream: StreamId, key: Key, write: Write, applied: Applied) -> None:
         """Applies a control fact that other decisions depend on. Blocked streams are checked again only after the
@@ -436,7 +432,7 @@ class State:
         aspect = write.aspect
         if aspect == ADMISSION:
             capped = self.timestamp_caps.put(stream.domain, write.body())
-            self._rivals_may_turn(capped, applied)
+            self._recheck_winners(capped, applied)
             return
         if aspect == NAME_CLASH:
             # The id of a node may mean another node from now on (see `federation.state.names`).
@@ -464,11 +460,10 @@ class State:
 
         A decision that its author was not entitled to make is ignored, even if this controller wrote it.
         """
-        if write.aspect in BATCH_DECISION_ASPECTS and check_decision(
-            stream, write, self.keys, self.authority
-        ):
-            return
         aspect, body = write.aspect, write.body()
+        is_decision = aspect in BATCH_DECISION_ASPECTS
+        if is_decision and check_decision(stream, write, self.keys, self.authority):
+            return
         self.validity.take(aspect, body)
         if aspect == RUN_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
             self.evidence.discard(decided_stream(body), body.chain_hash)
@@ -484,13 +479,11 @@ class State:
         if before is None or before.since != record.since:
             self.mastery_began[record.domain] = self.effective_stamp(key, winner)
         self.authority.put(record)
-        applied.keys.extend(
-            open_key
-            for open_key in self.conflicts.open_keys
-            if self.authority.is_within(open_key.domain, record.domain)
-        )
+        for open_key in self.conflicts.open_keys:
+            if self.authority.is_within(open_key.domain, record.domain):
+                applied.keys.append(open_key)
 
-    def _rivals_may_turn(self, capped: StreamId, applied: Applied) -> None:
+    def _recheck_winners(self, capped: StreamId, applied: Applied) -> None:
         """Handles a new cap, which may change the winner among concurrent values, also of authority records."""
         for key in self.conflicts.open_keys:
             if key.domain == capped.domain and ASPECTS[key.aspect].lane is capped.lane:

@@ -2,7 +2,7 @@
 
 The aspects of a *hot* subject are in memory. Those of a *cold* subject are in a store behind the port `ColdSubjects`;
 memory holds only its name and a *mark*, a small number that the caller of `cool` derived from its aspects. The first
-read of a cold subject makes it hot again, but `glance` does not. Without a store every subject is hot.
+read of a cold subject makes it hot again, but `peek` does not. Without a store every subject is hot.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class ColdSubjects(Protocol):
     def load(self, domain: str, subject: str) -> Aspects:
         """Returns the stored aspects of a cold subject. It is hot from now on."""
 
-    def glance(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
+    def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
         """Returns the stored aspects of some subjects, which stay cold."""
 
 
@@ -32,9 +32,9 @@ class _NothingIsCold:
     """The default without a store: no subject may become cold."""
 
     def load(self, domain: str, subject: str) -> Aspects:
-        raise CorruptStore(f"{subject} of {domain} was cooled, and no store holds it")
+        raise CorruptStore(f"{subject} of {domain} was evicted, but no store is attached")
 
-    def glance(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
+    def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
         return {subject: self.load(domain, subject) for subject in subjects}
 
 
@@ -46,7 +46,7 @@ class Table:
 
     def __init__(self) -> None:
         #: domain -> subject -> its aspects, or the mark of a cold subject.
-        self._held: dict[str, dict[str, Aspects | int]] = {}
+        self._by_domain: dict[str, dict[str, Aspects | int]] = {}
         self._cold: ColdSubjects = _NothingIsCold()
         #: (domain, kind) -> subjects, in the order in which they first appeared.
         self.subjects: dict[tuple[str, str], list[str]] = {}
@@ -63,7 +63,7 @@ class Table:
     def siblings(self, key: Key) -> Siblings:
         """Returns the concurrent values of a key. Empty if it was never written. Makes the subject hot."""
         domain, subject, aspect = key
-        subjects = self._held.get(domain)
+        subjects = self._by_domain.get(domain)
         if subjects is None:
             return ()
         aspects = subjects.get(subject)
@@ -75,54 +75,54 @@ class Table:
 
     def hot(self, domain: str, subject: str) -> Aspects | None:
         """Returns the aspects of a hot subject, or None if it is cold or unknown. Do not modify the result."""
-        subjects = self._held.get(domain)
+        subjects = self._by_domain.get(domain)
         aspects = subjects.get(subject) if subjects is not None else None
         return aspects if isinstance(aspects, dict) else None
 
     def mark(self, domain: str, subject: str) -> int | None:
         """Returns the mark of a cold subject, or None if it is hot or unknown."""
-        subjects = self._held.get(domain)
+        subjects = self._by_domain.get(domain)
         mark = subjects.get(subject) if subjects is not None else None
         return mark if isinstance(mark, int) else None
 
-    def glance(self, domain: str, subject: str) -> Aspects:
+    def peek(self, domain: str, subject: str) -> Aspects:
         """Returns the aspects of a subject, empty if unknown. A cold subject stays cold. Do not modify the result."""
         aspects = self.hot(domain, subject)
         if aspects is not None:
             return aspects
-        if subject not in self._held.get(domain, ()):
+        if subject not in self._by_domain.get(domain, ()):
             return {}
-        return self._cold.glance(domain, [subject])[subject]
+        return self._cold.peek(domain, [subject])[subject]
 
-    def glance_all(self, subjects: Iterable[str]) -> dict[tuple[str, str], Aspects]:
+    def peek_all(self, subjects: Iterable[str]) -> dict[tuple[str, str], Aspects]:
         """Returns the aspects of those subjects that are cold, by domain and subject. They are read together, and stay
         cold. Do not modify the result.
         """
         cold: dict[str, list[str]] = {}
         for subject in subjects:
             for domain in self.domains_of_subject.get(subject, ()):
-                if isinstance(self._held[domain].get(subject), int):
+                if isinstance(self._by_domain[domain].get(subject), int):
                     cold.setdefault(domain, []).append(subject)
         return {
             (domain, subject): aspects
-            for domain, some in cold.items()
-            for subject, aspects in self._cold.glance(domain, some).items()
+            for domain, batch in cold.items()
+            for subject, aspects in self._cold.peek(domain, batch).items()
         }
 
     def items(self) -> Iterator[tuple[Key, Siblings]]:
         """Returns every key with its concurrent values. Cold subjects stay cold."""
         for (domain, _), subjects in self.subjects.items():
             for subject in subjects:
-                for aspect, siblings in self.glance(domain, subject).items():
+                for aspect, siblings in self.peek(domain, subject).items():
                     yield as_key((domain, subject, aspect)), siblings
 
     # Changing.
 
     def aspects_to_change(self, domain: str, subject: str) -> Aspects:
         """Returns the aspects of a subject for the caller to modify. Makes the subject hot, or adds it."""
-        subjects = self._held.get(domain)
+        subjects = self._by_domain.get(domain)
         if subjects is None:
-            subjects = self._held[domain] = {}
+            subjects = self._by_domain[domain] = {}
         aspects = subjects.get(subject)
         if isinstance(aspects, dict):
             return aspects
@@ -134,7 +134,7 @@ class Table:
 
     def put_cold(self, domain: str, subject: str, mark: int = 0) -> None:
         """Adds a cold subject by name. Its aspects are in the store."""
-        subjects = self._held.setdefault(domain, {})
+        subjects = self._by_domain.setdefault(domain, {})
         if subject not in subjects:
             subjects[subject] = mark
             self._note_subject(domain, subject)
@@ -151,11 +151,11 @@ class Table:
             return self.mark(domain, subject) is not None
         if any(len(siblings) > 1 for siblings in aspects.values()):
             return False
-        self._held[domain][subject] = mark
+        self._by_domain[domain][subject] = mark
         return True
 
     def _warm(self, domain: str, subject: str) -> Aspects:
-        aspects = self._held[domain][subject] = self._cold.load(domain, subject)
+        aspects = self._by_domain[domain][subject] = self._cold.load(domain, subject)
         return aspects
 
     def _note_subject(self, domain: str, subject: str) -> None:

@@ -67,11 +67,11 @@ def caps_ahead(
     own: Mapping[StreamId, StreamState], time_ms: int
 ) -> Iterator[tuple[StreamId, facts_pb2.Admission]]:
     """Returns the caps for the last events of each stream that were all committed after a time."""
-    for stream, held in own.items():
-        first = held.index.first_after(time_ms + MAX_AHEAD_MS)
-        if first <= held.received:
-            ahead = (first, held.received)
-            yield stream, cap_of(stream, ahead, held.chain_hash, stamp_of(time_ms))
+    for stream, stream_state in own.items():
+        first = stream_state.index.first_after(time_ms + MAX_AHEAD_MS)
+        if first <= stream_state.received:
+            ahead = (first, stream_state.received)
+            yield stream, cap_of(stream, ahead, stream_state.chain_hash, stamp_of(time_ms))
 
 
 class TimestampCaps:
@@ -103,7 +103,7 @@ class TimestampCaps:
     ) -> None:
         """Remembers events of a received run that are ahead of both the commit's time and its clock."""
         limit = max(clock, stamp_of(time_ms + MAX_AHEAD_MS))
-        ahead = [write[1] for write in writes if write is not None and write[2] > limit]
+        ahead = [write.sequence for write in writes if write is not None and write.stamp > limit]
         if not ahead:
             return
         received_stamp = max(clock, stamp_of(time_ms))
@@ -120,11 +120,11 @@ class TimestampCaps:
         Either own events of later commits were ahead, or the clock is behind now. Events made no later than `time_ms`
         were not ahead.
         """
-        for stream, held in own.items():
+        for stream, stream_state in own.items():
             waiting = [
                 record
                 for record in self.uncapped.pop(stream, ())
-                if (held.index.time_ms_of(record.last_sequence) or 0) > time_ms
+                if (stream_state.index.time_ms_of(record.last_sequence) or 0) > time_ms
             ]
             if waiting:
                 self.uncapped[stream] = waiting

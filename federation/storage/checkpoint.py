@@ -29,10 +29,10 @@ from souverix.internal.v1 import event_pb2, snapshot_pb2
 from souverix.v1 import signing_key_pb2
 
 #: Entries per part. Each checkpoint writes the last part again, about ten kilobytes on average.
-RUNS_A_PART = 512
-OFFSETS_A_PART = 4_096
-REQUESTS_A_PART = 256
-AUDITS_A_PART = 64
+RUNS_PER_PART = 512
+OFFSETS_PER_PART = 4_096
+REQUESTS_PER_PART = 256
+AUDITS_PER_PART = 64
 
 
 class Parts(NamedTuple):
@@ -71,7 +71,7 @@ class CheckpointRecorder:
         self._audits = 0
         self._audits_dropped = 0
 
-    def take_note(self, applied: Applied) -> None:
+    def record_commit(self, applied: Applied) -> None:
         """Records the changes of one commit after it was applied."""
         self._changed |= applied.streams
         self._changed |= self._blocked
@@ -86,26 +86,28 @@ class CheckpointRecorder:
         state = self._state
         self._numbers = numbers
         self._changed.clear()
-        self._indexed = {stream: len(held.index) for stream, held in state.streams.items()}
+        self._indexed = {
+            stream: len(stream_state.index) for stream, stream_state in state.streams.items()
+        }
         self._waiting = {
-            stream: {run.seal.sequence for run in held.waiting}
-            for stream, held in state.streams.items()
-            if held.waiting
+            stream: {run.seal.sequence for run in stream_state.waiting}
+            for stream, stream_state in state.streams.items()
+            if stream_state.waiting
         }
         self._blocked = frozenset(state.blocked)
         self._authority_changed = self._evidence_changed = False
         self._timestamp_caps = _timestamp_caps(state)
         self._offsets = len(state.control_offsets)
         self._records = state.conflicts.records_seen
-        self._due = {i: _fill(due) for i, due in state.conflicts.due.items()}
+        self._due = {i: _value_counts(due) for i, due in state.conflicts.due.items()}
         self._open = dict(state.conflicts.open_keys)
         self._confirmations = state.confirmations.changes
         self._lost_changes = set(state.lost_changes)
         self._dropped = state.dropped.changes
         self._requests = state.requests.seen
-        self._requests_dropped = state.requests.forgotten // REQUESTS_A_PART
+        self._requests_dropped = state.requests.forgotten // REQUESTS_PER_PART
         self._audits = state.audits_seen
-        self._audits_dropped = (state.audits_seen - len(state.audits)) // AUDITS_A_PART
+        self._audits_dropped = (state.audits_seen - len(state.audits)) // AUDITS_PER_PART
 
     def changed(self) -> Parts:
         """Returns the changes since the last call."""
@@ -114,9 +116,9 @@ class CheckpointRecorder:
         position = snapshot_pb2.Position(next_offset=state.next_offset, clock=state.clock)
         parts.put["position"] = position.SerializeToString()
         for stream in self._changed:
-            held = state.streams.get(stream)
-            if held is not None:
-                self._put_stream(parts, stream, held)
+            stream_state = state.streams.get(stream)
+            if stream_state is not None:
+                self._put_stream(parts, stream, stream_state)
         self._changed.clear()
         if self._authority_changed:
             # A new decision can change the evidence.
@@ -147,35 +149,40 @@ class CheckpointRecorder:
         self._put_audits(parts)
         return parts
 
-    def _put_stream(self, parts: Parts, stream: StreamId, held: StreamState) -> None:
+    def _put_stream(self, parts: Parts, stream: StreamId, stream_state: StreamState) -> None:
         number = self._numbers.setdefault(stream, len(self._numbers))
         parts.put[f"stream/{number:08}"] = snapshot_pb2.StoredPosition(
             stream=stream_to_message(stream),
-            received=held.received,
-            chain_hash=held.chain_hash,
-            applied=held.applied,
-            waiting_reason=held.waiting_reason,
-            quarantine_reason=held.quarantine_reason,
+            received=stream_state.received,
+            chain_hash=stream_state.chain_hash,
+            applied=stream_state.applied,
+            waiting_reason=stream_state.waiting_reason,
+            quarantine_reason=stream_state.quarantine_reason,
             blocked=stream in self._state.blocked,
-            keys=[snapshot_pb2.KeyUse(first_sequence=n, key_id=key_id) for n, key_id in held.keys],
+            keys=[
+                snapshot_pb2.KeyUse(first_sequence=n, key_id=key_id)
+                for n, key_id in stream_state.keys
+            ],
             skipped=[
                 snapshot_pb2.SkippedEvents(first_sequence=first, last_sequence=last)
-                for first, last in held.skipped
+                for first, last in stream_state.skipped
             ],
         ).SerializeToString()
-        self._put_waiting(parts, stream, held, number)
-        end = len(held.index)
-        for first in _firsts(self._indexed.get(stream, 0), end, RUNS_A_PART):
-            columns = held.index.columns(first, min(end, first + RUNS_A_PART))
+        self._put_waiting(parts, stream, stream_state, number)
+        end = len(stream_state.index)
+        for first in _part_starts(self._indexed.get(stream, 0), end, RUNS_PER_PART):
+            columns = stream_state.index.columns(first, min(end, first + RUNS_PER_PART))
             name = f"index/{number:08}/{first:012}"
             parts.encode[name] = partial(_index_part, stream, first, columns)
         self._indexed[stream] = end
 
-    def _put_waiting(self, parts: Parts, stream: StreamId, held: StreamState, number: int) -> None:
+    def _put_waiting(
+        self, parts: Parts, stream: StreamId, stream_state: StreamState, number: int
+    ) -> None:
         before = self._waiting.pop(stream, set())
-        if not held.waiting and not before:
+        if not stream_state.waiting and not before:
             return
-        now = {run.seal.sequence: run for run in held.waiting}
+        now = {run.seal.sequence: run for run in stream_state.waiting}
         for sequence, run in now.items():
             if sequence not in before:
                 parts.put[f"waiting/{number:08}/{sequence:012}"] = snapshot_pb2.WaitingRun(
@@ -191,9 +198,9 @@ class CheckpointRecorder:
 
     def _put_control_offsets(self, parts: Parts) -> None:
         offsets = self._state.control_offsets
-        for first in _firsts(self._offsets, len(offsets), OFFSETS_A_PART):
+        for first in _part_starts(self._offsets, len(offsets), OFFSETS_PER_PART):
             parts.put[f"control/{first:012}"] = snapshot_pb2.ControlOffsetsPart(
-                first=first, offsets=offsets[first : first + OFFSETS_A_PART]
+                first=first, offsets=offsets[first : first + OFFSETS_PER_PART]
             ).SerializeToString()
         self._offsets = len(offsets)
 
@@ -206,10 +213,10 @@ class CheckpointRecorder:
                 key=_conflict_key(conflict_id, key), record=pack_writes([write])
             ).SerializeToString()
         self._records = conflicts.records_seen
-        now = {conflict_id: _fill(due) for conflict_id, due in conflicts.due.items()}
+        now = {conflict_id: _value_counts(due) for conflict_id, due in conflicts.due.items()}
         if now != self._due:
-            for conflict_id, fill in now.items():
-                if self._due.get(conflict_id) != fill:
+            for conflict_id, counts in now.items():
+                if self._due.get(conflict_id) != counts:
                     parts.put[f"due/{conflict_id}"] = _due_part(conflicts.due[conflict_id])
             parts.dropped.extend(f"due/{i}" for i in self._due.keys() - now.keys())
             self._due = now
@@ -222,40 +229,40 @@ class CheckpointRecorder:
         requests = self._state.requests
         if requests.seen == self._requests:
             return
-        begin = max(self._requests // REQUESTS_A_PART * REQUESTS_A_PART, requests.forgotten)
+        begin = max(self._requests // REQUESTS_PER_PART * REQUESTS_PER_PART, requests.forgotten)
         entries = requests.packed(requests.seen - begin)
-        for first, end in _cuts(begin, requests.seen, REQUESTS_A_PART):
-            some = entries[first - begin : end - begin]
-            name = f"requests/{first // REQUESTS_A_PART:012}"
-            parts.encode[name] = partial(_requests_part, requests, first, some)
+        for first, end in _part_ranges(begin, requests.seen, REQUESTS_PER_PART):
+            batch = entries[first - begin : end - begin]
+            name = f"requests/{first // REQUESTS_PER_PART:012}"
+            parts.encode[name] = partial(_requests_part, requests, first, batch)
         self._requests = requests.seen
-        gone = requests.forgotten // REQUESTS_A_PART
+        gone = requests.forgotten // REQUESTS_PER_PART
         parts.dropped.extend(f"requests/{n:012}" for n in range(self._requests_dropped, gone))
         self._requests_dropped = gone
 
     def _put_audits(self, parts: Parts) -> None:
-        seen, held = self._state.audits_seen, self._state.audits
+        seen, audits = self._state.audits_seen, self._state.audits
         if seen == self._audits:
             return
-        forgotten = seen - len(held)
-        begin = max(self._audits // AUDITS_A_PART * AUDITS_A_PART, forgotten)
-        entries = [*islice(reversed(held), seen - begin)][::-1]
-        for first, end in _cuts(begin, seen, AUDITS_A_PART):
-            some = entries[first - begin : end - begin]
-            name = f"audit/{first // AUDITS_A_PART:012}"
-            parts.encode[name] = partial(_audit_part, first, some)
+        forgotten = seen - len(audits)
+        begin = max(self._audits // AUDITS_PER_PART * AUDITS_PER_PART, forgotten)
+        entries = [*islice(reversed(audits), seen - begin)][::-1]
+        for first, end in _part_ranges(begin, seen, AUDITS_PER_PART):
+            batch = entries[first - begin : end - begin]
+            name = f"audit/{first // AUDITS_PER_PART:012}"
+            parts.encode[name] = partial(_audit_part, first, batch)
         self._audits = seen
-        gone = forgotten // AUDITS_A_PART
+        gone = forgotten // AUDITS_PER_PART
         parts.dropped.extend(f"audit/{n:012}" for n in range(self._audits_dropped, gone))
         self._audits_dropped = gone
 
 
-def _firsts(written: int, end: int, size: int) -> range:
+def _part_starts(written: int, end: int, size: int) -> range:
     """Returns the first positions of the parts that hold the entries from `written` to `end`."""
     return range(written // size * size, end, size) if end > written else range(0)
 
 
-def _cuts(begin: int, end: int, size: int) -> Iterator[tuple[int, int]]:
+def _part_ranges(begin: int, end: int, size: int) -> Iterator[tuple[int, int]]:
     """Splits the range from `begin` to `end` at multiples of `size`."""
     while begin < end:
         cut = min(end, (begin // size + 1) * size)
@@ -347,7 +354,7 @@ def _bounds(known: KnownInvalidations) -> snapshot_pb2.Bounds:
                 incarnation=each.incarnation,
                 peer=each.peer,
             )
-            for each in sorted(known.truncations, key=lambda each: each[:2])
+            for each in sorted(known.truncations, key=lambda each: (each.offset, each.stream))
         ],
     )
 
@@ -361,33 +368,33 @@ def _evidence(state: State) -> bytes:
     ).SerializeToString()
 
 
-def _confirmations(held: Confirmations) -> bytes:
+def _confirmations(confirmations: Confirmations) -> bytes:
     return snapshot_pb2.Confirmations(
         streams=[
             snapshot_pb2.ConfirmedStream(
                 stream=stream_to_message(stream),
-                reached=held.reached.get(stream, 0),
+                reached=confirmations.reached.get(stream, 0),
                 waiting=[
                     snapshot_pb2.UnconfirmedWrite(
                         subject=key.subject, aspect=key.aspect, sequence=number
                     )
-                    for key, number in held.waiting.get(stream, {}).items()
+                    for key, number in confirmations.waiting.get(stream, {}).items()
                 ],
             )
-            for stream in sorted(held.reached.keys() | held.waiting.keys())
+            for stream in sorted(confirmations.reached.keys() | confirmations.waiting.keys())
         ]
     ).SerializeToString()
 
 
 def _timestamp_caps(state: State) -> bytes:
-    ranges, unadmitted = state.timestamp_caps.ranges, state.timestamp_caps.uncapped
-    every = snapshot_pb2.AllAdmissions()
-    for stream in dict.fromkeys([*ranges, *unadmitted]):
-        part = every.streams.add(stream=stream_to_message(stream))
-        part.unadmitted.extend(unadmitted.get(stream, ()))
+    ranges, uncapped = state.timestamp_caps.ranges, state.timestamp_caps.uncapped
+    stored = snapshot_pb2.AllAdmissions()
+    for stream in dict.fromkeys([*ranges, *uncapped]):
+        part = stored.streams.add(stream=stream_to_message(stream))
+        part.unadmitted.extend(uncapped.get(stream, ()))
         for first, last, stamp in ranges.get(stream, ()):
             part.ranges.add(first_sequence=first, last_sequence=last, received_stamp=stamp)
-    return every.SerializeToString()
+    return stored.SerializeToString()
 
 
 def _conflict_key(conflict_id: str, key: Key) -> snapshot_pb2.ConflictKey:
@@ -396,7 +403,7 @@ def _conflict_key(conflict_id: str, key: Key) -> snapshot_pb2.ConflictKey:
     )
 
 
-def _fill(due: DueConflict) -> tuple[int, int]:
+def _value_counts(due: DueConflict) -> tuple[int, int]:
     """Returns the number of values of an unrecorded conflict. It grows with each new value."""
     return len(due.siblings), len(due.gone)
 

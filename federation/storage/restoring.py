@@ -29,12 +29,12 @@ from souverix.v1 import authority_pb2
 def restore(state: State, parts: Mapping[str, bytes]) -> dict[StreamId, int]:
     """Fills a new state and returns the stream numbers used in the parts' names. Raises `CorruptStore`."""
     try:
-        return _Restoring(state, parts).run()
+        return _Restorer(state, parts).run()
     except (DecodeError, InvalidWrite, KeyError, ValueError, IndexError) as error:
         raise CorruptStore(f"a part of the checkpoint cannot be read: {error}") from error
 
 
-class _Restoring:
+class _Restorer:
     def __init__(self, state: State, parts: Mapping[str, bytes]) -> None:
         self._state = state
         self._parts = parts
@@ -144,7 +144,7 @@ class _Restoring:
         conflicts, decoder = self._state.conflicts, self._state.decoder
         for part in self._each("recorded", snapshot_pb2.RecordedConflict):
             [write] = unpack_writes(part.record, decoder)
-            conflicts.saw_record(
+            conflicts.add_record(
                 part.key.conflict_id, _key(part.key), write, self._dots(write.body().siblings)
             )
         for part in self._each("due", snapshot_pb2.DueConflict):

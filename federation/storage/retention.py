@@ -35,13 +35,13 @@ def may_shorten(state: State, own_domain: str, stream: StreamId) -> bool:
     All its events must have taken effect, and nothing known so far may limit or replace them. Streams of the domains
     above stay complete: the controllers there would not accept what is left of them (see `federation.writes.receipt`).
     """
-    held, validity = state.streams.get(stream), state.validity
+    stream_state, validity = state.streams.get(stream), state.validity
     return (
-        held is not None
+        stream_state is not None
         and stream.lane in SHORTENED_LANES
         and state.authority.is_within(stream.domain, own_domain)
-        and held.applied == held.received
-        and not held.skipped
+        and stream_state.applied == stream_state.received
+        and not stream_state.skipped
         and stream not in validity.truncations
         and not validity.bounds.concern(stream)
     )
@@ -62,14 +62,14 @@ class Superseded:
         #: The numbers of the events that can go, by stream.
         self.events: dict[StreamId, set[int]] = {}
 
-    def look_at(self, commit: event_pb2.Commit) -> None:
+    def scan(self, commit: event_pb2.Commit) -> None:
         """Handles the next commit towards the beginning of the log."""
         for run in reversed(commit.runs):
             stream = stream_from_message(run.stream)
             if self._may_shorten(stream):
-                self._look_at(stream, run, commit.time_ms)
+                self._scan_run(stream, run, commit.time_ms)
 
-    def _look_at(self, stream: StreamId, run: event_pb2.Run, time_ms: int) -> None:
+    def _scan_run(self, stream: StreamId, run: event_pb2.Run, time_ms: int) -> None:
         """Reads only what is needed of each event, because there are millions."""
         try:
             events = event_pb2.RunEvents.FromString(run.SerializeToString()).events
@@ -84,17 +84,17 @@ class Superseded:
             if aspect is None or not self._is_old(stream, event, aspect, time_ms):
                 continue
             subject = event.subject
-            place = (domain, subject, aspect, writer)
-            last = seen.get(place, 0)
+            register = (domain, subject, aspect, writer)
+            last = seen.get(register, 0)
             if sequence <= last and not (event.resolves or event.unconfirmed):
                 # A resolution says more than its value, and an unconfirmed event waits for its master.
                 self.events.setdefault(stream, set()).add(sequence)
             if event.own_seen > last:
-                seen[place] = event.own_seen
+                seen[register] = event.own_seen
             for dot in event.context:
-                place = (domain, subject, aspect, Origin(dot.controller, dot.incarnation))
-                if dot.sequence > seen.get(place, 0):
-                    seen[place] = dot.sequence
+                register = (domain, subject, aspect, Origin(dot.controller, dot.incarnation))
+                if dot.sequence > seen.get(register, 0):
+                    seen[register] = dot.sequence
 
 
 def shorten(

@@ -19,14 +19,14 @@ def pack_writes(writes: Iterable[Write]) -> snapshot_pb2.StoredWrites:
     numbers: dict[Origin, int] = {}
     add = stored.writes.add
     for write in writes:
-        origin = write[0]
+        origin = write.origin
         number = numbers.get(origin)
         if number is None:
             number = numbers[origin] = len(numbers)
-            stored.origins.add(controller=origin[0], incarnation=origin[1])
-        each = add(origin=number, sequence=write[1], event=write[11])
-        if write[4] in _UNKNOWN:
-            each.lane = ASPECTS[write[4]].lane
+            stored.origins.add(controller=origin.controller, incarnation=origin.incarnation)
+        each = add(origin=number, sequence=write.sequence, event=write.raw)
+        if write.aspect in _UNKNOWN:
+            each.lane = ASPECTS[write.aspect].lane
     return stored
 
 
@@ -56,7 +56,7 @@ def unpack_aspects(data: bytes, decoder: EventDecoder) -> Aspects:
     """Reverses `pack_aspects`. Raises `CorruptStore`."""
     aspects: Aspects = {}
     for write in unpack_writes(snapshot_pb2.StoredWrites.FromString(data), decoder):
-        aspects[write[4]] = (*aspects.get(write[4], ()), write)
+        aspects[write.aspect] = (*aspects.get(write.aspect, ()), write)
     return aspects
 
 

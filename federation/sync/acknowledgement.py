@@ -12,7 +12,7 @@ from federation.errors import PeerError
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from federation.state.state import State
-from federation.sync.comparison import POSITIONS_A_FRAME
+from federation.sync.comparison import POSITIONS_PER_FRAME
 from federation.sync.inbox import Inbox
 from federation.sync.lag import RateMeter, SyncDebt, debt_of
 from federation.sync.link_scope import LinkScope
@@ -38,7 +38,7 @@ class Acknowledgements:
         self.acked: dict[StreamId, int] = {}
         #: The control streams among them, by domain.
         self._acked_control: dict[str, set[StreamId]] = {}
-        self.withheld = PendingAcknowledgements(known=not keeps_values)
+        self.pending = PendingAcknowledgements(known=not keeps_values)
         self._rate = RateMeter()
         self._state = state
         self._domain = domain
@@ -52,18 +52,18 @@ class Acknowledgements:
         """Records that the peer holds a stream up to this event. For telemetry, the blobs may still be missing."""
         self._outbox.peer_holds(stream, sequence)
         if stream.lane is not Lane.TELEMETRY:
-            self._reaches(stream, sequence)
+            self._advance(stream, sequence)
 
-    def brought(self, stream: StreamId, sequence: int) -> None:
+    def peer_sent(self, stream: StreamId, sequence: int) -> None:
         """Records that the peer sent a stream up to this event. It holds the events and their blobs."""
         self._outbox.peer_holds(stream, sequence)
-        self._reaches(stream, sequence)
+        self._advance(stream, sequence)
 
     def take(self, ack: sync_pb2.Ack, peer_domain: str, now_ms: int) -> dict[StreamId, int]:
         """Returns the positions in an acknowledgement, none beyond what is held here. Raises `PeerError`."""
         positions: dict[StreamId, int] = {}
         for entry in ack.streams:
-            stream = self._named(entry)
+            stream = self._stream_of(entry)
             sequence = min(entry.sequence, self._state.received(stream))
             if sequence > 0:
                 positions[stream] = sequence
@@ -71,14 +71,14 @@ class Acknowledgements:
             gained = sum(max(0, n - self.acked.get(s, 0)) for s, n in positions.items())
             self._rate.add(gained, now_ms)
             for stream, sequence in positions.items():
-                self._reaches(stream, sequence)
+                self._advance(stream, sequence)
         return positions
 
     def agree_on(self, domain: str) -> bool:
         """Tells whether both sides hold events of one control stream of a domain. Then they mean the same domain."""
         return any(self._state.received(each) for each in self._acked_control.get(domain, ()))
 
-    def of_sent(self) -> dict[StreamId, int]:
+    def sent_positions(self) -> dict[StreamId, int]:
         """Returns the peer's acknowledged positions of streams sent to it, none beyond what is held here."""
         return {
             stream: min(sequence, self._state.received(stream))
@@ -87,13 +87,15 @@ class Acknowledgements:
         }
 
     @property
-    def cover_all_sent(self) -> bool:
+    def all_acknowledged(self) -> bool:
         """Tells whether the peer has acknowledged everything sent, and nothing is held back."""
         lanes = self._outbox.held_lanes
-        if lanes and any(s.lane in lanes and self._is_owed(s) for s in self._state.streams):
+        if lanes and any(
+            s.lane in lanes and self._is_unacknowledged(s) for s in self._state.streams
+        ):
             return False
         return all(
-            self.acked.get(stream, 0) >= min(sent, self._counts_to(stream))
+            self.acked.get(stream, 0) >= min(sent, self._last_valid(stream))
             or not self._scope.may_hold(stream.domain)
             for stream, sent in self._outbox.sent.items()
         )
@@ -103,7 +105,7 @@ class Acknowledgements:
         return debt_of(
             self._state.streams,
             self.acked,
-            self._is_owed,
+            self._is_unacknowledged,
             self._rate.rate_events_per_s,
             now_ms,
         )
@@ -115,7 +117,7 @@ class Acknowledgements:
         return self._frames(
             self._domain,
             {
-                stream: self.withheld.durable(stream, self._state.received(stream))
+                stream: self.pending.durable(stream, self._state.received(stream))
                 for stream in streams
                 # What is held here under a declined name is not what the peer has sent.
                 if self._scope.may_hold(stream.domain)
@@ -124,7 +126,7 @@ class Acknowledgements:
 
     def telemetry_frames(self) -> list[sync_pb2.Frame]:
         """Like `frames`, for all telemetry. Empty while it is unknown which blobs are here."""
-        if not self.withheld.known:
+        if not self.pending.known:
             return []
         return self.frames(
             stream
@@ -132,7 +134,7 @@ class Acknowledgements:
             if stream.lane is Lane.TELEMETRY and self._scope.is_shared(stream.domain)
         )
 
-    def frames_of_level(
+    def upstream_ack_frames(
         self, domain: str, positions: Mapping[StreamId, int], below: str
     ) -> list[sync_pb2.Frame]:
         """Returns frames that tell how far streams of the subtree `below` are durable at a higher level."""
@@ -146,29 +148,31 @@ class Acknowledgements:
 
     def _frames(self, durable_at: str, positions: Mapping[StreamId, int]) -> list[sync_pb2.Frame]:
         acks = [self._inbox.ack(stream, sequence) for stream, sequence in positions.items()]
-        pages = [acks[i : i + POSITIONS_A_FRAME] for i in range(0, len(acks), POSITIONS_A_FRAME)]
+        pages = [
+            acks[i : i + POSITIONS_PER_FRAME] for i in range(0, len(acks), POSITIONS_PER_FRAME)
+        ]
         return [
             sync_pb2.Frame(ack=sync_pb2.Ack(durable_at=durable_at, streams=page)) for page in pages
         ]
 
-    def _named(self, entry: sync_pb2.StreamAck) -> StreamId:
+    def _stream_of(self, entry: sync_pb2.StreamAck) -> StreamId:
         if entry.HasField("stream"):
             return stream_from_message(entry.stream)
         if entry.stream_index < len(self._outbox.interned):
             return self._outbox.interned[entry.stream_index]
         raise PeerError(f"acknowledged stream number {entry.stream_index} was never used")
 
-    def _counts_to(self, stream: StreamId) -> int:
+    def _last_valid(self, stream: StreamId) -> int:
         """Returns the last event that a peer must take. Peers that know a stream's limit refuse later events."""
         received = self._state.received(stream)
         limit = self._state.limit(stream)
         return received if limit is None else min(received, limit.last)
 
-    def _is_owed(self, stream: StreamId) -> bool:
+    def _is_unacknowledged(self, stream: StreamId) -> bool:
         acked = self.acked.get(stream, 0)
-        return self._scope.is_sent(stream) and acked < self._counts_to(stream)
+        return self._scope.is_sent(stream) and acked < self._last_valid(stream)
 
-    def _reaches(self, stream: StreamId, sequence: int) -> None:
+    def _advance(self, stream: StreamId, sequence: int) -> None:
         if self.acked.get(stream, 0) < sequence:
             self.acked[stream] = sequence
             if stream.lane is Lane.CONTROL:

@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from federation.events.chain import lacks_events, leads_to_seal
+from federation.events.chain import lacks_events, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.names import is_declined
 from federation.state.state import State
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import LogReading, Outbox
-from federation.writes.receipt import beyond, check_shape
+from federation.writes.receipt import Head, beyond, check_shape
 from federation.writes.run_verification import RunVerification, decoded
 from souverix.internal.v1 import event_pb2, sync_pb2
 
@@ -31,10 +31,13 @@ class Selection:
     """
 
     def __init__(
-        self, state: State, wanted: Callable[[StreamId], bool], held: Mapping[StreamId, int]
+        self,
+        state: State,
+        wanted: Callable[[StreamId], bool],
+        peer_positions: Mapping[StreamId, int],
     ) -> None:
-        self._outbox = Outbox(state, wanted, 0, max_put_by_bytes=None)
-        for stream, sequence in held.items():
+        self._outbox = Outbox(state, wanted, 0, max_deferred_bytes=None)
+        for stream, sequence in peer_positions.items():
             self._outbox.peer_holds(stream, min(sequence, state.received(stream)))
         self._outbox.reposition()
         #: Later commits belong to the next bundle. Otherwise the bundle of a growing log would never be complete.
@@ -60,14 +63,16 @@ def positions(state: State, wanted: Callable[[StreamId], bool]) -> list[sync_pb2
     """Returns the positions of the streams selected by `wanted`, in a stable order."""
     return [
         sync_pb2.StreamPosition(
-            stream=stream_to_message(stream), sequence=held.received, chain_hash=held.chain_hash
+            stream=stream_to_message(stream),
+            sequence=stream_state.received,
+            chain_hash=stream_state.chain_hash,
         )
-        for stream, held in sorted(state.streams.items())
-        if held.received and wanted(stream)
+        for stream, stream_state in sorted(state.streams.items())
+        if stream_state.received and wanted(stream)
     ]
 
 
-class Standing(enum.Enum):
+class RunStatus(enum.Enum):
     """How a run relates to the events held here."""
 
     #: Some of its events are new and follow those held here.
@@ -94,7 +99,7 @@ class Missing(NamedTuple):
     last_sequence: int
 
 
-class Follower:
+class BundleChecker:
     """Checks the runs of one file against the events held here, before any of them is taken.
 
     The reader of the file (`souverix.formats.bundle.reader`) has already checked that each run follows the previous one
@@ -111,22 +116,22 @@ class Follower:
         self._state = scope.state
         self._scope = scope
         #: Positions of streams with new runs, after the runs so far.
-        self._heads: dict[StreamId, tuple[int, bytes]] = {}
+        self._heads: dict[StreamId, Head] = {}
         #: Positions held here of streams with new runs: the last event and its chain hash.
-        self._held: dict[StreamId, tuple[int, bytes]] = {}
+        self._held: dict[StreamId, Head] = {}
         #: Keys as they were when their first run appeared, or None if unknown then. Seals are verified with these keys.
         self._keys: dict[tuple[str, str], bytes | None] = {}
 
-    def stand(self, run: event_pb2.Run) -> Standing:
+    def classify(self, run: event_pb2.Run) -> RunStatus:
         """Returns how the next run relates to the events held here. Raises `InvalidWrite` if the run is malformed."""
         stream = stream_from_message(run.stream)
         check_shape(stream, run)
         if self._scope.is_forbidden(stream):
-            return Standing.OUT_OF_SCOPE
+            return RunStatus.OUT_OF_SCOPE
         if not self._scope.may_hold(stream.domain):
             self.declined_events += len(run.events)
             self.shows_clash |= not is_declined(self._state, self._scope.link, stream.domain)
-            return Standing.DECLINED
+            return RunStatus.DECLINED
         in_file = self._heads.get(stream)
         received, chain_hash = in_file or (
             self._state.received(stream),
@@ -134,34 +139,34 @@ class Follower:
         )
         if run.seal.sequence <= received:
             same = run.seal.sequence < received or run.seal.chain_hash == chain_hash
-            return Standing.APPLIED if same else Standing.ROLLBACK
+            return RunStatus.APPLIED if same else RunStatus.ROLLBACK
         if run.first_sequence > received + 1:
             self.missing.setdefault(stream, Missing(stream, received + 1, run.first_sequence - 1))
-            return Standing.GAP
+            return RunStatus.GAP
         if in_file is None:
-            if not leads_to_seal(chain_hash, beyond(run, received)):
-                return Standing.ROLLBACK
-            self._held[stream] = (received, chain_hash)
-        if not self._seal_may_be_good(stream, run.seal):
-            return Standing.FORGED
-        self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
+            if not matches_seal(chain_hash, beyond(run, received)):
+                return RunStatus.ROLLBACK
+            self._held[stream] = Head(received, chain_hash)
+        if not self._seal_may_be_valid(stream, run.seal):
+            return RunStatus.FORGED
+        self._heads[stream] = Head(run.seal.sequence, run.seal.chain_hash)
         self.new_events += run.seal.sequence - received
-        return Standing.NEW
+        return RunStatus.NEW
 
-    def _seal_may_be_good(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
+    def _seal_may_be_valid(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
         """Tells whether a seal is valid or its key is still unknown."""
         keys, name = self._state.keys, (stream.origin.controller, seal.key_id)
         if name not in self._keys:
             self._keys[name] = keys.public_key(*name)
-        return self._keys[name] is None or keys.seal_is_good(stream, seal)
+        return self._keys[name] is None or keys.is_seal_valid(stream, seal)
 
-    def read_again(self) -> Reread:
+    def second_pass(self) -> SecondPass:
         """Returns what is known of the runs, for a second reading, once all were checked and none was refused."""
-        return Reread(self._state, dict(self._held), self._keys)
+        return SecondPass(self._state, dict(self._held), self._keys)
 
 
 @dataclass(slots=True)
-class Reread:
+class SecondPass:
     """Verifies runs that are read a second time, with exactly the same bytes.
 
     Their hash chains and seals are known to be valid and are not computed again.
@@ -169,17 +174,17 @@ class Reread:
 
     state: State
     #: The last event and chain hash of each stream with new runs: first of the log, then of the runs so far.
-    heads: dict[StreamId, tuple[int, bytes]]
+    heads: dict[StreamId, Head]
     #: The keys with which seals were verified.
     proven: Mapping[tuple[str, str], bytes | None]
 
-    def examine(self, run: event_pb2.Run) -> RunVerification | None:
+    def verify_run(self, run: event_pb2.Run) -> RunVerification | None:
         """Returns the verification of the next run, or None if the log held a part of it at the first reading."""
         stream = stream_from_message(run.stream)
         head = self.heads.get(stream)
-        if head is None or run.seal.sequence <= head[0]:
+        if head is None or run.seal.sequence <= head.received:
             return None
-        self.heads[stream] = (run.seal.sequence, run.seal.chain_hash)
+        self.heads[stream] = Head(run.seal.sequence, run.seal.chain_hash)
         received, follows = head
         if run.first_sequence != received + 1:
             return None
@@ -189,8 +194,8 @@ class Reread:
         return RunVerification(
             run,
             follows,
-            chain_is_good=True,
-            seal_is_good=proven or keys.seal_is_good(stream, run.seal),
+            is_chain_valid=True,
+            is_seal_valid=proven or keys.is_seal_valid(stream, run.seal),
             writes=decoded(stream, run, run.events[:], self.state.decoder),
             is_whole=not lacks_events(run),
         )
@@ -202,7 +207,7 @@ def held_positions(
     """Returns the positions that a peer claims to hold, as far as the events are held here, and with the same chain
     hash. Raises `InvalidWrite` for a malformed name.
     """
-    held = {}
+    result = {}
     for position in positions:
         stream = stream_from_message(position.stream)
         received = state.received(stream)
@@ -212,5 +217,5 @@ def held_positions(
         ):
             continue
         if min(position.sequence, received) > 0:
-            held[stream] = min(position.sequence, received)
-    return held
+            result[stream] = min(position.sequence, received)
+    return result

@@ -135,4 +135,4 @@ class ChildBudget:
         for data in (Limited.RECORDS, Limited.REPORTS):
             limits[Measure(data, in_bytes=False)] = limit.events_per_day
             limits[Measure(data, in_bytes=True)] = limit.event_bytes_per_day
-        return {measure: most for measure, most in limits.items() if most}
+        return {measure: maximum for measure, maximum in limits.items() if maximum}

@@ -18,7 +18,7 @@ from souverix.internal.v1 import sync_pb2
 T = TypeVar("T")
 
 #: Positions per frame. 1,000 positions of about 100 bytes stay far below gRPC's message limit.
-POSITIONS_A_FRAME = 1000
+POSITIONS_PER_FRAME = 1000
 
 
 class Comparison:
@@ -41,13 +41,13 @@ class Comparison:
         for domain, streams in by_domain.items():
             digest = hashlib.sha256()
             for stream in sorted(streams):
-                held = self._state.streams[stream]
-                self._positions[stream] = held.received
+                stream_state = self._state.streams[stream]
+                self._positions[stream] = stream_state.received
                 origin = stream.origin
                 digest.update(
-                    f"{origin.controller}/{origin.incarnation}/{int(stream.lane)}/{held.received}/".encode()
+                    f"{origin.controller}/{origin.incarnation}/{int(stream.lane)}/{stream_state.received}/".encode()
                 )
-                digest.update(held.chain_hash)
+                digest.update(stream_state.chain_hash)
             self._digests[domain] = digest.digest()
         entries = [
             sync_pb2.DomainDigest(domain=domain, digest=digest)
@@ -74,11 +74,11 @@ class Comparison:
         entries = [
             sync_pb2.StreamPosition(
                 stream=stream_to_message(stream),
-                sequence=held.received,
-                chain_hash=held.chain_hash,
-                stamp=held.index.made_by(len(held.index) - 1),
+                sequence=stream_state.received,
+                chain_hash=stream_state.chain_hash,
+                stamp=stream_state.index.made_by(len(stream_state.index) - 1),
             )
-            for stream, held in self._state.streams.items()
+            for stream, stream_state in self._state.streams.items()
             if self._is_shared(stream.domain)
             and (stream.lane is Lane.AUDIT or stream.domain not in self._equal)
         ]
@@ -89,5 +89,5 @@ class Comparison:
 def _pages(entries: Sequence[T]) -> list[Sequence[T]]:
     """Splits entries into pages. There is always at least one page, because the last one is marked."""
     return [
-        entries[i : i + POSITIONS_A_FRAME] for i in range(0, len(entries), POSITIONS_A_FRAME)
+        entries[i : i + POSITIONS_PER_FRAME] for i in range(0, len(entries), POSITIONS_PER_FRAME)
     ] or [[]]

@@ -15,7 +15,7 @@ class Credit:
     def __init__(self) -> None:
         self._left = 0
         #: Bytes sent whose credit has not been returned yet.
-        self.under_way_bytes = 0
+        self.in_flight_bytes = 0
         #: Bytes that the peer may still send.
         self._granted = CREDIT_BYTES
 
@@ -31,19 +31,19 @@ class Credit:
     def sent(self, size: int) -> None:
         """Records that a frame with `size` bytes of events is sent."""
         self._left -= size
-        self.under_way_bytes += size
+        self.in_flight_bytes += size
 
-    def came_back(self, size: int) -> None:
+    def replenished(self, size: int) -> None:
         """Records that the peer has returned credit for `size` bytes."""
         self._left = min(MAX_CREDIT_BYTES, self._left + size)
-        self.under_way_bytes = max(0, self.under_way_bytes - size)
+        self.in_flight_bytes = max(0, self.in_flight_bytes - size)
 
     def received(self, size: int) -> None:
         """Records a frame with `size` bytes of events. Raises `PeerError` if the peer had no credit for it."""
         if self._granted <= 0:
-            raise PeerError("more was sent than there was credit for")
+            raise PeerError("the peer exceeded its flow-control credit")
         self._granted -= size
 
-    def gave_back(self, size: int) -> None:
+    def granted(self, size: int) -> None:
         """Records that `size` bytes are durable here and their credit is returned."""
         self._granted += size

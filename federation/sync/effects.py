@@ -42,7 +42,7 @@ class Acknowledged:
 
 
 @dataclass(frozen=True, slots=True)
-class Passed:
+class Deliver:
     """A frame for the driver: forwarded requests, chunks, or the search for a fork."""
 
     frame: sync_pb2.Frame
@@ -62,7 +62,7 @@ class Close:
     retry_after_ms: int = 0
 
 
-Effect = Send | LogReading | Ingest | Compare | Acknowledged | Passed | Live | Close
+Effect = Send | LogReading | Ingest | Compare | Acknowledged | Deliver | Live | Close
 
 
 def sends(frames: Iterable[sync_pb2.Frame]) -> list[Effect]:

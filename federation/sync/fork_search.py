@@ -1,8 +1,8 @@
 """Checks whether two controllers hold the same version of a stream, and finds the last common event.
 
-A search is a generator and does no I/O. It yields the offset of a commit that it needs, or a question to the peer. The
-caller sends back the commit (as `Truncations.standing` returns it) or the answer. At the end the search returns its
-result.
+A search is a generator and does no I/O. It yields the offset of a commit that it needs, or a query to the peer. The
+caller sends back the commit (as `Truncations.filter_commit` returns it) or the answer. At the end the search returns
+its result.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from federation.errors import PeerError
-from federation.events.chain import REMOVED, chain_start, extend, leads_to_seal
+from federation.events.chain import REMOVED, chain_start, extend, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.stream_index import StreamIndex
@@ -33,10 +33,10 @@ Searching = Generator[
     T,
 ]
 
-#: Limits of one question: streams, and points per stream. With these limits, five questions are enough for a million
+#: Limits of one query: streams, and points per stream. With these limits, five queries are enough for a million
 #: commits.
-STREAMS_A_QUESTION = 64
-POINTS_A_QUESTION = 16
+STREAMS_PER_QUERY = 64
+POINTS_PER_QUERY = 16
 
 
 class PeerPosition(NamedTuple):
@@ -55,7 +55,7 @@ def peer_position(stream: StreamId, position: sync_pb2.StreamPosition) -> PeerPo
 
 
 @dataclass(slots=True)
-class ForkFindings:
+class ForkResult:
     """The result of a comparison."""
 
     #: Highest incarnation of this controller that the peer knows better than this log does, if it is the current or a
@@ -80,7 +80,7 @@ class _Bracket:
     def points(self) -> list[int]:
         """Returns the runs to ask about: evenly spread, including the last one before `other`."""
         between = self.other - self.common - 1
-        count = min(between, POINTS_A_QUESTION)
+        count = min(between, POINTS_PER_QUERY)
         return [self.common + between * n // count for n in range(1, count + 1)]
 
 
@@ -91,12 +91,12 @@ def chain_hash_at(state: State, stream: StreamId, sequence: int) -> Reading[byte
     """
     if sequence == 0:
         return chain_start(stream)
-    held = state.streams.get(stream)
-    if held is None or sequence > held.received:
+    stream_state = state.streams.get(stream)
+    if stream_state is None or sequence > stream_state.received:
         return None
-    if sequence == held.received:
-        return held.chain_hash
-    run = yield from _run_with(held.index, stream, sequence)
+    if sequence == stream_state.received:
+        return stream_state.chain_hash
+    run = yield from _run_with(stream_state.index, stream, sequence)
     if run.seal.sequence == sequence:
         return run.seal.chain_hash
     events = run.events[: sequence - run.first_sequence + 1]
@@ -116,35 +116,35 @@ def holds(state: State, position: PeerPosition) -> Reading[bool]:
     ours = yield from chain_hash_at(state, stream, sequence)
     if ours is not None and theirs:
         return ours == theirs
-    held = state.streams.get(stream)
-    if held is None or sequence > held.received:
+    stream_state = state.streams.get(stream)
+    if stream_state is None or sequence > stream_state.received:
         return False
-    return stamp <= held.index.made_by(held.index.run_of(sequence))
+    return stamp <= stream_state.index.made_by(stream_state.index.run_of(sequence))
 
 
-def answer(state: State, question: sync_pb2.FindFork) -> Reading[sync_pb2.ForkFound]:
-    """Answers a peer's question: for each stream the last of its points that is common, or the last seal if it asks for
+def answer(state: State, query: sync_pb2.FindFork) -> Reading[sync_pb2.ForkFound]:
+    """Answers a peer's query: for each stream the last of its points that is common, or the last seal if it asks for
     proof. Raises `InvalidWrite` and `PeerError`.
     """
-    if len(question.streams) > STREAMS_A_QUESTION:
-        raise PeerError(f"more than {STREAMS_A_QUESTION} streams were asked about at once")
+    if len(query.streams) > STREAMS_PER_QUERY:
+        raise PeerError(f"more than {STREAMS_PER_QUERY} streams in one query")
     found = sync_pb2.ForkFound()
-    for asked in question.streams:
-        if len(asked.points) > POINTS_A_QUESTION:
-            raise PeerError(f"more than {POINTS_A_QUESTION} points of a stream were named")
-        stream = stream_from_message(asked.stream)
-        if asked.points:
-            points = [peer_position(stream, point) for point in asked.points]
+    for entry in query.streams:
+        if len(entry.points) > POINTS_PER_QUERY:
+            raise PeerError(f"more than {POINTS_PER_QUERY} points of a stream in one query")
+        stream = stream_from_message(entry.stream)
+        if entry.points:
+            points = [peer_position(stream, point) for point in entry.points]
             last = yield from last_in_common(state, points)
-            found.streams.add(stream=asked.stream, sequence=last)
+            found.streams.add(stream=entry.stream, sequence=last)
         else:
             found.seals.append((yield from _last_seal(state, stream)))
     return found
 
 
-def show(state: State, question: sync_pb2.ShowRun) -> Reading[sync_pb2.RunShown]:
+def show(state: State, query: sync_pb2.ShowRun) -> Reading[sync_pb2.RunShown]:
     """Returns the run after an event. Raises `InvalidWrite`."""
-    stream, after = stream_from_message(question.after.stream), question.after.sequence
+    stream, after = stream_from_message(query.after.stream), query.after.sequence
     if after >= state.received(stream):
         return sync_pb2.RunShown()
     run = yield from _run_with(state.streams[stream].index, stream, after + 1)
@@ -164,10 +164,10 @@ def last_in_common(state: State, points: Sequence[PeerPosition]) -> Reading[int]
 
 
 def _last_seal(state: State, stream: StreamId) -> Reading[event_pb2.Seal]:
-    held = state.streams.get(stream)
-    if held is None or not held.received:
+    stream_state = state.streams.get(stream)
+    if stream_state is None or not stream_state.received:
         return event_pb2.Seal()
-    run = yield from _run_with(held.index, stream, held.received)
+    run = yield from _run_with(stream_state.index, stream, stream_state.received)
     return run.seal
 
 
@@ -209,7 +209,7 @@ def compare(
     positions: Iterable[PeerPosition],
     *,
     with_parent: bool,
-) -> Searching[ForkFindings]:
+) -> Searching[ForkResult]:
     """Compares the peer's positions for the streams on which this side decides (see `is_compared`).
 
     A parent's version is valid. A child's version is adopted once, because it may be the only copy of events that were
@@ -220,18 +220,18 @@ def compare(
     one, so that the old version cannot return from a third peer. It changes to the version of each child at most once,
     and in between to the parent's.
     """
-    result = ForkFindings()
-    doubtful = []
+    result = ForkResult()
+    diverged = []
     for position in positions:
         is_common = yield from holds(state, position)
         if not is_common:
-            doubtful.append(position)
+            diverged.append(position)
     if not with_parent:
-        doubtful = yield from _proven(state, doubtful)
+        diverged = yield from _proven(state, diverged)
     result.forgotten_incarnation = max(
         (
             each.stream.origin.incarnation
-            for each in doubtful
+            for each in diverged
             if each.stream.origin.controller == state.controller
             and each.stream.origin.incarnation >= incarnation
         ),
@@ -240,16 +240,16 @@ def compare(
     if result.forgotten_incarnation:
         return result
     # The log may grow during the search.
-    held = {each.stream: state.received(each.stream) for each in doubtful}
-    forks = yield from _find_forks(state, [stream for stream, last in held.items() if last])
+    received = {each.stream: state.received(each.stream) for each in diverged}
+    forks = yield from _find_forks(state, [stream for stream, last in received.items() if last])
     truncations = state.validity.truncations
     versions = []
-    for position in doubtful:
+    for position in diverged:
         if (yield from holds(state, position)):
             continue  # The same events, and maybe later ones, arrived from elsewhere during the search.
         stream, sequence, chain_hash, _ = position
         last = forks.get(stream, 0)
-        is_fork = last < held[stream]
+        is_fork = last < received[stream]
         if with_parent:
             if is_fork:
                 index = state.streams[stream].index
@@ -257,16 +257,16 @@ def compare(
                 versions.append((stream, last, end))
             continue
         is_own = stream.origin.controller == state.controller
-        was_given_up = truncations.gave_up(stream, chain_hash)
+        was_dropped = truncations.has_dropped(stream, chain_hash)
         # What a child holds beyond this log comes by itself if it was written here, and is fetched if not.
-        is_beyond = sequence > held[stream] and (was_given_up or not is_own)
+        is_beyond = sequence > received[stream] and (was_dropped or not is_own)
         if not (is_fork or is_beyond):
             continue
         if (
-            was_given_up
+            was_dropped
             or truncations.follow(stream, peer)
             # Of what others wrote, one child's version waits for its writer: another's must not replace it.
-            or (is_fork and not is_own and truncations.hold_a_childs(stream))
+            or (is_fork and not is_own and truncations.adopted_from_child(stream))
         ):
             result.there[stream] = last
         else:
@@ -288,20 +288,20 @@ def _adopt(
     for stream, last, end in versions:
         chain_hash = yield from chain_hash_at(state, stream, last)
         while last < end:
-            question = sync_pb2.ShowRun()
-            question.after.stream.CopyFrom(stream_to_message(stream))
-            question.after.sequence = last
-            shown = yield question
+            query = sync_pb2.ShowRun()
+            query.after.stream.CopyFrom(stream_to_message(stream))
+            query.after.sequence = last
+            shown = yield query
             run = shown.run if isinstance(shown, sync_pb2.RunShown) else event_pb2.Run()
             if with_parent and not state.keys.knows(stream.origin.controller, run.seal.key_id):
                 break
             if (
-                run.stream != question.after.stream
+                run.stream != query.after.stream
                 or run.first_sequence != last + 1
-                or not leads_to_seal(chain_hash or b"", run)
-                or not state.keys.seal_is_good(stream, run.seal)
+                or not matches_seal(chain_hash or b"", run)
+                or not state.keys.is_seal_valid(stream, run.seal)
             ):
-                raise PeerError(f"what follows event {last} of {stream} was not shown")
+                raise PeerError(f"the peer sent no valid run after event {last} of {stream}")
             offset = yield run
             first_offset = first_offset if first_offset is not None else offset
             last, chain_hash = run.seal.sequence, run.seal.chain_hash
@@ -314,18 +314,21 @@ def _proven(state: State, positions: Sequence[PeerPosition]) -> Searching[list[P
     Raises `PeerError` if the peer claims events of this controller that it did not sign.
     """
     proven = []
-    for first in range(0, len(positions), STREAMS_A_QUESTION):
-        asked = positions[first : first + STREAMS_A_QUESTION]
-        question = sync_pb2.FindFork()
-        for each in asked:
-            question.streams.add(stream=stream_to_message(each.stream))
-        found = yield question
-        if not isinstance(found, sync_pb2.ForkFound) or len(found.seals) != len(asked):
-            raise PeerError("no seals were shown for what this controller is said to have written")
-        for each, seal in zip(asked, found.seals, strict=True):
-            shown, writer = (seal.sequence, seal.chain_hash), each.stream.origin.controller
+    for first in range(0, len(positions), STREAMS_PER_QUERY):
+        batch = positions[first : first + STREAMS_PER_QUERY]
+        query = sync_pb2.FindFork()
+        for each in batch:
+            query.streams.add(stream=stream_to_message(each.stream))
+        found = yield query
+        if not isinstance(found, sync_pb2.ForkFound) or len(found.seals) != len(batch):
+            raise PeerError(
+                "the peer sent no seals for the events that it attributes to this controller"
+            )
+        for each, seal in zip(batch, found.seals, strict=True):
+            writer = each.stream.origin.controller
+            matches = (seal.sequence, seal.chain_hash) == (each.sequence, each.chain_hash)
             known = state.keys.knows(writer, seal.key_id)
-            if shown == each[1:3] and known and state.keys.seal_is_good(each.stream, seal):
+            if matches and known and state.keys.is_seal_valid(each.stream, seal):
                 proven.append(each)
             elif writer == state.controller and each.stream.domain in state.authority.records:
                 # In an unknown domain, another controller may have been given this id.
@@ -333,22 +336,22 @@ def _proven(state: State, positions: Sequence[PeerPosition]) -> Searching[list[P
     return proven
 
 
-def truncated_by_parent(state: State, said: sync_pb2.Truncate) -> Reading[dict[StreamId, int]]:
+def truncated_by_parent(state: State, request: sync_pb2.Truncate) -> Reading[dict[StreamId, int]]:
     """Returns the streams to truncate because the parent holds another version, with the last event to keep.
 
     Raises `PeerError` for streams written here or below, on which the parent does not decide, and `InvalidWrite`.
     """
     streams = {}
     own = state.keys.domains_of(state.controller)
-    for position in said.streams:
+    for position in request.streams:
         stream = stream_from_message(position.stream)
         served = state.keys.domains_of(stream.origin.controller)
         if any(state.authority.is_within(domain, above) for domain in served for above in own):
-            raise PeerError(f"{stream} was written below, and is not for a parent to truncate")
-        held = state.streams.get(stream)
-        if held is not None and held.received > position.sequence:
+            raise PeerError(f"{stream} was written in this subtree; a parent may not truncate it")
+        stream_state = state.streams.get(stream)
+        if stream_state is not None and stream_state.received > position.sequence:
             streams[stream] = yield from _run_end(
-                state, stream, held.index.end_at(position.sequence)
+                state, stream, stream_state.index.end_at(position.sequence)
             )
     return streams
 
@@ -366,21 +369,21 @@ def _find_forks(state: State, streams: Sequence[StreamId]) -> Searching[dict[Str
     forks: dict[StreamId, int] = {}
     open_ = [_Bracket(stream, -1, len(state.streams[stream].index)) for stream in streams]
     while open_:
-        asked = open_[:STREAMS_A_QUESTION]
-        question = sync_pb2.FindFork()
-        for bracket in asked:
+        batch = open_[:STREAMS_PER_QUERY]
+        query = sync_pb2.FindFork()
+        for bracket in batch:
             index = state.streams[bracket.stream].index
-            points = question.streams.add(stream=stream_to_message(bracket.stream))
+            points = query.streams.add(stream=stream_to_message(bracket.stream))
             for run in bracket.points():
                 sequence = index.last_of(run)
                 chain_hash = yield from chain_hash_at(state, bracket.stream, sequence)
                 points.points.add(
                     sequence=sequence, chain_hash=chain_hash, stamp=index.made_by(run)
                 )
-        found = yield question
-        if not isinstance(found, sync_pb2.ForkFound) or len(found.streams) != len(asked):
-            raise PeerError("the last events in common were not named for each stream")
-        for bracket, position in zip(asked, found.streams, strict=True):
+        found = yield query
+        if not isinstance(found, sync_pb2.ForkFound) or len(found.streams) != len(batch):
+            raise PeerError("the peer did not name the last common event of each stream")
+        for bracket, position in zip(batch, found.streams, strict=True):
             _narrow(state, bracket, position.sequence)
             if bracket.other - bracket.common == 1:
                 index = state.streams[bracket.stream].index

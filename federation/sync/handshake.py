@@ -36,7 +36,9 @@ def hello_of(state: State, settings: Settings, clock: int) -> sync_pb2.Hello:
 def refusal_of(hello: sync_pb2.Hello, settings: Settings) -> Close | None:
     """Returns why a peer with this hello may not continue, or None if it may."""
     if not set(hello.versions) & set(VERSIONS):
-        return Close(sync_pb2.GOODBYE_REASON_VERSION, f"versions {VERSIONS} are spoken here")
+        return Close(
+            sync_pb2.GOODBYE_REASON_VERSION, f"no common protocol version; supported: {VERSIONS}"
+        )
     expected = settings.peers.get(hello.controller)
     if expected is None or (expected and expected != hello.domain):
         return Close(

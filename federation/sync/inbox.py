@@ -26,14 +26,14 @@ class Inbox:
 
     def take(self, runs: sync_pb2.Runs) -> list[tuple[StreamId, event_pb2.Run]]:
         """Returns the runs of a frame with their stream names. Raises `PeerError` and `InvalidWrite`."""
-        most = len(self._scope.state.streams) + MAX_STREAMS
+        limit = len(self._scope.state.streams) + MAX_STREAMS
         for intern in runs.interns:
-            if intern.index != len(self._streams) or intern.index >= most:
-                raise PeerError(f"stream number {intern.index} is not the next")
+            if intern.index != len(self._streams) or intern.index >= limit:
+                raise PeerError(f"stream number {intern.index} is out of order")
             stream = stream_from_message(intern.stream)
             self._index[stream] = intern.index
             self._streams.append(stream)
-        return [self._named(run) for run in runs.runs]
+        return [self._resolve(run) for run in runs.runs]
 
     def ack(self, stream: StreamId, sequence: int) -> sync_pb2.StreamAck:
         """Returns an acknowledgement of a stream. It uses the stream's number if there is one, to save bytes."""
@@ -42,17 +42,17 @@ class Inbox:
             return sync_pb2.StreamAck(stream_index=index, sequence=sequence)
         return sync_pb2.StreamAck(stream=stream_to_message(stream), sequence=sequence)
 
-    def _named(self, run: sync_pb2.InternedRun) -> tuple[StreamId, event_pb2.Run]:
+    def _resolve(self, run: sync_pb2.InternedRun) -> tuple[StreamId, event_pb2.Run]:
         if run.stream_index >= len(self._streams):
-            raise PeerError(f"stream number {run.stream_index} was not named")
+            raise PeerError(f"stream number {run.stream_index} was not announced")
         stream = self._streams[run.stream_index]
         if self._scope.is_forbidden(stream):
-            raise PeerError(f"the peer may not bring events of domain {stream.domain}")
-        named = event_pb2.Run(
+            raise PeerError(f"the peer may not send events of domain {stream.domain}")
+        resolved = event_pb2.Run(
             stream=stream_to_message(stream),
             first_sequence=run.first_sequence,
             events=run.events[:],
             seal=run.seal,
             removed_stamp=run.removed_stamp,
         )
-        return stream, named
+        return stream, resolved

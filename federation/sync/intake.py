@@ -80,7 +80,7 @@ class Intake:
             )
         )
 
-    def news(self, now_ms: int) -> list[sync_pb2.Frame]:
+    def wait_updates(self, now_ms: int) -> list[sync_pb2.Frame]:
         """Returns a frame if the child must keep something else than it was last told."""
         if self._budget is None:
             return []

@@ -69,13 +69,13 @@ def debt_of(
     """Returns the lag of a peer, based on the acknowledged positions of the streams sent to it."""
     oldest: int | None = None
     by_kind = dict.fromkeys(BACKLOG_KINDS, 0)
-    for stream, held in streams.items():
+    for stream, stream_state in streams.items():
         done = acked.get(stream, 0)
-        if done >= held.received or not is_sent(stream):
+        if done >= stream_state.received or not is_sent(stream):
             continue
-        for kind, count in held.index.counts_after(done).items():
+        for kind, count in stream_state.index.counts_after(done).items():
             by_kind[kind] += count
-        time_ms = held.index.time_ms_of(done + 1)
+        time_ms = stream_state.index.time_ms_of(done + 1)
         if time_ms is not None and (oldest is None or time_ms < oldest):
             oldest = time_ms
     return sync_debt(oldest, by_kind, rate_events_per_s, now_ms)

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.authority import AuthorityTable
-from federation.state.data_policy import OBSERVATIONS, keeper_of
+from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.names import is_declined, is_stranded
 from federation.state.state import State
 from federation.sync.settings import PeerRole
@@ -83,7 +83,7 @@ class LinkScope:
         if self.peer_role is PeerRole.PARENT:
             return self.table.is_within(stream.domain, self.own_domain) and not (
                 stream.lane is Lane.TELEMETRY
-                and keeper_of(self.state, OBSERVATIONS, stream.domain, self.peer_domain)
+                and restricting_domain(self.state, OBSERVATIONS, stream.domain, self.peer_domain)
             )
         return self.is_shared(stream.domain) and (
             stream.lane is not Lane.AUDIT or self._wrote_below(stream.origin.controller)

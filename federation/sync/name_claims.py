@@ -28,19 +28,19 @@ def receive_on_link(
     proposal: Proposal,
     scope: LinkScope,
     run: event_pb2.Run,
-    findings: RunVerification | None = None,
+    verification: RunVerification | None = None,
 ) -> Receipt:
     """Like `Proposal.receive`, for a run from a link or a bundle. Declines it if it is of a domain that has lost a
     name, and records a new clash.
     """
     stream, state = stream_from_message(run.stream), proposal.state
-    if stream not in state.streams and not _is_well_named(stream):
+    if stream not in state.streams and not _has_valid_ids(stream):
         return Receipt.DECLINED
     if stream.domain == scope.link or stream.domain in scope.above:
-        return proposal.receive(scope.peer, run, findings)
+        return proposal.receive(scope.peer, run, verification)
     if _is_recorded(proposal, scope, stream.domain):
         return Receipt.DECLINED
-    claims = _claims_in(state, stream, run, findings)
+    claims = _claims_in(state, stream, run, verification)
     clash = _clash_of(proposal, scope, stream, claims)
     if clash is not None and state.authority.path_of(scope.link) and not proposal.signing_blocked:
         clash.time.FromMilliseconds(proposal.wall_ms)
@@ -49,12 +49,12 @@ def receive_on_link(
     if clash is not None or is_declined(state, scope.link, stream.domain):
         return Receipt.DECLINED
     if claims:
-        # The claims of another peer must be judged with these in effect.
+        # The claims of another peer must be checked with these in effect.
         proposal.close()
-    return proposal.receive(scope.peer, run, findings)
+    return proposal.receive(scope.peer, run, verification)
 
 
-def _is_well_named(stream: StreamId) -> bool:
+def _has_valid_ids(stream: StreamId) -> bool:
     """Ids travel in every comparison. Those of any length could make its frames too large, on all links above."""
     return is_valid_id(stream.domain) and is_valid_id(stream.origin.controller)
 
@@ -64,11 +64,11 @@ def _is_recorded(proposal: Proposal, scope: LinkScope, domain: str) -> bool:
 
 
 def _claims_in(
-    state: State, stream: StreamId, run: event_pb2.Run, findings: RunVerification | None
+    state: State, stream: StreamId, run: event_pb2.Run, verification: RunVerification | None
 ) -> list[Write]:
     if stream.lane is not Lane.CONTROL:
         return []
-    writes = findings.writes if findings is not None else None
+    writes = verification.writes if verification is not None else None
     if writes is None:
         writes = decoded(stream, run, run.events[:], state.decoder) or []
     return [write for write in writes if write is not None and write.aspect in _CLAIMING_ASPECTS]
@@ -121,7 +121,7 @@ def serves_another(state: State, controller: str, domain: str) -> bool:
     return bool(served) and domain not in served
 
 
-def giving_up_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.NameClash]]:
+def withdrawals_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.NameClash]]:
     """Returns the facts with which a controller tells its parent that a declined domain is deleted.
 
     The deletion itself is in a declined stream, so the parent never sees it.
@@ -144,9 +144,9 @@ def giving_up_due(state: State, own_domain: str) -> list[tuple[Key, facts_pb2.Na
 
 
 def give_up(proposal: Proposal) -> None:
-    """Drafts the facts of `giving_up_due`, as many as fit."""
+    """Drafts the facts of `withdrawals_due`, as many as fit."""
     me = proposal.identity
-    for key, clash in giving_up_due(proposal.state, me.domain):
+    for key, clash in withdrawals_due(proposal.state, me.domain):
         proposal.write(*key, clash, principal=f"controller:{me.controller}")
         if proposal.full:
             return

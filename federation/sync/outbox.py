@@ -34,7 +34,7 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 MAX_JOINED_BYTES = 256 * 1024
 
 #: Runs per frame. For small runs of many streams, names and seals are larger than the events.
-MAX_RUNS_A_FRAME = 512
+MAX_RUNS_PER_FRAME = 512
 
 #: Largest number of unacknowledged bytes of other lanes while control events are still ahead in the log. This is half a
 #: peer's credit. The peer can process it while the next part of the log is read, and an urgent fact waits for no more
@@ -127,14 +127,14 @@ class _Queue:
         self.runs = deque(run for run in self.runs if run.stream.lane not in lanes)
         self.size = sum(run.size for run in self.runs)
 
-    def next_frames_runs(self) -> list[_Joined]:
+    def pop_frame_runs(self) -> list[_Joined]:
         """Removes and returns the runs that fit into one frame, at least one."""
         taken = [self.runs.popleft()]
         size = taken[0].size
         while (
             self.runs
             and size + self.runs[0].size <= MAX_JOINED_BYTES
-            and len(taken) < MAX_RUNS_A_FRAME
+            and len(taken) < MAX_RUNS_PER_FRAME
         ):
             taken.append(self.runs.popleft())
             size += taken[-1].size
@@ -152,7 +152,7 @@ class _Queue:
 class Outbox:
     """The sending direction of one session, or the content of one file.
 
-    Reading continues until `max_put_by_bytes` of events are held back. If it is None, nothing is held back, and
+    Reading continues until `max_deferred_bytes` of events are held back. If it is None, nothing is held back, and
     everything is sent in the order of the log.
     """
 
@@ -161,14 +161,14 @@ class Outbox:
         state: State,
         wanted: Callable[[StreamId], bool],
         batch_events: int,
-        max_put_by_bytes: int | None,
+        max_deferred_bytes: int | None,
     ) -> None:
         self.sent: dict[StreamId, int] = {}
         #: False if the peer runs a release that refuses runs without their old events.
         self.may_lack_events = True
         self._ready = _Queue()
-        self._put_by = _Queue()
-        self._max_put_by_bytes = max_put_by_bytes
+        self._deferred = _Queue()
+        self._max_deferred_bytes = max_deferred_bytes
         self.interned: list[StreamId] = []
         self._index: dict[StreamId, int] = {}
         self._state = state
@@ -187,11 +187,11 @@ class Outbox:
 
     def reposition(self) -> None:
         """Moves the cursors back to the first event that the peer lacks, at the start or when it needs more streams."""
-        for stream, held in self._state.streams.items():
+        for stream, stream_state in self._state.streams.items():
             sent = self.sent.get(stream, 0)
-            if sent >= held.received or sent >= self._last_sent(stream):
+            if sent >= stream_state.received or sent >= self._last_sent(stream):
                 continue
-            offset = held.index.offset_of(sent + 1)
+            offset = stream_state.index.offset_of(sent + 1)
             if offset is None:
                 continue
             self._cursor = min(self._cursor, offset)
@@ -207,7 +207,7 @@ class Outbox:
         if lanes == self.held_lanes:
             return
         changed, self.held_lanes = self.held_lanes | lanes, lanes
-        for queue in (self._ready, self._put_by):
+        for queue in (self._ready, self._deferred):
             queue.drop(changed)
         for stream in self.sent:
             if stream.lane in changed:
@@ -218,30 +218,30 @@ class Outbox:
     def exhausted(self) -> bool:
         """Tells whether the whole log was read and every frame was taken."""
         end = self._state.next_offset
-        return not (self._ready.runs or self._put_by.runs) and self._cursor >= end
+        return not (self._ready.runs or self._deferred.runs) and self._cursor >= end
 
     def next_frame(
-        self, under_way_bytes: int, *, control_is_live: bool = False
+        self, in_flight_bytes: int, *, control_is_live: bool = False
     ) -> tuple[sync_pb2.Frame, int] | None:
         """Returns the next frame and its bytes of events, or None if there is none or it must wait for control events.
 
-        `under_way_bytes` are sent but not acknowledged. `control_is_live` says that new control events are expected at
+        `in_flight_bytes` are sent but not acknowledged. `control_is_live` says that new control events are expected at
         any moment.
         """
         if self._ready.runs:
-            return self._frame(self._ready.next_frames_runs())
-        if not self._put_by.runs:
+            return self._frame(self._ready.pop_frame_runs())
+        if not self._deferred.runs:
             return None
         if control_is_live:
-            return None if under_way_bytes else self._frame(self._put_by.next_part())
+            return None if in_flight_bytes else self._frame(self._deferred.next_part())
         control_lies_ahead = self._control_position() < self._state.next_offset
-        waits = under_way_bytes >= LEAD_BYTES and control_lies_ahead
-        return None if waits else self._frame(self._put_by.next_frames_runs())
+        waits = in_flight_bytes >= LEAD_BYTES and control_lies_ahead
+        return None if waits else self._frame(self._deferred.pop_frame_runs())
 
     def ready_runs(self) -> Iterator[event_pb2.Run]:
         """Removes and returns the runs that are ready, each with its stream's full name."""
         while self._ready.runs:
-            for run in self._ready.next_frames_runs():
+            for run in self._ready.pop_frame_runs():
                 yield event_pb2.Run(
                     stream=stream_to_message(run.stream),
                     first_sequence=run.first_sequence,
@@ -255,14 +255,14 @@ class Outbox:
         end = self._state.next_offset
         if self._ready.runs:
             return None
-        if self._max_put_by_bytes is None:
+        if self._max_deferred_bytes is None:
             return LogReading(self._cursor, control_only=False) if self._cursor < end else None
         control = self._control_position()
-        may_put_by = self._cursor < end and self._put_by.size < self._max_put_by_bytes
-        if control < end and (not may_put_by or control - self._cursor > FAR_COMMITS):
+        may_defer = self._cursor < end and self._deferred.size < self._max_deferred_bytes
+        if control < end and (not may_defer or control - self._cursor > FAR_COMMITS):
             self._control_cursor = control
             return LogReading(control, control_only=True)
-        return LogReading(self._cursor, control_only=False) if may_put_by else None
+        return LogReading(self._cursor, control_only=False) if may_defer else None
 
     def take(self, reading: LogReading, commits: Sequence[event_pb2.Commit]) -> bool:
         """Turns commits into frames and advances the cursors, unless `reposition` has moved them meanwhile. Tells
@@ -275,8 +275,8 @@ class Outbox:
             self._cursor = next_offset
         if reading.first_offset <= self._control_cursor < next_offset:
             self._control_cursor = next_offset
-        overtaking = self._max_put_by_bytes is not None and (
-            bool(self._put_by.runs) or self._cursor < self._state.next_offset
+        overtaking = self._max_deferred_bytes is not None and (
+            bool(self._deferred.runs) or self._cursor < self._state.next_offset
         )
         joined: dict[StreamId, _Joined] = {}
         lasts: dict[StreamId, float] = {}
@@ -292,7 +292,7 @@ class Outbox:
                 self._join(stream, run, last, joined, overtaking)
         for stream in list(joined):
             self._flush(joined, stream, overtaking)
-        behind = bool(self._put_by.runs) or self._cursor < self._state.next_offset
+        behind = bool(self._deferred.runs) or self._cursor < self._state.next_offset
         return behind and bool(self._ready.runs) and next_offset > self._live_from
 
     def _control_position(self) -> int:
@@ -336,26 +336,26 @@ class Outbox:
                 "it needs events that were removed here because they are old, and runs a release that cannot take what "
                 "is left of them; upgrade it"
             )
-        held = joined.get(stream)
-        if held is not None and (
-            held.seal.key_id != seal.key_id
-            or held.lacks_events != lacks_events
-            or held.size + size > MAX_JOINED_BYTES
-            or len(held.events) + len(events) > self._batch_events
+        batch = joined.get(stream)
+        if batch is not None and (
+            batch.seal.key_id != seal.key_id
+            or batch.lacks_events != lacks_events
+            or batch.size + size > MAX_JOINED_BYTES
+            or len(batch.events) + len(events) > self._batch_events
         ):
             # No run overtakes the declaration of its domain, by which the peer finds a clash of names.
             earlier = takewhile(stream.__ne__, joined)
             for each in [*(s for s in earlier if s.lane is Lane.CONTROL), stream]:
                 self._flush(joined, each, overtaking)
-            held = None
-        if held is None:
-            held = joined[stream] = _Joined(stream, first, seal, lacks_events=lacks_events)
-        held.append(events, size, run)
+            batch = None
+        if batch is None:
+            batch = joined[stream] = _Joined(stream, first, seal, lacks_events=lacks_events)
+        batch.append(events, size, run)
         self.sent[stream] = sequence
 
     def _flush(self, joined: dict[StreamId, _Joined], stream: StreamId, overtaking: bool) -> None:
         waits = overtaking and stream.lane is not Lane.CONTROL
-        (self._put_by if waits else self._ready).put(joined.pop(stream))
+        (self._deferred if waits else self._ready).put(joined.pop(stream))
 
     def _frame(self, joined: list[_Joined]) -> tuple[sync_pb2.Frame, int]:
         """Returns a frame of runs. The first run of a stream in this session announces the stream's name and number."""

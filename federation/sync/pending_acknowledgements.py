@@ -42,19 +42,19 @@ class PendingAcknowledgements:
                 events = self._waiting[chunk] = set()
             if (stream, sequence) not in events:
                 events.add((stream, sequence))
-                held = self._events.setdefault(stream, {})
-                held[sequence] = held.get(sequence, 0) + 1
+                missing = self._events.setdefault(stream, {})
+                missing[sequence] = missing.get(sequence, 0) + 1
 
     def settle(self, chunk: Hashable) -> set[StreamId]:
         """Settles a chunk that arrived or is lost. Returns the streams that can be acknowledged further."""
         gained = set()
         for stream, sequence in self._waiting.pop(chunk, ()):
-            held = self._events[stream]
-            held[sequence] -= 1
-            if held[sequence] == 0:
-                del held[sequence]
+            missing = self._events[stream]
+            missing[sequence] -= 1
+            if missing[sequence] == 0:
+                del missing[sequence]
                 gained.add(stream)
-            if not held:
+            if not missing:
                 del self._events[stream]
         return gained
 

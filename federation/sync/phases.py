@@ -25,7 +25,7 @@ class Step(enum.Enum):
     ADMITTED = "admitted"
     COMPARED = "compared"
     POSITIONED = "positioned"
-    IN_SYNC = "level"
+    IN_SYNC = "in_sync"
     REFUSED = "refused"
     BROKEN = "broken"
     SILENT = "silent"
@@ -36,7 +36,7 @@ class Step(enum.Enum):
 #: phase -> frame kind -> why it is allowed there. Any other frame ends the session as a protocol error. The fixed order
 #: ensures that a peer's digests, positions and runs are based on what it sent before.
 ALLOWED: Final[Mapping[Phase, Mapping[str, str]]] = {
-    Phase.HANDSHAKE: {"hello": "each side greets first"},
+    Phase.HANDSHAKE: {"hello": "each side sends a hello first"},
     Phase.COMPARING: {
         "have_digests": "digests follow the handshake",
         "heartbeat": "comparing may take long",
@@ -55,10 +55,10 @@ ALLOWED: Final[Mapping[Phase, Mapping[str, str]]] = {
         "chunk": "their pieces",
         "find_fork": "the other holds another version of a stream, and looks for what is in common",
         "fork_found": "what is in common",
-        "truncate": "a parent's version of a stream stands",
+        "truncate": "the parent's version of a stream wins",
         "show_run": "a parent forgot what a child holds of it",
         "run_shown": "what it forgot",
-        "heartbeat": "signs of life",
+        "heartbeat": "liveness",
     },
     Phase.CLOSED: {},
 }
@@ -66,7 +66,7 @@ ALLOWED: Final[Mapping[Phase, Mapping[str, str]]] = {
 #: Steps that end a session in any phase, with the reason.
 _ENDS: Final[Mapping[Step, str]] = {
     Step.BROKEN: "the peer sent what the protocol forbids, and nothing it sends can be relied on",
-    Step.SILENT: "a peer that gives no sign of life is gone, and its connection holds a place",
+    Step.SILENT: "the peer has timed out, and its connection occupies a slot",
     Step.DISMISSED: "the peer said goodbye",
     Step.ENDED: "the driver ends it: shutdown, lost mastership, a newer session of the same peer",
 }
@@ -85,7 +85,7 @@ TRANSITIONS: Final[Transitions[Phase, Step]] = {
         Phase.SYNCING, "all of the peer's positions came: it is known what it lacks"
     ),
     (Phase.SYNCING, Step.IN_SYNC): Transition(
-        Phase.CLOSED, "both sides are level, and the mode keeps no session open"
+        Phase.CLOSED, "both sides are in sync, and the mode keeps no session open"
     ),
     **{
         (phase, step): Transition(Phase.CLOSED, reason)

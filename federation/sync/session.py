@@ -25,15 +25,15 @@ from federation.sync.acknowledgement import Acknowledgements
 from federation.sync.child_limits import Wait
 from federation.sync.comparison import Comparison
 from federation.sync.credit import Credit
-from federation.sync.doubts import Doubts
+from federation.sync.divergence import Divergence
 from federation.sync.effects import (
     Acknowledged,
     Close,
     Compare,
+    Deliver,
     Effect,
     Ingest,
     Live,
-    Passed,
     Send,
     sends,
 )
@@ -55,13 +55,13 @@ SILENT_HEARTBEATS = 3
 CONTROL_LIVE_MS = 1_000
 
 #: Frames that are handled while the two sides compare differing streams.
-HEARD_WHILE_COMPARING = frozenset(
+HANDLED_WHILE_COMPARING = frozenset(
     {"heartbeat", "find_fork", "fork_found", "truncate", "show_run", "run_shown"}
 )
 
 #: Largest number of bytes of events that are read but wait while control events overtake them. This is about a hundred
 #: thousand events for the one parent, and little for each child, because there may be hundreds of children.
-MAX_PUT_BY_BYTES = {PeerRole.PARENT: 32 * 1024 * 1024, PeerRole.CHILD: 1024 * 1024}
+MAX_DEFERRED_BYTES = {PeerRole.PARENT: 32 * 1024 * 1024, PeerRole.CHILD: 1024 * 1024}
 
 
 class Session:
@@ -87,7 +87,7 @@ class Session:
             state,
             self._is_sent_now,
             settings.batch_events,
-            MAX_PUT_BY_BYTES[settings.peer_role],
+            MAX_DEFERRED_BYTES[settings.peer_role],
         )
         self._reading: LogReading | None = None
         self._credit = Credit()
@@ -104,14 +104,14 @@ class Session:
             self._inbox,
             keeps_values=settings.keeps_values,
         )
-        self._doubts = Doubts(self.scope)
+        self._divergence = Divergence(self.scope)
         #: Frames that arrived during the comparison; None if none is running. The peer's credit limits their size.
-        self._kept_frames: list[sync_pb2.Frame] | None = None
+        self._buffered_frames: list[sync_pb2.Frame] | None = None
         self._last_sent_ms = 0
         self._last_received_ms = 0
         self._pong_ms = 0
         self._announced_in_sync = False
-        self._greeted = False
+        self._hello_sent = False
 
     @property
     def peer_role(self) -> PeerRole:
@@ -124,7 +124,7 @@ class Session:
         """Handles an open connection. The dialling side sends the first hello."""
         self._last_sent_ms = self._last_received_ms = now_ms
         if self._settings.peer_role is PeerRole.PARENT:
-            return self._out([self._hello(clock)], now_ms)
+            return self._emit([self._hello(clock)], now_ms)
         return []
 
     def received(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
@@ -134,19 +134,23 @@ class Session:
         self._last_received_ms = now_ms
         kind = frame.WhichOneof("kind") or "none"
         if kind == "goodbye":
-            self._take(Step.DISMISSED)
-            said = frame.goodbye
-            return [Close(said.reason, f"the peer said: {said.message}", said.retry_after_ms)]
+            self._transition(Step.DISMISSED)
+            goodbye = frame.goodbye
+            return [
+                Close(
+                    goodbye.reason, f"closed by the peer: {goodbye.message}", goodbye.retry_after_ms
+                )
+            ]
         if kind not in ALLOWED[self.phase]:
-            return self._protocol_error(f"frame {kind} is out of place while {self.phase.value}")
-        if self._kept_frames is not None and kind not in HEARD_WHILE_COMPARING:
-            self._kept_frames.append(frame)
+            return self._protocol_error(f"unexpected frame {kind} in phase {self.phase.value}")
+        if self._buffered_frames is not None and kind not in HANDLED_WHILE_COMPARING:
+            self._buffered_frames.append(frame)
             return []
         try:
             effects = self._handle(kind, frame, now_ms, clock)
         except (PeerError, InvalidWrite) as error:
             return self._protocol_error(str(error))
-        return self._out(effects, now_ms)
+        return self._emit(effects, now_ms)
 
     def read(self, commits: Sequence[event_pb2.Commit], now_ms: int) -> list[Effect]:
         """Handles the commits that a `LogReading` asked for."""
@@ -158,41 +162,41 @@ class Session:
                 self._control_live_until_ms = now_ms + CONTROL_LIVE_MS
         except PeerError as error:
             return self._end(Step.BROKEN, Close(sync_pb2.GOODBYE_REASON_VERSION, str(error)))
-        return self._out(self._pump(now_ms), now_ms)
+        return self._emit(self._pump(now_ms), now_ms)
 
     def advanced(self, now_ms: int, *, tree_changed: bool = False) -> list[Effect]:
         """Handles new commits in the log."""
         if self.phase is not Phase.SYNCING:
             return []
-        if self._doubts.can_be_settled(tree_changed=tree_changed):
-            message = "who wrote what the peer holds is known now; positions are compared anew"
+        if self._divergence.can_be_settled(tree_changed=tree_changed):
+            message = "new keys or domains are known; reconnecting to compare positions again"
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
         if tree_changed:
             self._outbox.reposition()
-        return self._out(self._pump(now_ms), now_ms)
+        return self._emit(self._pump(now_ms), now_ms)
 
     def compared(self, now_ms: int, clock: int) -> list[Effect]:
         """Continues after the comparison: the peer only has more or fewer events of the differing streams."""
-        frames, self._kept_frames = self._kept_frames or [], None
+        frames, self._buffered_frames = self._buffered_frames or [], None
         if self.phase is not Phase.SYNCING:
             return []
-        effects = self._goes_live(now_ms)
+        effects = self._start_streaming(now_ms)
         for frame in frames:
             effects.extend(self.received(frame, now_ms, clock))
-        return self._out(effects, now_ms)
+        return self._emit(effects, now_ms)
 
     def ingested(self, streams: Collection[StreamId], size: int, now_ms: int) -> list[Effect]:
         """Acknowledges the runs of an `Ingest`, which are now durable here, and returns their credit."""
         if self.phase is Phase.CLOSED:
             return []
-        self._doubts.note_ingested(streams)
-        self._credit.gave_back(size)
+        self._divergence.note_ingested(streams)
+        self._credit.granted(size)
         credit = self._intake.credit(size, now_ms)
-        return self._out(sends([*self._acknowledgements.frames(streams), credit]), now_ms)
+        return self._emit(sends([*self._acknowledgements.frames(streams), credit]), now_ms)
 
     def await_key(self, key_id: str) -> None:
         """Ends the session once this key of this controller is known, so that the peer sends again what it signed."""
-        self._doubts.awaited_keys.add(key_id)
+        self._divergence.awaited_keys.add(key_id)
 
     def shares(self, domain: str) -> bool:
         """Tells whether the data of a domain travels on this link."""
@@ -200,24 +204,24 @@ class Session:
 
     def hold(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
         """Delays the acknowledgement of a telemetry event until the missing chunks that it names are settled."""
-        self._acknowledgements.withheld.hold(stream, sequence, chunks)
+        self._acknowledgements.pending.hold(stream, sequence, chunks)
 
     def value_settled(self, chunk: Hashable, now_ms: int) -> list[Effect]:
         """Handles a chunk that is now stored here, or that the peer has lost."""
-        streams = self._acknowledgements.withheld.settle(chunk)
+        streams = self._acknowledgements.pending.settle(chunk)
         if not streams or self.phase is not Phase.SYNCING:
             return []
-        return self._out(sends(self._acknowledgements.frames(sorted(streams))), now_ms)
+        return self._emit(sends(self._acknowledgements.frames(sorted(streams))), now_ms)
 
     def values_compared(self, now_ms: int) -> list[Effect]:
         """Starts acknowledging telemetry.
 
         The driver calls this after it has reported the missing chunks of all telemetry received before this session.
         """
-        self._acknowledgements.withheld.known = True
+        self._acknowledgements.pending.known = True
         if self.phase is not Phase.SYNCING:
             return []
-        return self._out(sends(self._acknowledgements.telemetry_frames()), now_ms)
+        return self._emit(sends(self._acknowledgements.telemetry_frames()), now_ms)
 
     def durable_above(
         self, domain: str, positions: Mapping[StreamId, int], now_ms: int
@@ -225,8 +229,8 @@ class Session:
         """Tells a child which streams of its subtree a higher level has acknowledged."""
         if self.phase is not Phase.SYNCING or self._settings.peer_role is not PeerRole.CHILD:
             return []
-        frames = self._acknowledgements.frames_of_level(domain, positions, self.peer_domain)
-        return self._out(sends(frames), now_ms)
+        frames = self._acknowledgements.upstream_ack_frames(domain, positions, self.peer_domain)
+        return self._emit(sends(frames), now_ms)
 
     def tick(self, now_ms: int, clock: int) -> list[Effect]:
         """Handles the passing of time: closes a silent session, sends waiting frames and heartbeats."""
@@ -234,26 +238,26 @@ class Session:
             return []
         silence = now_ms - self._last_received_ms
         if silence >= SILENT_HEARTBEATS * self._settings.peer_heartbeat_ms:
-            self._take(Step.SILENT)
+            self._transition(Step.SILENT)
             return [
                 Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"the peer was silent for {silence} ms")
             ]
         effects: list[Effect] = []
         if self.phase is Phase.SYNCING:
-            effects = [*sends(self._intake.news(now_ms)), *self._pump(now_ms)]
+            effects = [*sends(self._intake.wait_updates(now_ms)), *self._pump(now_ms)]
         if (
             now_ms - self._last_sent_ms >= self._settings.heartbeat_ms
             and self.phase is not Phase.HANDSHAKE
         ):
             effects.append(Send(self._heartbeat(clock, now_ms)))
-        return self._out(effects, now_ms)
+        return self._emit(effects, now_ms)
 
     def announce_in_sync(self, now_ms: int, clock: int) -> list[Effect]:
         """Tells the peer at once that this side has nothing more to send."""
         if self.phase is not Phase.SYNCING or self._announced_in_sync or not self.is_in_sync:
             return []
         heartbeat = Send(self._heartbeat(clock, now_ms))
-        return self._out([heartbeat, *self._end_if_in_sync(now_ms)], now_ms)
+        return self._emit([heartbeat, *self._end_if_in_sync(now_ms)], now_ms)
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> list[Effect]:
         """Ends the session. The peer may reconnect after `retry_after_ms`."""
@@ -268,16 +272,16 @@ class Session:
         """Tells whether the peer has acknowledged everything that this side holds for it."""
         return (
             self.phase is Phase.SYNCING
-            and self._kept_frames is None
+            and self._buffered_frames is None
             and self._outbox.exhausted
-            and self._acknowledgements.cover_all_sent
+            and self._acknowledgements.all_acknowledged
         )
 
     @property
     def has_given_back(self) -> bool:
         """Tells whether this controller has received all its own events that the peer held when the session began."""
-        is_live = self.phase is Phase.SYNCING and self._kept_frames is None
-        return is_live and self._doubts.is_given_back
+        is_live = self.phase is Phase.SYNCING and self._buffered_frames is None
+        return is_live and self._divergence.is_given_back
 
     @property
     def acked(self) -> Mapping[StreamId, int]:
@@ -306,7 +310,7 @@ class Session:
         if kind == "ack":
             return self._on_ack(frame.ack, now_ms)
         if kind == "credit":
-            self._credit.came_back(frame.credit.bytes)
+            self._credit.replenished(frame.credit.bytes)
             self._hold_back(frame.credit, now_ms)
             return self._pump(now_ms)
         if kind == "heartbeat":
@@ -316,10 +320,10 @@ class Session:
             if self.peer_in_sync:
                 self._replay_ended()
             return self._end_if_in_sync(now_ms)
-        return [Passed(frame)]
+        return [Deliver(frame)]
 
     def _hello(self, clock: int) -> Send:
-        self._greeted = True
+        self._hello_sent = True
         return Send(sync_pb2.Frame(hello=hello_of(self._state, self._settings, clock)))
 
     def _on_hello(self, hello: sync_pb2.Hello, now_ms: int, clock: int) -> list[Effect]:
@@ -335,8 +339,8 @@ class Session:
         self._intake.opened(hello.controller)
         self._replay_events = hello.backlog_events
         self._clock.note(hello.clock, now_ms)
-        self._take(Step.ADMITTED)
-        effects: list[Effect] = [] if self._greeted else [self._hello(clock)]
+        self._transition(Step.ADMITTED)
+        effects: list[Effect] = [] if self._hello_sent else [self._hello(clock)]
         effects.extend(
             Send(sync_pb2.Frame(have_digests=page)) for page in self._comparison.digests()
         )
@@ -347,7 +351,7 @@ class Session:
             return []
         for stream, position in self._comparison.equal_positions().items():
             self._acknowledgements.position(stream, position)
-        self._take(Step.COMPARED)
+        self._transition(Step.COMPARED)
         return [Send(sync_pb2.Frame(have_positions=page)) for page in self._comparison.positions()]
 
     def _on_positions(self, have: sync_pb2.HavePositions, now_ms: int) -> list[Effect]:
@@ -356,31 +360,31 @@ class Session:
             has_room = stream in self._state.streams or len(self._outbox.sent) < MAX_STREAMS
             if has_room and self.scope.may_hold(stream.domain):
                 self._acknowledgements.position(stream, position.sequence)
-                self._doubts.note_position(stream, position)
+                self._divergence.note_position(stream, position)
         if not have.last:
             return []
-        self._take(Step.POSITIONED)
-        if self._doubts.differing:
-            self._kept_frames = []
-            return [Compare(self._doubts.differing)]
-        return self._goes_live(now_ms)
+        self._transition(Step.POSITIONED)
+        if self._divergence.differing:
+            self._buffered_frames = []
+            return [Compare(self._divergence.differing)]
+        return self._start_streaming(now_ms)
 
-    def _goes_live(self, now_ms: int) -> list[Effect]:
+    def _start_streaming(self, now_ms: int) -> list[Effect]:
         self._outbox.reposition()
-        held = Acknowledged(self.peer_domain, self._acknowledgements.of_sent())
+        acknowledged = Acknowledged(self.peer_domain, self._acknowledgements.sent_positions())
         telemetry = sends(self._acknowledgements.telemetry_frames())
-        return [Live(), held, *telemetry, *self._pump(now_ms)]
+        return [Live(), acknowledged, *telemetry, *self._pump(now_ms)]
 
     def _on_runs(self, runs: sync_pb2.Runs, now_ms: int) -> list[Effect]:
         self.peer_in_sync = False
         taken = self._inbox.take(runs)
         if not taken:
-            raise PeerError("a frame of runs holds none")
+            raise PeerError("received a frame without runs")
         size = sum(sum(map(len, run.events[:])) for _, run in taken)
         self._credit.received(size)
         accepted = self._intake.accepted(taken, now_ms)
         for stream, run in accepted:
-            self._acknowledgements.brought(stream, run.seal.sequence)
+            self._acknowledgements.peer_sent(stream, run.seal.sequence)
         self._replay_events -= sum(len(run.events) for _, run in taken)
         if self._replay_events <= 0 or len(accepted) < len(taken):
             self._replay_ended()
@@ -417,12 +421,12 @@ class Session:
     def _pump(self, now_ms: int) -> list[Effect]:
         """Sends what the credit allows. Reads more of the log when nothing urgent waits."""
         effects: list[Effect] = []
-        if self._kept_frames is not None:
+        if self._buffered_frames is not None:
             return effects
         credit = self._credit
         while credit.may_send:
             taken = self._outbox.next_frame(
-                credit.under_way_bytes, control_is_live=now_ms < self._control_live_until_ms
+                credit.in_flight_bytes, control_is_live=now_ms < self._control_live_until_ms
             )
             if taken is None:
                 break
@@ -446,7 +450,7 @@ class Session:
         self.last_in_sync_ms = now_ms
         if self._settings.keep_open:
             return []
-        close = Close(sync_pb2.GOODBYE_REASON_LEVEL, "both sides are level")
+        close = Close(sync_pb2.GOODBYE_REASON_LEVEL, "both sides are in sync")
         return self._end(Step.IN_SYNC, close)
 
     def _heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:
@@ -461,7 +465,7 @@ class Session:
         return self._end(Step.BROKEN, Close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, message))
 
     def _end(self, step: Step, close: Close) -> list[Effect]:
-        self._take(step)
+        self._transition(step)
         goodbye = sync_pb2.Goodbye(
             reason=close.reason,  # type: ignore[arg-type]
             message=close.message,
@@ -469,10 +473,10 @@ class Session:
         )
         return [Send(sync_pb2.Frame(goodbye=goodbye)), close]
 
-    def _take(self, step: Step) -> None:
+    def _transition(self, step: Step) -> None:
         self.phase = TRANSITIONS[self.phase, step].to
 
-    def _out(self, effects: list[Effect], now_ms: int) -> list[Effect]:
+    def _emit(self, effects: list[Effect], now_ms: int) -> list[Effect]:
         for effect in effects:
             if isinstance(effect, Send):
                 self._last_sent_ms = now_ms

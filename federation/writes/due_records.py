@@ -62,8 +62,8 @@ def drops_due(state: State, own_domain: str) -> Iterator[tuple[Key, facts_pb2.Dr
         at = domain if state.authority.is_within(domain, own_domain) else own_domain
         key = Key(at, f"drops/{state.controller}/{domain}", DROPPED_EVENTS)
         record, written = state.dropped.record(domain), state.winner(key)
-        told = written.body() if written is not None else facts_pb2.DroppedEvents(domain=domain)
-        if told != record:
+        recorded = written.body() if written is not None else facts_pb2.DroppedEvents(domain=domain)
+        if recorded != record:
             yield key, record
 
 

@@ -15,38 +15,41 @@ MAX_REMEMBERED = 100_000
 Request = tuple[str, str]
 
 
-class _Passed(NamedTuple):
+class _Forwarded(NamedTuple):
     master: str
     #: Number of attempts that arrived there or may have arrived.
-    tries: int
+    attempts: int
 
 
 class ForwardedRequests:
     """The requests that one replica forwarded. A request without an id cannot be repeated and is not remembered."""
 
     def __init__(self) -> None:
-        self._requests: OrderedDict[Request, _Passed] = OrderedDict()
+        self._requests: OrderedDict[Request, _Forwarded] = OrderedDict()
 
     def master_of(self, request: Request) -> str | None:
         """Returns the controller that may have executed a request, or None."""
-        passed = self._requests.get(request)
-        return passed.master if passed is not None else None
+        forwarded = self._requests.get(request)
+        return forwarded.master if forwarded is not None else None
 
     def sending(self, request: Request, master: str) -> None:
         """Records that an attempt is about to be sent."""
-        if not request[1]:
+        _, request_id = request
+        if not request_id:
             return
         earlier = self._requests.pop(request, None)
-        self._requests[request] = _Passed(master, earlier.tries + 1 if earlier is not None else 1)
+        self._requests[request] = _Forwarded(
+            master, earlier.attempts + 1 if earlier is not None else 1
+        )
         if len(self._requests) > MAX_REMEMBERED:
             self._requests.popitem(last=False)
 
-    def went_nowhere(self, request: Request) -> None:
+    def not_executed(self, request: Request) -> None:
         """Records that one attempt was certainly not executed. Other attempts still count."""
-        passed = self._requests.get(request)
-        if passed is None:
+        forwarded = self._requests.get(request)
+        if forwarded is None:
             return
-        if passed.tries > 1:
-            self._requests[request] = passed._replace(tries=passed.tries - 1)
+        if forwarded.attempts > 1:
+            self._requests[request] = forwarded._replace(attempts=forwarded.attempts - 1)
         else:
             del self._requests[request]

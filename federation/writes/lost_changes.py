@@ -37,7 +37,7 @@ def show_lost_changes(proposal: Proposal) -> None:
 def _show_lost_change(proposal: Proposal, domain: str, subject: str) -> None:
     existence = Key(domain, subject, EXISTENCE)
     deletions = proposal.siblings(existence)
-    lost = lost_values(proposal.state.table.glance(domain, subject))
+    lost = lost_values(proposal.state.table.peek(domain, subject))
     rank = proposal.state.rank
     change = max(lost, key=lambda write: rank(existence, write))
     # The new event has the present term, which must not lift a change above the deletion of a later master.

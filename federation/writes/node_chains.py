@@ -16,14 +16,14 @@ from typing import NamedTuple, Protocol
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, StreamId, as_key
-from federation.state.names import clash_key, lost_in, means_another, reaches
+from federation.state.names import clash_key, lost_in, means_other_domain, reaches
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2
 
 #: Size of the cache of decoded placements. Every call about a node needs one. The key is the event's bytes, which never
 #: change. There is room for as many nodes as the store keeps in memory.
-REMEMBERED_PLACEMENTS = 20_000
+PLACEMENT_CACHE_SIZE = 20_000
 
 
 class Winners(Protocol):
@@ -76,7 +76,7 @@ def chains_of(
     return chains
 
 
-@functools.lru_cache(maxsize=REMEMBERED_PLACEMENTS)
+@functools.lru_cache(maxsize=PLACEMENT_CACHE_SIZE)
 def _placed(raw: bytes) -> _Placed:
     body = event_pb2.Event.FromString(raw).placement
     return _Placed(body.epoch, body.domain, body.moved_from_domain, body.chain_id)
@@ -91,7 +91,7 @@ def _is_meant(state: State, write: Write, domain: str) -> bool:
     writer = write.origin.controller
     if writer == state.controller:
         return True
-    if means_another(state, writer, domain):
+    if means_other_domain(state, writer, domain):
         return False
     if domain in state.authority.records:
         return reaches(state, writer, domain)
@@ -133,7 +133,7 @@ def _rank(state: State, subject: str, within: str, chain: Chain) -> tuple[object
         bool(within) and not state.authority.is_within(home, within),
         has_lost(state, subject, chain),
         not (chain.claims and reaches(state, me, home)),
-        home not in state.authority.spoken_for(me),
+        home not in state.authority.domains_represented_by(me),
         min(_arrival(state, domain, subject) for domain in chain.domains),
         home,
     )
@@ -164,14 +164,14 @@ def clashes_due(state: State, subject: str) -> list[Key]:
     """Returns the facts that this controller must write, as the nearest common ancestor of two nodes with one id."""
     me, table = state.controller, state.authority
     domains = state.domains_of_subject.get(subject, ())
-    rivals = [
+    claimants = [
         (chain.home, chain)
         for chain in chains_of(state, state, subject, domains)
         if chain.home in chain.domains and reaches(state, me, chain.home)
     ]
-    if len(rivals) < 2:
+    if len(claimants) < 2:
         return []
-    (owned_in, owner), *others = rivals
+    (owned_in, owner), *others = claimants
     if has_lost(state, subject, owner):
         return []
     above_owner = table.controllers_above(owned_in)

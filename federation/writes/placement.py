@@ -47,7 +47,7 @@ def common_ancestor(table: AuthorityTable, one: str, other: str) -> str:
         path = table.path_of(domain)
         if path is None:
             raise NotFound(
-                f"the way from the root to domain {domain} is not known here; ask the controller of a domain above",
+                f"the path from the root to domain {domain} is not known here; ask the controller of a domain above",
                 domain=domain,
             )
         paths.append(path)
@@ -184,8 +184,8 @@ def carry_late_writes(proposal: Proposal, subject: str) -> int:
 def is_settled(state: State, domain: str) -> bool:
     """Tells whether all received events of a domain are in effect or quarantined."""
     return not any(
-        held.waiting and not held.quarantine_reason
-        for stream, held in state.streams.items()
+        stream_state.waiting and not stream_state.quarantine_reason
+        for stream, stream_state in state.streams.items()
         if stream.domain == domain
     )
 
@@ -244,6 +244,6 @@ def _seen_in(proposal: Proposal, old_key: Key, write: Write, new_domain: str) ->
 
 def _offset(state: State, domain: str, lane: Lane, write: Write) -> int:
     """Returns the offset in this log of the commit that holds a write."""
-    held = state.streams.get(StreamId(domain, write.origin, lane))
-    offset = held.index.offset_of(write.sequence) if held is not None else None
+    stream_state = state.streams.get(StreamId(domain, write.origin, lane))
+    offset = stream_state.index.offset_of(write.sequence) if stream_state is not None else None
     return offset if offset is not None else state.next_offset

@@ -28,7 +28,7 @@ from federation.events.codec import (
     stream_from_message,
     with_context,
 )
-from federation.events.identifiers import Identity, Key, Lane, StreamId, as_dot, as_key
+from federation.events.identifiers import Dot, Identity, Key, Lane, StreamId, as_key
 from federation.events.merge import Siblings, concurrent_writes, context_of, merge, winner_of
 from federation.rules.streams import ReceivedRun, own_stream
 from federation.state.deletions import seen_values
@@ -71,11 +71,11 @@ class Mark(NamedTuple):
     received: int
     refused: int
     size: int
-    grants: bool
+    closed: bool
     repair: bytes = b""
 
 
-class _Drafted(NamedTuple):
+class _Draft(NamedTuple):
     stream: StreamId
     write: Write
     key: Key
@@ -118,14 +118,14 @@ class Proposal:
         self._clock = clock
         self._signer = signer
         self._overlay: dict[Key, Siblings] = {}
-        self._drafts: list[_Drafted] = []
+        self._drafts: list[_Draft] = []
         self._next: dict[StreamId, int] = {}
         self._received: list[_Received] = []
         self._refused: list[event_pb2.QuarantinedRun] = []
         self._prepared: dict[tuple[StreamId, int], ReceivedRun] = {}
         self._heads: dict[StreamId, Head] = {}
         self._requests: dict[tuple[str, str], bytes] = {}
-        self._grants = False
+        self._closed = False
         #: Repairs the log after it was set back (see `federation.writes.repair`).
         self.repair = event_pb2.LogRepair()
         #: Why this controller may write nothing now; empty if it may write.
@@ -150,23 +150,23 @@ class Proposal:
         This is so if the commit is large, or if it holds a grant or a truncation: later decisions depend on these, and
         reads through the overlay do not show them.
         """
-        return self.size >= FULL_BYTES or self._grants or bool(self.repair.truncations)
+        return self.size >= FULL_BYTES or self._closed or bool(self.repair.truncations)
 
     def close(self) -> None:
         """Makes the proposal `full`, because later decisions depend on what it has received."""
-        self._grants = True
+        self._closed = True
 
     def siblings(self, key: Key) -> Siblings:
         """Returns the concurrent values of a key, including this commit's local writes."""
-        held = self._overlay.get(key)
-        return held if held is not None else self.state.siblings(key)
+        siblings = self._overlay.get(key)
+        return siblings if siblings is not None else self.state.siblings(key)
 
     def winner(self, key: Key) -> Write | None:
         """Returns the winning write of a key, including this commit's local writes, or None."""
-        held = self.siblings(key)
-        if not held:
+        siblings = self.siblings(key)
+        if not siblings:
             return None
-        return held[0] if len(held) == 1 else winner_of(key, held, self.state.rank)
+        return siblings[0] if len(siblings) == 1 else winner_of(key, siblings, self.state.rank)
 
     def earlier_request(self, principal: str, request_id: str) -> bytes | None:
         """Returns the digest of the request with this id, from this commit or remembered, or None for a new one."""
@@ -175,14 +175,14 @@ class Proposal:
 
     def drafts_since(self, mark: Mark) -> list[tuple[StreamId, Write]]:
         """Returns the local writes drafted after a mark, in order."""
-        return [(drafted.stream, drafted.write) for drafted in self._drafts[mark.drafts :]]
+        return [(draft.stream, draft.write) for draft in self._drafts[mark.drafts :]]
 
     def replaced_since(self, mark: Mark) -> dict[Key, Siblings]:
         """Returns the keys that were written after a mark, in order, each with its values at the mark."""
-        held: dict[Key, Siblings] = {}
+        replaced: dict[Key, Siblings] = {}
         for each in self._drafts[mark.drafts :]:
-            held.setdefault(each.key, each.before or self.state.siblings(each.key))
-        return held
+            replaced.setdefault(each.key, each.before or self.state.siblings(each.key))
+        return replaced
 
     # Local writes.
 
@@ -220,9 +220,9 @@ class Proposal:
             )
         key = as_key((domain, subject, aspect))
         stream = own_stream(domain, self._origin, aspect)
-        held: Siblings = self.siblings(key) if aspect != AUDIT else ()
-        seen = context_of(held) if context is None else context
-        resolves = self._resolved(key, held, seen) if len(held) > 1 else ()
+        siblings: Siblings = self.siblings(key) if aspect != AUDIT else ()
+        seen = context_of(siblings) if context is None else context
+        resolves = self._resolved(key, siblings, seen) if len(siblings) > 1 else ()
         sequence = self._next.get(stream) or self.state.received(stream) + 1
         term = self._terms.get(domain) or self.state.authority.term_of(domain)
         if stamp is None:
@@ -271,8 +271,8 @@ class Proposal:
                 request_digest,
             )
         )
-        self._put(_Drafted(stream, write, key, self._overlay.get(key), self._is_first(write)))
-        self._overlay[key] = merge(held, write) if held else (write,)
+        self._put(_Draft(stream, write, key, self._overlay.get(key), self._is_first(write)))
+        self._overlay[key] = merge(siblings, write) if siblings else (write,)
         if stream.lane is Lane.CONTROL:
             self._note_control(domain, aspect, body)
         return write
@@ -282,20 +282,20 @@ class Proposal:
         request = (write.principal, write.request_id)
         return bool(write.request_id) and request not in self._requests
 
-    def _put(self, drafted: _Drafted) -> None:
+    def _put(self, draft: _Draft) -> None:
         """Adds a draft to its stream."""
-        stream, write = drafted.stream, drafted.write
-        if drafted.is_first:
+        stream, write = draft.stream, draft.write
+        if draft.is_first:
             self._requests[(write.principal, write.request_id)] = write.request_digest
         self.size += len(write.raw) + EVENT_OVERHEAD_BYTES
         if stream not in self._next:
             self.size += RUN_OVERHEAD_BYTES
         self._next[stream] = write.sequence + 1
-        self._drafts.append(drafted)
+        self._drafts.append(draft)
 
     def _note_control(self, domain: str, aspect: str, body: Any) -> None:
         """Remembers facts that later decisions depend on, some of them in this same commit."""
-        self._grants = self._grants or aspect in CLOSING_ASPECTS
+        self._closed = self._closed or aspect in CLOSING_ASPECTS
         if aspect == AUTHORITY:
             self._terms[domain] = (*self.state.authority.term_of(body.parent), body.term)
         elif aspect == GENESIS:
@@ -315,7 +315,11 @@ class Proposal:
             key_id=key_id_of(public_key),
             public_key=public_key,
         )
-        last = {s: held.received for s, held in self.state.streams.items() if s.origin == origin}
+        last = {
+            s: stream_state.received
+            for s, stream_state in self.state.streams.items()
+            if s.origin == origin
+        }
         last |= {stream: following - 1 for stream, following in self._next.items()}
         last[own] = last.get(own, 0) + 1
         for stream, sequence in sorted(last.items()):
@@ -326,26 +330,21 @@ class Proposal:
                     lane=int(stream.lane),
                     last_sequence=sequence,
                 )
-        return self.write(
-            domain,
-            f"controllers/{origin.controller}",
-            KEY_SUCCESSION,
-            succession,
-            principal=principal,
-        )
+        subject = f"controllers/{origin.controller}"
+        return self.write(domain, subject, KEY_SUCCESSION, succession, principal=principal)
 
-    def _resolved(self, key: Key, held: Siblings, seen: Context) -> Context:
+    def _resolved(self, key: Key, siblings: Siblings, seen: Context) -> Context:
         """Returns the conflicting writes that a write resolves: none unless it has seen all concurrent values."""
-        if not all(covers(seen, sibling.dot) for sibling in held):
+        if not all(covers(seen, sibling.dot) for sibling in siblings):
             return ()
-        return tuple(sorted(w.dot for w in concurrent_writes(key, held, self.state.rank)))
+        return tuple(sorted(w.dot for w in concurrent_writes(key, siblings, self.state.rank)))
 
     # Repair of a log that was set back.
 
     def head_of(self, stream: StreamId) -> Head:
         """Returns the position of a stream, including the runs that this commit received."""
-        held = self._heads.get(stream)
-        return held or Head(self.state.received(stream), self.state.chain_hash(stream))
+        head = self._heads.get(stream)
+        return head or Head(self.state.received(stream), self.state.chain_hash(stream))
 
     def reappend(
         self, stream: StreamId, lost: Write, common: int, *, follows_its_own: bool
@@ -360,23 +359,23 @@ class Proposal:
             raise key_not_in_force(self.signing_blocked)
         key = as_key((stream.domain, lost.subject, lost.aspect))
         own = own_stream(stream.domain, self._origin, lost.aspect)
-        held = self.siblings(key) if lost.aspect != AUDIT else ()
+        siblings = self.siblings(key) if lost.aspect != AUDIT else ()
         seen = {d.origin: d.sequence for d in lost.context}
         if seen.get(lost.origin, 0) > common:
             seen[lost.origin] = common
-            again = max((s.sequence for s in held if s.origin == self._origin), default=0)
+            again = max((s.sequence for s in siblings if s.origin == self._origin), default=0)
             if again and follows_its_own:
                 seen[self._origin] = again
-        context = tuple(sorted(as_dot(entry) for entry in seen.items() if entry[1]))
+        context = tuple(sorted(Dot(origin, last) for origin, last in seen.items() if last))
         sequence = self._next.get(own) or self.state.received(own) + 1
-        resolves = self._resolved(key, held, context) if len(held) > 1 else ()
+        resolves = self._resolved(key, siblings, context) if len(siblings) > 1 else ()
         raw = with_context(lost.raw, self._origin, context, resolves)
         write = lost._replace(
             origin=self._origin, sequence=sequence, context=context, resolves=resolves, raw=raw
         )
-        self._put(_Drafted(own, write, key, self._overlay.get(key), self._is_first(write)))
-        self._overlay[key] = merge(held, write) if held else (write,)
-        self._grants = self._grants or lost.aspect in CLOSING_ASPECTS
+        self._put(_Draft(own, write, key, self._overlay.get(key), self._is_first(write)))
+        self._overlay[key] = merge(siblings, write) if siblings else (write,)
+        self._closed = self._closed or lost.aspect in CLOSING_ASPECTS
 
     def mark(self) -> Mark:
         """Returns a point to revert to if a request is refused after it drafted or received something."""
@@ -385,7 +384,7 @@ class Proposal:
             len(self._received),
             len(self._refused),
             self.size,
-            self._grants,
+            self._closed,
             self.repair.SerializeToString(),
         )
 
@@ -411,21 +410,21 @@ class Proposal:
         del self._received[mark.received :]
         del self._refused[mark.refused :]
         self.size = mark.size
-        self._grants = mark.grants
+        self._closed = mark.closed
         self.repair = event_pb2.LogRepair.FromString(mark.repair)
 
     # Receipt.
 
     def receive(
-        self, peer: str, run: event_pb2.Run, findings: RunVerification | None = None
+        self, peer: str, run: event_pb2.Run, verification: RunVerification | None = None
     ) -> Receipt:
-        """Takes in what is new of a run from a peer, and returns the outcome. `findings` is an earlier verification of
-        the run; it saves work if it still applies. Raises `InvalidWrite` if the run is malformed or too large.
+        """Takes in what is new of a run from a peer, and returns the outcome. `verification` is an earlier verification
+        of the run; it saves work if it still applies. Raises `InvalidWrite` if the run is malformed or too large.
         """
         stream = stream_from_message(run.stream)
         before, head = self._heads.get(stream), self.head_of(stream)
         receipt, run, reason, writes, verified = check_received_run(
-            peer, self._origin, stream, run, head, self.state, findings
+            peer, self._origin, stream, run, head, self.state, verification
         )
         if receipt is Receipt.QUARANTINED:
             self._keep_evidence(peer, run, reason)
@@ -448,11 +447,13 @@ class Proposal:
         self, stream: StreamId, run: event_pb2.Run, writes: Sequence[Write | None]
     ) -> None:
         """Advances the clock to plausible timestamps, and caps those from the future if the origin is below."""
-        highest = max([w[2] for w in writes if w is not None], default=0)
+        highest = max([w.stamp for w in writes if w is not None], default=0)
         if not self._clock.is_from_future(highest, self._clock_ms):
             self._clock.observe(highest, self._clock_ms)
             return
-        if not self._stands_above(stream) or self.signing_blocked or self._changes_key:
+        served = self.state.keys.domain_of(stream.origin.controller)
+        is_above = stands_above(self.state.authority, self.identity.domain, served, stream)
+        if not is_above or self.signing_blocked or self._changes_key:
             return
         ahead = [
             w.sequence
@@ -467,18 +468,13 @@ class Proposal:
     def _changes_key(self) -> bool:
         return bool(self._drafts) and self._drafts[-1].write.aspect == KEY_SUCCESSION
 
-    def _stands_above(self, stream: StreamId) -> bool:
-        state = self.state
-        served = state.keys.domain_of(stream.origin.controller)
-        return stands_above(state.authority, self.identity.domain, served, stream)
-
     # The commit.
 
     def build(self, commit_id: bytes, replica: str, fencing_token: int) -> Built:
         """Signs the drafts and builds the commit for `state.next_offset`."""
         by_stream: dict[StreamId, list[Write]] = {}
-        for drafted in self._drafts:
-            by_stream.setdefault(drafted.stream, []).append(drafted.write)
+        for draft in self._drafts:
+            by_stream.setdefault(draft.stream, []).append(draft.write)
         prepared = dict(self._prepared)
         own_runs = []
         for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):

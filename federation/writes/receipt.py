@@ -15,7 +15,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Origin, StreamId
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
 from federation.state.state import State
-from federation.writes.run_verification import RunVerification, examine
+from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
 
 #: Quarantine reason: a peer sent events of the receiver's current incarnation that the receiver does not know.
@@ -86,13 +86,13 @@ def check_received_run(
     run: event_pb2.Run,
     head: Head,
     state: State,
-    findings: RunVerification | None,
+    verification: RunVerification | None,
 ) -> RunDecision:
     """Checks event numbers, hash chain and seal of a run that the controller `peer` sent.
 
     `head` is the stream's position here. Streams that `writer` itself wrote are taken back only for earlier
-    incarnations, and only if signed with a known key. `findings` is an earlier verification; it saves work if it still
-    applies. Raises `InvalidWrite` if the run is malformed or too large.
+    incarnations, and only if signed with a known key. `verification` is an earlier verification; it saves work if it
+    still applies. Raises `InvalidWrite` if the run is malformed or too large.
     """
     check_shape(stream, run)
     if run.seal.sequence <= head.received:
@@ -104,32 +104,36 @@ def check_received_run(
     if own and stream.origin.incarnation >= writer.incarnation:
         return _check_other_version(peer, stream, run, state, OWN_STREAM_AHEAD)
     run = beyond(run, head.received)
-    if findings is None or findings.run is not run or findings.follows != head.chain_hash:
-        findings = examine(stream, run, head.chain_hash, keys, state.decoder)
-    if not findings.is_whole and not _may_remove(peer, stream, state):
+    if (
+        verification is None
+        or verification.run is not run
+        or verification.follows != head.chain_hash
+    ):
+        verification = verify_run(stream, run, head.chain_hash, keys, state.decoder)
+    if not verification.is_whole and not _may_remove(peer, stream, state):
         # Until the domain's place in the tree is known, nobody can say who is in charge of it.
         is_known = state.authority.path_of(stream.domain) is not None
         return RunDecision(Receipt.QUARANTINED if is_known else Receipt.GAP, run, EVENTS_REMOVED)
-    if not findings.chain_is_good:
+    if not verification.is_chain_valid:
         return _check_other_version(peer, stream, run, state, CHAIN_MISMATCH)
     verified = keys.knows(stream.origin.controller, run.seal.key_id)
-    if verified and not findings.seal_is_good and not keys.seal_is_good(stream, run.seal):
+    if verified and not verification.is_seal_valid and not keys.is_seal_valid(stream, run.seal):
         return RunDecision(Receipt.QUARANTINED, run, "SEAL_INVALID")
     if not verified and own:
         # The own events come back after the log was set back. The grant of their key is still on its way.
         return RunDecision(Receipt.KEY_AWAITED, run)
     if not verified and _is_beyond(peer, stream.origin.controller, writer, state):
         return RunDecision(Receipt.QUARANTINED, run, "KEY_UNKNOWN")
-    if findings.writes is None:
+    if verification.writes is None:
         return RunDecision(Receipt.QUARANTINED, run, "UNDECODABLE")
-    ended = _why_ended(stream, run, state)
+    ended = _end_reason(stream, run, state)
     if ended:
         return RunDecision(Receipt.QUARANTINED, run, ended)
     if stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_HELD_BYTES:
         return RunDecision(Receipt.NO_ROOM, run)
     if stream not in state.streams and not _has_room(stream, state, verified=verified):
         return RunDecision(Receipt.NO_ROOM, run)
-    return RunDecision(Receipt.TAKEN, run, "", findings.writes, verified)
+    return RunDecision(Receipt.TAKEN, run, "", verification.writes, verified)
 
 
 def _has_room(stream: StreamId, state: State, *, verified: bool) -> bool:
@@ -143,7 +147,7 @@ def _has_room(stream: StreamId, state: State, *, verified: bool) -> bool:
 def _check_repeated(
     peer: str, stream: StreamId, run: event_pb2.Run, head: Head, state: State
 ) -> RunDecision:
-    """Judges a run whose event numbers are already held. It can still be another version, newer than the one held."""
+    """Checks a run whose event numbers are already held. It can still be another version, newer than the one held."""
     is_last = run.seal.sequence == head.received
     if is_last and run.seal.chain_hash == head.chain_hash:
         return RunDecision(Receipt.REPEATED, run)
@@ -160,14 +164,14 @@ def _check_repeated(
 def _check_other_version(
     peer: str, stream: StreamId, run: event_pb2.Run, state: State, reason: str
 ) -> RunDecision:
-    """Judges a run that does not follow the events held here.
+    """Checks a run that does not follow the events held here.
 
     If the stream's writer signed it, a log was set back. The next comparison of positions will show that. The key may
     still be unknown if the run comes from the writer itself or from above.
     """
     keys, writer = state.keys, stream.origin.controller
     if keys.knows(writer, run.seal.key_id):
-        is_genuine = keys.seal_is_good(stream, run.seal)
+        is_genuine = keys.is_seal_valid(stream, run.seal)
     else:
         own, theirs = keys.domains_of(state.controller), keys.domains_of(peer)
         is_above = any(
@@ -205,7 +209,7 @@ def _is_beyond(peer: str, controller: str, writer: Origin, state: State) -> bool
     return is_below and any(not any(is_within(d, t) for t in theirs) for d in served)
 
 
-def _why_ended(stream: StreamId, run: event_pb2.Run, state: State) -> str:
+def _end_reason(stream: StreamId, run: event_pb2.Run, state: State) -> str:
     """Returns why a run can never belong to its stream, and would block the genuine one, or an empty string."""
     limit = state.limit(stream)
     if limit is not None and run.first_sequence > limit.last:
@@ -217,7 +221,7 @@ def _why_ended(stream: StreamId, run: event_pb2.Run, state: State) -> str:
         return ""
     if table.path_of(stream.domain) is None:
         return ""
-    why = keys.standing(stream, stream.domain, first, last, key_id, table)
+    why = keys.check_entitlement(stream, stream.domain, first, last, key_id, table)
     if why not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
     decided = state.validity.bounds.decisions(stream)

@@ -64,12 +64,12 @@ def _note_done(proposal: Proposal, offset: int, events: int) -> None:
     proposal.repair.reappended.CopyFrom(event_pb2.Reappended(offset=offset, events=events))
 
 
-def reappend_overlooked(proposal: Proposal) -> None:
-    """Drafts overlooked writes again, so that they become concurrent with the writes that replaced them by mistake.
+def reappend_masked(proposal: Proposal) -> None:
+    """Drafts masked writes again, so that they become concurrent with the writes that replaced them by mistake.
 
     Raises `KeyNotInForce`.
     """
-    for stream, write, common in list(proposal.state.reappending.overlooked.values()):
+    for stream, write, common in list(proposal.state.reappending.masked.values()):
         if proposal.full:
             return
         proposal.reappend(stream, write, common, follows_its_own=False)

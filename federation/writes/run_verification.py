@@ -28,28 +28,28 @@ class RunVerification:
     run: event_pb2.Run
     #: The chain hash that the events were expected to follow.
     follows: bytes
-    chain_is_good: bool
+    is_chain_valid: bool
     #: True if a key known at that time signed the run. False if the seal is invalid or its key was unknown.
-    seal_is_good: bool
+    is_seal_valid: bool
     #: The decoded events; None if one of them is invalid.
     writes: list[Write | None] | None
     #: False if old events were removed from the run. Then the hash chain proves nothing.
     is_whole: bool = True
 
 
-def examine(
+def verify_run(
     stream: StreamId, run: event_pb2.Run, follows: bytes, keys: KeyRing, decoder: EventDecoder
 ) -> RunVerification:
     """Verifies a run of `stream` whose events must follow the chain hash `follows`."""
     events = run.events[:]
     is_whole = extend(follows, events) == run.seal.chain_hash
     if not is_whole and not lacks_events(run):
-        return RunVerification(run, follows, chain_is_good=False, seal_is_good=False, writes=None)
+        return RunVerification(run, follows, is_chain_valid=False, is_seal_valid=False, writes=None)
     return RunVerification(
         run,
         follows,
-        chain_is_good=True,
-        seal_is_good=keys.seal_is_good(stream, run.seal),
+        is_chain_valid=True,
+        is_seal_valid=keys.is_seal_valid(stream, run.seal),
         writes=decoded(stream, run, events, decoder),
         is_whole=is_whole,
     )
@@ -65,7 +65,7 @@ def decoded(
         return None
 
 
-class Examiner:
+class RunVerifier:
     """Verifies the runs of one peer, in the order in which they arrive."""
 
     def __init__(self, state: State) -> None:
@@ -73,9 +73,9 @@ class Examiner:
         #: For each stream, the chain hash of the last run that arrived.
         self._heads: dict[StreamId, bytes] = {}
 
-    def examine(self, run: event_pb2.Run) -> RunVerification:
+    def verify_run(self, run: event_pb2.Run) -> RunVerification:
         """Verifies a run before the journal receives it. The runs before it may still be on their way to the log."""
         stream = stream_from_message(run.stream)
         follows = self._heads.get(stream) or self._state.chain_hash(stream)
         self._heads[stream] = run.seal.chain_hash
-        return examine(stream, run, follows, self._state.keys, self._state.decoder)
+        return verify_run(stream, run, follows, self._state.keys, self._state.decoder)

@@ -43,7 +43,7 @@ def blocked_reason(state: State, origin: Origin, domain: str, key_id: str) -> st
         return KEY_UNKNOWN
     stream = StreamId(domain, origin, Lane.CONTROL)
     following = state.received(stream) + 1
-    return keys.standing(stream, domain, following, following, key_id, state.authority)
+    return keys.check_entitlement(stream, domain, following, following, key_id, state.authority)
 
 
 def key_not_in_force(why: str) -> KeyNotInForce:

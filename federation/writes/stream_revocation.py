@@ -62,14 +62,14 @@ def streams_below(state: State, controller: str, domain: str) -> list[StreamId]:
     )
 
 
-def position_now(held: StreamState) -> Position:
+def position_now(stream_state: StreamState) -> Position:
     """Returns how far a stream is valid here: up to its end, or up to the first waiting run."""
-    if held.waiting:
-        first = held.waiting[0]
+    if stream_state.waiting:
+        first = stream_state.waiting[0]
         return first.first_sequence - 1, first.follows
-    if held.applied < held.received:
+    if stream_state.applied < stream_state.received:
         return 0, b""
-    return held.received, held.chain_hash
+    return stream_state.received, stream_state.chain_hash
 
 
 def seal_of(
@@ -118,8 +118,8 @@ def new_key(
     sealed = state.validity.bounds.sealed_incarnation(controller)
     first = first_incarnation or (sealed + 1 if sealed else 0)
     key_id = key_id_of(public_key)
-    for title in state.keys.titles(controller, key_id):
-        if title.domain == domain and title.first_incarnation <= first and not sealed:
+    for entitlement in state.keys.entitlements(controller, key_id):
+        if entitlement.domain == domain and entitlement.first_incarnation <= first and not sealed:
             raise WrongState(
                 f"key {key_id} was granted to {controller} already", field="public_key"
             )

@@ -1,4 +1,5 @@
-"""The quick version of `python -m tests.hostile` for bundles and runs, with real processes, and proof that it notices."""
+"""The quick version of `python -m tests.hostile` for bundles and runs, with real processes, and proof that it notices.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ def test_hostile_runs_do_no_harm(zones_runs: Runs) -> None:
 def test_a_seal_that_is_not_checked_is_noticed(
     zones_runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(KeyRing, "seal_is_good", lambda *_: True)
+    monkeypatch.setattr(KeyRing, "is_seal_valid", lambda *_: True)
     with pytest.raises(Harmed, match="taken for genuine"):
         attack("run", zones_runs, SEED, 300)
 

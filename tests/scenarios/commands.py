@@ -17,7 +17,7 @@ from federation.rules.authority import Permission, Placement
 from federation.rules.streams import own_stream
 from federation.state.requests import request_digest
 from federation.state.state import State
-from federation.sync.bundles import Follower, Selection, held_positions, positions
+from federation.sync.bundles import BundleChecker, Selection, held_positions, positions
 from federation.sync.fork_search import chain_hash_at
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -332,7 +332,7 @@ class Commands:
         store = MemoryStore()
         store.follow(fresh[0])
         for commit in controller.commits[:offset]:
-            store.take_note(fresh[0].apply(commit.offset, commit))
+            store.record_commit(fresh[0].apply(commit.offset, commit))
         store.store()
         state = store.restored(fresh[1])
         for commit in controller.commits[offset:]:
@@ -364,9 +364,9 @@ class Commands:
         self._output.tell(
             f"{at} => {to}", f"volume {volume}: {words.events_in(runs) or 'no events'}"
         )
-        follower = Follower(back)
+        follower = BundleChecker(back)
         for run in runs:
-            follower.stand(run)
+            follower.classify(run)
         if follower.missing:
             missing = ", ".join(words.events(*each) for each in follower.missing.values())
             importer.tell(f"takes nothing, because events are missing: {missing}")

@@ -19,7 +19,7 @@ from federation.writes.due_records import confirm
 from federation.writes.lost_changes import show_lost_changes
 from federation.writes.placement import carry_late_writes
 from federation.writes.proposal import Proposal
-from federation.writes.repair import reappend_overlooked, truncate
+from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import sync_pb2
 from tests.federation_fixture import MemoryController, read_on
 from tests.scenarios import words
@@ -99,7 +99,7 @@ class Controller(MemoryController):
             self.tell("replays its log, because a new fact concerns events that are in effect")
             self._pending_audit = PendingAudit(self.state)
         elif self.last_applied is not None:
-            self._pending_audit.take_note(self.last_applied)
+            self._pending_audit.record_commit(self.last_applied)
         self.tell_facts()
         if self.state.own_incarnation() > self.identity.incarnation:
             self.go_on_after(self.identity.incarnation)
@@ -130,7 +130,7 @@ class Controller(MemoryController):
         for write in (
             write_transfers,
             partial(write_caps, latest_ms=latest_ms),
-            reappend_overlooked,
+            reappend_masked,
             write_drops,
             write_conflicts,
             show_lost_changes,

@@ -238,7 +238,7 @@ class Clients:
                 master.when_awake(self._execute, master, request, way, back)
 
         def decide_anew() -> None:
-            replica.passed_on.went_nowhere(asked)
+            replica.passed_on.not_executed(asked)
             doubtful[replica.process, request.request_id] -= 1
             self._execute(replica, request, way[:-1], reply, (*beyond_reach, to))
 

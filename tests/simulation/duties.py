@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from federation.events.aspects import CONFLICT
 from federation.state.conflicts import conflict_record
 from federation.state.state import Applied
-from federation.sync.name_claims import give_up, giving_up_due
+from federation.sync.name_claims import give_up, withdrawals_due
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.due_records import (
     confirm,
@@ -22,7 +22,7 @@ from federation.writes.due_records import (
 from federation.writes.lost_changes import lost_changes_due, show_lost_changes
 from federation.writes.node_chains import clashes_due, record_clashes
 from federation.writes.proposal import Proposal
-from federation.writes.repair import reappend_overlooked
+from federation.writes.repair import reappend_masked
 from federation.writes.transfers import authority_key, claims_due, release_key, releases_due
 from souverix.v1 import authority_pb2, domain_pb2
 
@@ -45,8 +45,8 @@ def perform(replica: Replica, applied: Applied | None) -> None:
             replica.submit(write_transfers, _ignore)
     if timestamp_caps_due(state, replica.controller.domain):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
-    if state.reappending.overlooked:
-        replica.submit(reappend_overlooked, _ignore)
+    if state.reappending.masked:
+        replica.submit(reappend_masked, _ignore)
     if any(drops_due(state, replica.controller.domain)):
         replica.submit(write_drops, _ignore)
     if state.conflicts.due and conflicts_due(state, replica.controller.name):
@@ -55,7 +55,7 @@ def perform(replica: Replica, applied: Applied | None) -> None:
         replica.submit(show_lost_changes, _ignore)
     if any(confirmations_due(state, replica.controller.name)):
         replica.submit(confirm, _ignore)
-    if giving_up_due(state, replica.controller.domain):
+    if withdrawals_due(state, replica.controller.domain):
         replica.submit(give_up, _ignore)
     if clashes_due(state, "nodes/twin"):
         replica.submit(partial(record_clashes, subject="nodes/twin"), _ignore)

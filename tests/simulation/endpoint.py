@@ -9,7 +9,16 @@ from federation.errors import PeerError
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.sync import fork_search
-from federation.sync.effects import Acknowledged, Close, Compare, Effect, Ingest, Live, Passed, Send
+from federation.sync.effects import (
+    Acknowledged,
+    Close,
+    Compare,
+    Deliver,
+    Effect,
+    Ingest,
+    Live,
+    Send,
+)
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import LogReading
 from federation.sync.phases import Phase
@@ -18,7 +27,7 @@ from federation.sync.settings import PeerRole, Settings
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt, truncate
-from federation.writes.run_verification import RunVerification, examine
+from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
 from tests.simulation.network import DOWN, UP, Connection
@@ -94,7 +103,7 @@ class Endpoint:
         self._direction = UP if role is PeerRole.PARENT else DOWN
         self._chains: dict[StreamId, bytes] = {}
         self._quarantined: set[StreamId] = set()
-        self._comparing: Generator[Any, Any, fork_search.ForkFindings] | None = None
+        self._comparing: Generator[Any, Any, fork_search.ForkResult] | None = None
         connection.ends.append(self)
         replica.endpoints.append(self)
 
@@ -187,7 +196,7 @@ class Endpoint:
                     with_parent=self.role is PeerRole.PARENT,
                 )
                 self._compare(None)
-            elif isinstance(effect, Passed):
+            elif isinstance(effect, Deliver):
                 self._passed(effect.frame)
             elif isinstance(effect, Live):
                 self.replica.controller.dial_attempts = 0
@@ -276,7 +285,7 @@ class Endpoint:
         stream = stream_from_message(run.stream)
         follows = self._chains.get(stream) or state.chain_hash(stream)
         self._chains[stream] = run.seal.chain_hash
-        return examine(stream, run, follows, state.keys, state.decoder)
+        return verify_run(stream, run, follows, state.keys, state.decoder)
 
     def _compare(self, answer: Any) -> None:
         """Continues the comparison until it asks the peer, or ends."""

@@ -33,11 +33,11 @@ class ObservedState(State):
         self._granted: set[str] = set()
         self._terms: dict[str, int] = {}
 
-    def _take(
+    def _append_run(
         self,
         stream: StreamId,
         run: event_pb2.Run,
-        ready: ReceivedRun,
+        decoded: ReceivedRun,
         commit: event_pb2.Commit,
         applied: Applied,
     ) -> None:
@@ -46,7 +46,7 @@ class ObservedState(State):
             for number, event in enumerate(run.events, run.first_sequence)
             if event == REMOVED
         )
-        super()._take(stream, run, ready, commit, applied)
+        super()._append_run(stream, run, decoded, commit, applied)
 
     def _merge_plain(
         self, stream: StreamId, writes: Iterable[Write], applied: Applied

@@ -248,11 +248,11 @@ PLANTED: dict[str, PlantedBug] = {
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
     "merge-drops-losers": PlantedBug("I2", state_module, "merge", _merge_dropping_losers),
     "deletions-hide-changes": PlantedBug("I2", state_module, "lost_values", _always(())),
-    "rivals-unrecorded": PlantedBug("I2", ConflictLedger, "saw_rivals", _always(None)),
+    "rivals-unrecorded": PlantedBug("I2", ConflictLedger, "record_concurrent", _always(None)),
     "answer-before-append": PlantedBug("I3", Replica, "_commit_next", _answer_before_append),
     "full-log-answers": PlantedBug("I3", Replica, "_no_room", _answer_without_room),
     "log-without-fsync": PlantedBug("I3", Replica, "crash", _crash_losing_last_commit),
-    "current-values-removed": PlantedBug("I3", Superseded, "_look_at", _remove_current_values),
+    "current-values-removed": PlantedBug("I3", Superseded, "_scan_run", _remove_current_values),
     "grants-unchecked": PlantedBug("I4", progress_module, "check_run", _always("")),
     "terms-unchecked": PlantedBug("I4", progress_module, "check_event", _always("")),
     "term-not-raised": PlantedBug(
@@ -267,14 +267,14 @@ PLANTED: dict[str, PlantedBug] = {
     "admissions-ignored": PlantedBug("I7", TimestampCaps, "effective_stamp", _ignore_admissions),
     "clock-never-set-back": PlantedBug("I7", HybridClock, "tick", _never_set_back),
     "own-future-stands": PlantedBug("I7", TimestampCaps, "note_clock_set_back", _always(None)),
-    "apply-twice": PlantedBug("I9", Progress, "_run_into_effect", _apply_last_twice),
+    "apply-twice": PlantedBug("I9", Progress, "_apply_run", _apply_last_twice),
     "requests-forgotten": PlantedBug("I9", Proposal, "earlier_request", _always(None)),
     "passed-on-forgotten": PlantedBug("I9", ForwardedRequests, "master_of", _always(None)),
-    "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "went_nowhere", _always(None)),
-    "seals-unverified": PlantedBug("I10", KeyRing, "seal_is_good", _always(True)),
+    "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "not_executed", _always(None)),
+    "seals-unverified": PlantedBug("I10", KeyRing, "is_seal_valid", _always(True)),
     "old-keys-good": PlantedBug("I10", KeyRing, "_is_ended", _always(False)),
     "sealed-goes-on": PlantedBug("I10", Bounds, "limit", _always(None)),
-    "void-stands": PlantedBug("I10", Validity, "_voids", _always(False)),
+    "void-stands": PlantedBug("I10", Validity, "_has_invalid_events", _always(False)),
     "versions-refused": PlantedBug(
         "I15", receipt_module, "_check_other_version", _refuse_other_versions
     ),
@@ -282,7 +282,7 @@ PLANTED: dict[str, PlantedBug] = {
         "I11", receipt_module, "_is_beyond", _always(False), "versions-refused"
     ),
     "refused-takes-place": PlantedBug(
-        "I11", receipt_module, "_why_ended", _always(""), "versions-refused"
+        "I11", receipt_module, "_end_reason", _always(""), "versions-refused"
     ),
     "audit-lost": PlantedBug("I12", clients_module, "write_audit", _audit_only_here),
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),

@@ -226,7 +226,7 @@ class Replica:
 
     def commits(self, first: int, count: int) -> list[event_pb2.Commit]:
         """Returns the commits in the log."""
-        standing = self.state.validity.truncations.standing
+        standing = self.state.validity.truncations.filter_commit
         return [standing(commit) for commit in self.controller.log.commits[first : first + count]]
 
     @property

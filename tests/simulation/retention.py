@@ -52,7 +52,7 @@ class Retention:
         log = controller.log
         superseded = Superseded(partial(may_shorten, state, controller.domain), is_old)
         for commit in reversed(log.commits[first:end]):
-            superseded.look_at(commit)
+            superseded.scan(commit)
         if superseded.events:
             log.shorten(first, shorten(log.commits[first:end], superseded.events))
             removed = sum(map(len, superseded.events.values()))

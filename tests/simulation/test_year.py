@@ -29,6 +29,6 @@ def test_other_years_hold_every_invariant(seed: int) -> None:
 
 
 def test_a_year_in_which_no_history_is_removed_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Superseded, "look_at", lambda superseded, commit: None)
+    monkeypatch.setattr(Superseded, "scan", lambda superseded, commit: None)
     with pytest.raises(InvariantViolated, match="old reports"):
         play_year(SEED)

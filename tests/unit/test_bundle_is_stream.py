@@ -20,7 +20,7 @@ from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, StreamId
 from federation.state.state import State
-from federation.sync.bundles import Follower, Selection, Standing
+from federation.sync.bundles import BundleChecker, Selection, RunStatus
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
@@ -155,10 +155,10 @@ def written(runs: Sequence[event_pb2.Run], directory: Path, chance: random.Rando
 def taken_in(data: bytes, observer: Observer) -> bool:
     """Takes a file in, unless something before it is missing."""
     reader = BundleReader(io.BytesIO(data), AnyKey())
-    follower = Follower(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
-    standings = [follower.stand(run) for content in reader.contents() for run in content.runs]
-    assert set(standings) <= {Standing.NEW, Standing.APPLIED, Standing.GAP}
-    if Standing.GAP in standings:
+    follower = BundleChecker(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
+    standings = [follower.classify(run) for content in reader.contents() for run in content.runs]
+    assert set(standings) <= {RunStatus.NEW, RunStatus.APPLIED, RunStatus.GAP}
+    if RunStatus.GAP in standings:
         return False
     for content in reader.contents():
         for run in content.runs:
@@ -176,7 +176,7 @@ def left_behind(state: State) -> dict[str, Any]:
         "subjects": {
             (domain, subject): digest_of(
                 state,
-                held_of(state, domain, subject, sorted(state.table.glance(domain, subject))),
+                held_of(state, domain, subject, sorted(state.table.peek(domain, subject))),
             )
             for (domain, _), subjects in state.table.subjects.items()
             for subject in subjects

@@ -43,7 +43,7 @@ class _Forgotten:
     def load(self, domain: str, subject: str) -> Aspects:
         raise CorruptStore(f"{subject} of {domain} is written twice")
 
-    def glance(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
+    def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
         return {subject: self.load(domain, subject) for subject in subjects}
 
 

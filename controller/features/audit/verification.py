@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.pki.signing_keys import SigningKeys
 from federation.errors import InvalidWrite
-from federation.events.chain import REMOVED, chain_start, leads_to_seal, seal_message
+from federation.events.chain import REMOVED, chain_start, matches_seal, seal_message
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.state import State
@@ -96,7 +96,7 @@ class Verification:
             self.log_hash = None
         if commit.offset != offset:
             self.blame(f"commit {offset} says that it is commit {commit.offset}")
-        for run in self._state.validity.truncations.standing(commit).runs:
+        for run in self._state.validity.truncations.filter_commit(commit).runs:
             try:
                 stream = stream_from_message(run.stream)
             except InvalidWrite as error:
@@ -140,7 +140,7 @@ class Verification:
             check.blame(f"{where} follow event {check.sequence}: the numbers are not dense")
         if run.seal.sequence != last:
             check.blame(f"{where}: the seal is of event {run.seal.sequence}")
-        if not leads_to_seal(check.chain_hash, run):
+        if not matches_seal(check.chain_hash, run):
             check.blame(f"{where}: the chain hash is not the sealed one; an event was changed")
         fault = self._seal_fault(stream, run.seal)
         if fault:

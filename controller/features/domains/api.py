@@ -455,7 +455,7 @@ def _require_depth(state: State, parent: str) -> None:
     path = state.authority.path_of(parent)
     if path is None:
         raise NotFound(
-            f"the way from the root to domain {parent} is not known here yet", domain=parent
+            f"the path from the root to domain {parent} is not known here yet", domain=parent
         )
     if len(path) >= MAX_DEPTH:
         raise InvalidWrite(

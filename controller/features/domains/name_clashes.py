@@ -12,7 +12,7 @@ from controller.replica.reconciler import Outcome, Reconciler
 from federation.events.aspects import EXISTENCE, NAME_CLASH, PLACEMENT
 from federation.state.names import COLLECTION
 from federation.state.state import Applied
-from federation.sync.name_claims import give_up, giving_up_due
+from federation.sync.name_claims import give_up, withdrawals_due
 from federation.writes.node_chains import clashes_due, record_clashes
 
 #: The key for all declined domains.
@@ -44,5 +44,5 @@ class NameClashes(Reconciler[str]):
         """See `Reconciler.reconcile`."""
         if key == DOMAINS:
             own_domain = self.replica.config.controller.domain
-            return give_up if giving_up_due(self.state, own_domain) else None
+            return give_up if withdrawals_due(self.state, own_domain) else None
         return partial(record_clashes, subject=key) if clashes_due(self.state, key) else None

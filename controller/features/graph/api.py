@@ -187,7 +187,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             home = home_of(self._state, vertex)
             return home.domain if home is not None else ""
         if collection == CONTROLLERS:
-            return min(self._state.authority.spoken_for(plain), default="")
+            return min(self._state.authority.domains_represented_by(plain), default="")
         return plain or self._replica.config.controller.domain
 
     def _sign(self) -> Hashable:

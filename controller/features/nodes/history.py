@@ -137,7 +137,7 @@ def _newest(state: State, subject: str, aspects: frozenset[str]) -> list[Place]:
     return [
         place
         for domain in domains_of(state, subject)
-        for aspect, siblings in state.table.glance(domain, subject).items()
+        for aspect, siblings in state.table.peek(domain, subject).items()
         if aspect in aspects
         for place in places_of(Key(domain, subject, aspect), siblings)
     ]

@@ -102,7 +102,7 @@ def _check_genesis(genesis: facts_pb2.Genesis, replica: Replica) -> None:
         raise ConfigError(
             "trust.genesis was made for another key than trust.signing_key; make it anew with both keys"
         )
-    if not replica.state.keys.roots.genesis_is_good(genesis):
+    if not replica.state.keys.roots.is_genesis_valid(genesis):
         raise ConfigError(
             "trust.genesis is not signed by the key of trust.root_public_key, and no trust.root_chain leads from that "
             "key to the one that signed it"

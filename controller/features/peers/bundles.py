@@ -33,7 +33,7 @@ from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
 from federation.errors import InvalidWrite
 from federation.events.identifiers import StreamId
-from federation.state.data_policy import PAYLOADS, keeper_of
+from federation.state.data_policy import PAYLOADS, restricting_domain
 from souverix.formats.bundle.layout import AUDITORS
 from souverix.formats.bundle.writer import MIN_VOLUME_BYTES
 from souverix.formatting import enum_name
@@ -245,7 +245,7 @@ class BundleMethods(Part):
             check_digest(digest, "payloads")
         for digest in set(request.without_payloads) - {ALL}:
             check_digest(digest, "without_payloads")
-        keeper = keeper_of(self._state, PAYLOADS, self._own_domain, peer.domain)
+        keeper = restricting_domain(self._state, PAYLOADS, self._own_domain, peer.domain)
         if keeper and request.payloads:
             raise DataKept(
                 f"payloads are kept in {keeper} by its data policy: a bundle for {peer.controller} contains none",

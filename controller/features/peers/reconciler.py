@@ -29,7 +29,7 @@ from federation.writes.due_records import (
 )
 from federation.writes.lost_changes import lost_changes_due, show_lost_changes
 from federation.writes.proposal import Proposal
-from federation.writes.repair import reappend_overlooked
+from federation.writes.repair import reappend_masked
 from federation.writes.transfers import authority_key, claims_due, release_key, releases_due
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, authority_pb2
@@ -64,7 +64,7 @@ class FederationReconciler(Reconciler[str]):
         #: `DroppedEvents.changes` when no record was due.
         self._drops_reported = 0
         self._listening = contextlib.ExitStack()
-        self._listening.enter_context(replica.changes.listen(self._pending_audit.take_note))
+        self._listening.enter_context(replica.changes.listen(self._pending_audit.record_commit))
         self._work: dict[str, Callable[[], Outcome]] = {
             "log set back": self._record_set_back,
             "dropped events": self._record_drops,
@@ -91,7 +91,7 @@ class FederationReconciler(Reconciler[str]):
             or self.state.lost_changes
             or self.state.dropped.changes != self._drops_reported
             or self.state.confirmations.waiting
-            or self.state.reappending.overlooked
+            or self.state.reappending.masked
             or timestamp_caps_due(self.state, self._own_domain)
             or applied.of(AUTHORITY_RELEASE)
         ):
@@ -171,7 +171,7 @@ class FederationReconciler(Reconciler[str]):
                 return
 
     def _reappend_overlooked(self) -> Outcome:
-        return reappend_overlooked if self.state.reappending.overlooked else None
+        return reappend_masked if self.state.reappending.masked else None
 
     # Conflicts.
 

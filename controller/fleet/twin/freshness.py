@@ -23,7 +23,7 @@ from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, Measured
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.twin.hops import Hop, hops_between, is_kept_open, recorded_down_since_ms
-from federation.state.data_policy import BLOBS, OBSERVATIONS, keeper_of
+from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
 from federation.state.state import State
 from souverix.v1 import data_policy_pb2
 
@@ -149,7 +149,7 @@ class Freshness:
             self._kept[domain] = [
                 data_policy_pb2.KeptData(kind=kind, domain=keeper)
                 for kind in (BLOBS, OBSERVATIONS)
-                if (keeper := keeper_of(self._state, kind, domain, self.own_domain))
+                if (keeper := restricting_domain(self._state, kind, domain, self.own_domain))
             ]
         return self._kept[domain]
 
@@ -243,7 +243,7 @@ class Freshness:
 
     def _elsewhere(self, domains: Sequence[str]) -> list[str]:
         """Returns the domains that another controller serves. Often there are none; this is checked first."""
-        own = self._state.authority.spoken_for(self._state.controller)
+        own = self._state.authority.domains_represented_by(self._state.controller)
         return [] if own.issuperset(domains) else [d for d in domains if d not in own]
 
     def _controller_of(self, domain: str) -> str:

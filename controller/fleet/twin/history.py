@@ -46,7 +46,7 @@ class Histories:
         """Sets the store of older transitions."""
         self._past = past
 
-    def take_note(self, applied: Applied) -> None:
+    def record_commit(self, applied: Applied) -> None:
         """Adds the transitions of one commit. When a node moves to another domain, its transitions are copied there.
         Such copies are skipped if the originals are known.
         """

@@ -60,7 +60,7 @@ from federation.events.aspects import (
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
-from federation.events.invalid_values import MAX_SPAN_SECONDS
+from federation.events.invalid_values import MAX_DURATION_SECONDS
 from federation.events.merge import Siblings
 from federation.state.state import State
 from federation.state.table import Aspects
@@ -346,7 +346,7 @@ def _fill_last_contact(
         set_time(runtime.last_heartbeat_time, until_ms)
     if runtime.HasField("uptime") and until_ms > report_ms:
         uptime_ms = max(0, runtime.uptime.ToMilliseconds()) + until_ms - report_ms
-        set_span(runtime.uptime, min(uptime_ms, MAX_SPAN_SECONDS * 1000))
+        set_span(runtime.uptime, min(uptime_ms, MAX_DURATION_SECONDS * 1000))
 
 
 def any_unconfirmed(facts: Facts, domain: str, winners: Mapping[str, Write]) -> bool:

@@ -211,10 +211,10 @@ class Store:
             await self._relieved.wait()
             self._raise_failure()
 
-    def take_note(self, applied: Applied, log_hash: bytes) -> None:
+    def record_commit(self, applied: Applied, log_hash: bytes) -> None:
         """Notes a commit after it was applied. `log_hash` is the log's hash after it. Raises `StoreDamaged`."""
         self._raise_failure()
-        self._recorder.take_note(applied)
+        self._recorder.record_commit(applied)
         changed = self._changed
         for key in applied.keys:
             changed[key[:2]] = None
@@ -235,8 +235,8 @@ class Store:
             asyncio.get_running_loop().call_soon(self._cool)
         return aspects
 
-    def glance(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
-        """See `ColdSubjects.glance`. Raises `StoreDamaged`."""
+    def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
+        """See `ColdSubjects.peek`. Raises `StoreDamaged`."""
         try:
             packed = self._file.load_all(domain, subjects)
             return {name: unpack_aspects(packed[name], self._state.decoder) for name in subjects}

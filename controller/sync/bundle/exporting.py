@@ -23,7 +23,7 @@ from controller.sync.bundle.peers import BundlePeer
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
-from federation.state.data_policy import BLOBS, keeper_of
+from federation.state.data_policy import BLOBS, restricting_domain
 from federation.sync.bundles import Selection, positions
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2, sync_pb2
@@ -139,7 +139,7 @@ class Exporter:
         """
         state, reader = self._replica.state, self._options.peer.domain
         for run in runs:
-            if run.stream.lane != int(Lane.TELEMETRY) or keeper_of(
+            if run.stream.lane != int(Lane.TELEMETRY) or restricting_domain(
                 state, BLOBS, run.stream.domain, reader
             ):
                 continue

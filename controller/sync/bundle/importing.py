@@ -32,7 +32,7 @@ from federation.errors import InvalidWrite
 from federation.events.clock import wall_ms_of
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.rules.root_succession import Difference
-from federation.sync.bundles import Follower, Reread, Standing, held_positions
+from federation.sync.bundles import BundleChecker, RunStatus, SecondPass, held_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.writes.proposal import Proposal
@@ -57,17 +57,17 @@ MAX_MISSING = 100
 
 
 _REFUSED = {
-    Standing.ROLLBACK: (
+    RunStatus.ROLLBACK: (
         "BUNDLE_CHAIN_CONTRADICTED",
         "holds other events than this controller under the same numbers; one of the two logs was set back. Nothing "
         "was taken in; find out which one before any further exchange",
     ),
-    Standing.FORGED: (
+    RunStatus.FORGED: (
         "BUNDLE_SEAL_INVALID",
         "holds events that their origin did not seal. Nothing was imported; the exporter's log is damaged, or the "
         "exporter is not to be trusted",
     ),
-    Standing.OUT_OF_SCOPE: (
+    RunStatus.OUT_OF_SCOPE: (
         "BUNDLE_OUT_OF_SCOPE",
         "holds events of a domain above its exporter. Nothing was imported",
     ),
@@ -149,8 +149,8 @@ class Importer:
             if peer.is_parent and not check_only:
                 own = OwnStreams(self._replica, peer.controller)
                 await own.check_held(manifest.held)
-            follower = Follower(scope)
-            result = self.imported = await self._verify(reader, peer, follower, own)
+            checker = BundleChecker(scope)
+            result = self.imported = await self._verify(reader, peer, checker, own)
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
             if peer.is_parent:
@@ -163,7 +163,7 @@ class Importer:
                 contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
                     await self._store_payload(reader, contents, part)
-                await self._apply(reader, contents, scope, follower.read_again(), result)
+                await self._apply(reader, contents, scope, checker.second_pass(), result)
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._payloads_of(manifest))
@@ -221,7 +221,7 @@ class Importer:
         )
 
     async def _verify(
-        self, reader: BundleReader, peer: BundlePeer, follower: Follower, own: OwnStreams | None
+        self, reader: BundleReader, peer: BundlePeer, checker: BundleChecker, own: OwnStreams | None
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and compares it with the log. Applies none of its events."""
         manifest = reader.manifest
@@ -235,12 +235,12 @@ class Importer:
         contents = reader.contents(self._private_key)
         while (content := await asyncio.to_thread(next, contents, None)) is not None:
             for run in content.runs:
-                standing = _classify(follower, run)
-                if own is not None and own.covers(run) and standing is not Standing.DECLINED:
+                status = _classify(checker, run)
+                if own is not None and own.covers(run) and status is not RunStatus.DECLINED:
                     await own.take(run)
-                    standing = Standing.APPLIED if standing is Standing.ROLLBACK else standing
-                if standing in _REFUSED:
-                    reason, message = _REFUSED[standing]
+                    status = RunStatus.APPLIED if status is RunStatus.ROLLBACK else status
+                if status in _REFUSED:
+                    reason, message = _REFUSED[status]
                     stream = f"{run.stream.domain}/{run.stream.controller}"
                     raise ServiceError(
                         grpc.StatusCode.FAILED_PRECONDITION,
@@ -251,7 +251,7 @@ class Importer:
             self.done = reader.read_bytes
         if own is not None:
             await own.repair()
-        for gap in islice(follower.missing.values(), MAX_MISSING):
+        for gap in islice(checker.missing.values(), MAX_MISSING):
             result.missing.add(
                 stream=stream_to_message(gap.stream),
                 first_sequence=gap.first_sequence,
@@ -262,13 +262,13 @@ class Importer:
         if result.missing or any(held.held_bytes < part.offset for part, held in parts):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GAP
         elif (
-            follower.new_events
-            or follower.shows_clash
+            checker.new_events
+            or checker.shows_clash
             or any(held.held_bytes < part.offset + part.length for part, held in parts)
         ):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GOOD
         events = sum(segment.events for segment in manifest.segments)
-        result.events_repeated = events - follower.new_events - follower.declined_events
+        result.events_repeated = events - checker.new_events - checker.declined_events
         return result
 
     async def _payloads_of(self, manifest: bundle_pb2.Manifest) -> list[payload_pb2.Payload]:
@@ -310,7 +310,7 @@ class Importer:
         reader: BundleReader,
         contents: _Contents,
         scope: LinkScope,
-        reread: Reread,
+        second_pass: SecondPass,
         result: controller_pb2.ImportResult,
     ) -> None:
         """Writes the events to the log in order, with a few proposals in progress at once."""
@@ -321,7 +321,7 @@ class Importer:
                 for runs in _batches(content.runs):
                     if len(in_flight) >= MAX_PROPOSALS_IN_FLIGHT:
                         await self._settle_first(in_flight, result)
-                    propose = self._propose(scope, reread, runs)
+                    propose = self._propose(scope, second_pass, runs)
                     in_flight.append(asyncio.create_task(propose))
                     # Let the task start now, so that the proposals reach the journal in this order.
                     await asyncio.sleep(0)
@@ -333,20 +333,20 @@ class Importer:
             await finish(_settle(in_flight, result))
 
     async def _propose(
-        self, scope: LinkScope, reread: Reread, runs: Sequence[event_pb2.Run]
+        self, scope: LinkScope, second_pass: SecondPass, runs: Sequence[event_pb2.Run]
     ) -> Committed[list[_RunResult]]:
         """Submits runs in the same way as a sync session. Leaves out those that the log already holds."""
         state = self._replica.state
-        findings = []
+        verified = []
         for run in runs:
             held = max(state.received(stream_from_message(run.stream)), run.first_sequence - 1)
             if run.seal.sequence > held or not scope.may_hold(run.stream.domain):
-                findings.append((run, reread.examine(run), run.seal.sequence - held))
+                verified.append((run, second_pass.verify_run(run), run.seal.sequence - held))
 
         def receive(proposal: Proposal) -> list[_RunResult]:
             return [
                 _RunResult(receive_on_link(proposal, scope, run, found), new_events)
-                for run, found, new_events in findings
+                for run, found, new_events in verified
             ]
 
         return await self._replica.journal().submit(receive)
@@ -423,9 +423,9 @@ async def _skip_bytes(pieces: Pieces, digest: str, held_bytes: int) -> Pieces:
         yield piece._replace(data=piece.data[max(0, held_bytes - piece.offset) :])
 
 
-def _classify(follower: Follower, run: event_pb2.Run) -> Standing:
+def _classify(checker: BundleChecker, run: event_pb2.Run) -> RunStatus:
     try:
-        return follower.stand(run)
+        return checker.classify(run)
     except InvalidWrite as error:
         raise BundleRefused(Reason.MALFORMED, str(error)) from error
 

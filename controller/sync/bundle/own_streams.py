@@ -13,7 +13,7 @@ import grpc
 
 from controller.errors.exceptions import JournalClosed, ServiceError, WriteOutcomeUnknown
 from controller.replica.replica import Replica
-from federation.events.chain import REMOVED, extend, leads_to_seal
+from federation.events.chain import REMOVED, extend, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.sync.fork_search import (
@@ -72,7 +72,7 @@ class OwnStreams:
             before = run.first_sequence - 1
             here = await self._read(chain_hash_at(self._replica.state, stream, before))
             chain_hash = here or b""
-            if not leads_to_seal(chain_hash, run):
+            if not matches_seal(chain_hash, run):
                 self._unknown.add(stream)
                 return
             self._points[stream] = [PeerPosition(stream, before, chain_hash)]

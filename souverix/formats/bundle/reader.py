@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
-from federation.events.chain import leads_to_seal
+from federation.events.chain import matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.root_succession import RootChainRefused, check_chain
@@ -290,7 +290,7 @@ def _check_runs(content: bundle_pb2.Content, progress: dict[StreamId, _Progress]
             raise BundleRefused(
                 Reason.NOT_AS_DECLARED, f"a run of {stream} is not what the manifest declares"
             )
-        if position.chain_hash is not None and not leads_to_seal(position.chain_hash, run):
+        if position.chain_hash is not None and not matches_seal(position.chain_hash, run):
             raise BundleRefused(
                 Reason.CHAIN_BROKEN,
                 f"event {run.first_sequence} of {stream} does not follow the one before it",

@@ -95,7 +95,7 @@ def extend_chain(
             f"the old key is root {last.public_key.hex()}, and the chain ends with root {expected.hex()}"
         )
     try:
-        if not RootChain(Ed25519Verifier(), expected, before).genesis_is_good(genesis):
+        if not RootChain(Ed25519Verifier(), expected, before).is_genesis_valid(genesis):
             first = roots_of(before)[0] if before else expected
             raise RootFileRefused(
                 f"the genesis is of another root or federation: root {first.hex()} did not sign it for this chain"

@@ -16,7 +16,7 @@ from controller.app import running
 from controller.config.file import load_config
 from federation.events.invalid_values import (
     MAX_SECONDS,
-    MAX_SPAN_SECONDS,
+    MAX_DURATION_SECONDS,
     MIN_SECONDS,
     remove_invalid,
 )
@@ -44,7 +44,7 @@ ODD = {
     "early": Odd(-(10**12), -(2**62), -math.inf, -1),
     "deep": Odd(1, 1, 1.0, 3, levels=33),
     # These are valid, but at the edge.
-    "last": Odd(MAX_SECONDS, MAX_SPAN_SECONDS, 1e308, 255),
+    "last": Odd(MAX_SECONDS, MAX_DURATION_SECONDS, 1e308, 255),
     "first": Odd(MIN_SECONDS, -MAX_SPAN_SECONDS, -1e308, 2),
 }
 

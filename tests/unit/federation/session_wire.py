@@ -10,7 +10,16 @@ from federation.events.aspects import NODE_SPEC, POLICY
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.sync import fork_search
-from federation.sync.effects import Acknowledged, Close, Compare, Effect, Ingest, Live, Passed, Send
+from federation.sync.effects import (
+    Acknowledged,
+    Close,
+    Compare,
+    Deliver,
+    Effect,
+    Ingest,
+    Live,
+    Send,
+)
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import LogReading
 from federation.sync.session import Session
@@ -61,8 +70,8 @@ class Side:
         self.held: list[Ingest] = []
         self.holds_ingests = False
         #: The result of a comparison, if something must be done about it.
-        self.comparison: fork_search.ForkFindings | None = None
-        self._comparing: Generator[Any, Any, fork_search.ForkFindings] | None = None
+        self.comparison: fork_search.ForkResult | None = None
+        self._comparing: Generator[Any, Any, fork_search.ForkResult] | None = None
 
     @property
     def now_ms(self) -> int:
@@ -101,7 +110,7 @@ class Side:
                     with_parent=self.session.peer_role is PeerRole.PARENT,
                 )
                 self._compare(None)
-            elif isinstance(effect, Passed):
+            elif isinstance(effect, Deliver):
                 self._pass(effect.frame)
             elif isinstance(effect, Live):
                 self.live += 1
@@ -117,7 +126,7 @@ class Side:
             self.carry_out([Send(sync_pb2.Frame(show_run=outcome))])
         elif isinstance(outcome, event_pb2.Run):
             self._compare(self.controller.submit(lambda p: adopt(p, outcome, self.session.peer)))
-        elif outcome == fork_search.ForkFindings():
+        elif outcome == fork_search.ForkResult():
             self.carry_out(self.session.compared(self.now_ms, self.clock))
         else:
             self.comparison = outcome

@@ -87,7 +87,7 @@ def test_position_of_telemetry_is_no_acknowledgement(region: MemoryController) -
     telemetry = StreamId("region-a", region.identity.origin, Lane.TELEMETRY)
     both.position(telemetry, 3)
     assert both.acked == {}
-    both.brought(telemetry, 3)
+    both.peer_sent(telemetry, 3)
     assert both.acked == {telemetry: 3}
 
 

@@ -231,7 +231,7 @@ def test_a_sealed_controller_goes_on_under_a_new_incarnation_with_a_key_granted_
 
     assert version(tree.region.state) == version(tree.root.state) == "healed"
     stream = StreamId(ZONE, tree.zone.identity.origin._replace(incarnation=3), Lane.STATE)
-    standing = tree.region.state.keys.standing(
+    standing = tree.region.state.keys.check_entitlement(
         stream, ZONE, 1, 1, stolen.key_id, tree.region.state.authority
     )
     assert standing == "KEY_NOT_VALID"
@@ -356,11 +356,11 @@ def test_a_checkpoint_and_what_follows_it_give_the_same_bounds_and_outcome(seed:
     state, store = State(*fresh, whole.validity.preloaded), MemoryStore()
     store.follow(state)
     for commit in observer.commits:
-        store.take_note(state.apply(commit.offset, commit))
+        store.record_commit(state.apply(commit.offset, commit))
         if chance.random() < 0.2:
             store.store(lambda: chance.random() < 0.5)
             state = store.restored(State(*fresh))
             for later in observer.commits[state.next_offset : commit.offset + 1]:
-                store.take_note(state.apply(later.offset, later))
+                store.record_commit(state.apply(later.offset, later))
     assert contents(state) == contents(whole)
     assert state.validity.is_final

@@ -8,7 +8,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.sync.bundles import Follower, Selection, Standing, held_positions, positions
+from federation.sync.bundles import BundleChecker, RunStatus, Selection, held_positions, positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
@@ -139,12 +139,12 @@ def test_runs_are_followed_without_being_taken(
     region.write_policy("region-a", "second")
     runs = list(selected(region, up(region), {}, step=1))
     before = root.state.next_offset
-    follower = Follower(down(root))
-    assert {follower.stand(run) for run in runs} <= {Standing.NEW, Standing.APPLIED}
+    follower = BundleChecker(down(root))
+    assert {follower.classify(run) for run in runs} <= {RunStatus.NEW, RunStatus.APPLIED}
     assert root.state.next_offset == before
     take_in(root, region.name, runs)
-    again = Follower(down(root))
-    assert {again.stand(run) for run in runs} == {Standing.APPLIED}
+    again = BundleChecker(down(root))
+    assert {again.classify(run) for run in runs} == {RunStatus.APPLIED}
 
 
 def test_a_gap_names_what_is_missing(root: MemoryController, region: MemoryController) -> None:
@@ -153,8 +153,8 @@ def test_a_gap_names_what_is_missing(root: MemoryController, region: MemoryContr
     *_, last = [
         r for r in selected(region, up(region), {}, step=1) if Lane(r.stream.lane) is Lane.CONTROL
     ]
-    follower = Follower(down(root))
-    assert follower.stand(last) is Standing.GAP
+    follower = BundleChecker(down(root))
+    assert follower.classify(last) is RunStatus.GAP
     [missing] = follower.missing.values()
     held = root.state.received(missing.stream)
     assert (missing.first_sequence, missing.last_sequence) == (held + 1, last.first_sequence - 1)
@@ -169,7 +169,7 @@ def test_other_events_under_the_same_numbers_are_a_rollback(
     run = event_pb2.Run()
     run.CopyFrom(runs[-1])
     run.seal.chain_hash = bytes(32)
-    assert Follower(down(root)).stand(run) is Standing.ROLLBACK
+    assert BundleChecker(down(root)).classify(run) is RunStatus.ROLLBACK
 
 
 def test_a_run_that_does_not_follow_what_is_held_is_a_rollback(
@@ -180,7 +180,7 @@ def test_a_run_that_does_not_follow_what_is_held_is_a_rollback(
     changed = event_pb2.Run()
     changed.CopyFrom(run)
     changed.events[-1] = changed.events[-1] + b"\x30\x01"
-    assert Follower(down(root)).stand(changed) is Standing.ROLLBACK
+    assert BundleChecker(down(root)).classify(changed) is RunStatus.ROLLBACK
 
 
 def test_a_seal_that_a_known_key_did_not_make_is_forged(
@@ -191,7 +191,7 @@ def test_a_seal_that_a_known_key_did_not_make_is_forged(
     changed = event_pb2.Run()
     changed.CopyFrom(run)
     changed.seal.signature = bytes(64)
-    assert Follower(down(root)).stand(changed) is Standing.FORGED
+    assert BundleChecker(down(root)).classify(changed) is RunStatus.FORGED
 
 
 def test_a_child_brings_its_subtree_only(root: MemoryController, region: MemoryController) -> None:
@@ -202,14 +202,14 @@ def test_a_child_brings_its_subtree_only(root: MemoryController, region: MemoryC
         for r in selected(other, scope_of(other, PeerRole.PARENT, "global"), {})
         if r.stream.domain == "region-b" and r.stream.controller == other.name
     ]
-    assert Follower(down(root)).stand(run) is Standing.DECLINED
+    assert BundleChecker(down(root)).classify(run) is RunStatus.DECLINED
     run.stream.domain = "global"
-    assert Follower(down(root)).stand(run) is Standing.OUT_OF_SCOPE
+    assert BundleChecker(down(root)).classify(run) is RunStatus.OUT_OF_SCOPE
 
 
 def test_a_malformed_run_is_the_bringers_fault(root: MemoryController) -> None:
     with pytest.raises(InvalidWrite):
-        Follower(down(root)).stand(event_pb2.Run())
+        BundleChecker(down(root)).classify(event_pb2.Run())
 
 
 def test_a_peer_that_holds_another_head_is_sent_that_stream_whole(
@@ -236,9 +236,9 @@ def test_what_a_peer_holds_beyond_ours_counts_as_far_as_we_hold_it(
     assert held == said.sequence - 10
 
 
-def followed(controller: MemoryController, runs: list[event_pb2.Run]) -> Follower:
-    follower = Follower(down(controller))
-    assert {follower.stand(run) for run in runs} <= {Standing.NEW, Standing.APPLIED}
+def followed(controller: MemoryController, runs: list[event_pb2.Run]) -> BundleChecker:
+    follower = BundleChecker(down(controller))
+    assert {follower.classify(run) for run in runs} <= {RunStatus.NEW, RunStatus.APPLIED}
     return follower
 
 
@@ -248,7 +248,7 @@ def test_what_is_read_again_is_taken_without_being_computed_again(
     for number in range(5):
         region.write_policy("region-a", f"v{number}")
     runs = list(selected(region, up(region), {}, step=1))
-    again = followed(root, runs).read_again()
+    again = followed(root, runs).second_pass()
 
     def refuse(*_: object) -> bool:
         raise AssertionError("a chain or a seal was computed again")
@@ -258,7 +258,7 @@ def test_what_is_read_again_is_taken_without_being_computed_again(
     new = [run for run in runs if run.seal.sequence > held_of(root, run)]
     assert len(new) >= 5
     for run in new:
-        found = again.examine(run)
+        found = again.verify_run(run)
         assert found is not None
         assert root.submit(lambda p: p.receive(region.name, run, found)) is Receipt.TAKEN  # noqa: B023
     assert {stream for stream in region.state.streams if up(region).is_sent(stream)} <= {
@@ -279,10 +279,10 @@ def test_what_was_held_already_is_not_vouched_for(
     take_in(root, region.name, list(selected(region, up(region), {})))
     region.write_policy("region-a", "second")
     runs = own_runs(region)
-    again = followed(root, runs).read_again()
+    again = followed(root, runs).second_pass()
     overlapping = [run for run in runs if run.first_sequence <= held_of(root, run)]
     assert overlapping
-    assert [again.examine(run) for run in overlapping] == [None] * len(overlapping)
+    assert [again.verify_run(run) for run in overlapping] == [None] * len(overlapping)
 
 
 def test_a_seal_whose_key_became_known_in_between_is_judged_by_receipt(
@@ -292,11 +292,11 @@ def test_a_seal_whose_key_became_known_in_between_is_judged_by_receipt(
     [forged] = own_runs(region)
     forged.seal.signature = bytes(64)
     observer = MemoryController("observer", "region-a", root.root_signer)
-    follower = Follower(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
-    assert follower.stand(forged) is Standing.NEW
+    follower = BundleChecker(LinkScope(observer.state, "region-a", "observer", PeerRole.PARENT))
+    assert follower.classify(forged) is RunStatus.NEW
     observer.receive_from(root)
-    found = follower.read_again().examine(forged)
+    found = follower.second_pass().verify_run(forged)
     assert found is not None
-    assert not found.seal_is_good
+    assert not found.is_seal_valid
     receipt = observer.submit(lambda p: p.receive(root.name, forged, found))
     assert receipt is Receipt.QUARANTINED

@@ -38,7 +38,7 @@ def etags(state: State) -> dict[tuple[str, str], str]:
     found = {}
     for (domain, _), subjects in state.table.subjects.items():
         for subject in subjects:
-            aspects = sorted(state.table.glance(domain, subject))
+            aspects = sorted(state.table.peek(domain, subject))
             found[domain, subject] = digest_of(state, held_of(state, domain, subject, aspects))
     return found
 
@@ -64,7 +64,7 @@ def test_checkpoint_and_tail_are_the_whole_log_on_histories_of_faults(seed: int)
         cools = partial(_happens, chance)
         for commit in commits_of(controller):
             expected.apply(commit.offset, commit)
-            store.take_note(state.apply(commit.offset, commit))
+            store.record_commit(state.apply(commit.offset, commit))
             if expected.validity.truncated_late:
                 break  # From here on, only a replay that knows of the truncation can continue.
             if chance.random() < 0.3:
@@ -92,7 +92,7 @@ def test_runs_that_wait_and_refused_ones_are_remembered() -> None:
     def receive(run: event_pb2.Run) -> Receipt:
         receipt = stranger.submit(lambda p: p.receive("a peer", run))
         assert stranger.last_applied is not None
-        store.take_note(stranger.last_applied)
+        store.record_commit(stranger.last_applied)
         return receipt
 
     runs = [run for commit in zone.commits for run in commit.runs]
@@ -116,7 +116,7 @@ def test_runs_that_wait_and_refused_ones_are_remembered() -> None:
         before = len(stranger.commits)
         stranger.receive_from(other)
         for commit in stranger.commits[before:]:
-            store.take_note(restored.apply(commit.offset, commit))
+            store.record_commit(restored.apply(commit.offset, commit))
             store.store()
     assert restored.streams.keys() == stranger.state.streams.keys()
     assert not any(held.waiting for held in restored.streams.values())
@@ -132,7 +132,7 @@ def test_a_checkpoint_puts_only_what_changed() -> None:
     for number in range(600):
         root.write_policy(ROOT, f"v{number}", request_id=f"r{number}")
     for commit in root.commits:
-        store.take_note(state.apply(commit.offset, commit))
+        store.record_commit(state.apply(commit.offset, commit))
     store.store()
     names = {name.partition("/")[0] for name in store.parts}
     assert names == {"position", "authority", "stream", "index", "control", "requests"}
@@ -141,7 +141,7 @@ def test_a_checkpoint_puts_only_what_changed() -> None:
     root.write_policy(ROOT, "v600", request_id="r600")
     commit = root.commits[-1]
     before = dict(store.parts)
-    store.take_note(state.apply(commit.offset, commit))
+    store.record_commit(state.apply(commit.offset, commit))
     store.store()
     changed = {name for name in store.parts if store.parts[name] != before.get(name)}
     assert {name.partition("/")[0] for name in changed} == {
@@ -159,7 +159,7 @@ def test_damaged_part_is_told_apart(damage: bytes) -> None:
     root = root_controller()
     store = MemoryStore()
     store.follow(root.state)
-    store.take_note(Applied(0, streams=set(root.state.streams)))
+    store.record_commit(Applied(0, streams=set(root.state.streams)))
     store.store()
     [stream] = [name for name in store.parts if name.startswith("stream/")]
     with pytest.raises(CorruptStore):

@@ -3,7 +3,7 @@ from __future__ import annotations
 from federation.events.aspects import AUDIT, NODE_SPEC
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Lane, StreamId
-from federation.sync.comparison import POSITIONS_A_FRAME, Comparison
+from federation.sync.comparison import POSITIONS_PER_FRAME, Comparison
 from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -89,7 +89,7 @@ def test_equality_holds_for_what_the_digests_said_though_the_log_grew_since() ->
 
 def test_many_domains_come_in_pages_the_last_of_which_says_so() -> None:
     root = root_controller()
-    count = POSITIONS_A_FRAME + 5
+    count = POSITIONS_PER_FRAME + 5
 
     def decide(proposal: Proposal) -> None:
         for number in range(count - 1):
@@ -100,12 +100,12 @@ def test_many_domains_come_in_pages_the_last_of_which_says_so() -> None:
     root.submit(decide)
     pages = Comparison(root.state, everything).digests()
     assert [(len(page.digests), page.last) for page in pages] == [
-        (POSITIONS_A_FRAME, False),
+        (POSITIONS_PER_FRAME, False),
         (5, True),
     ]
     told = Comparison(root.state, everything).positions()
     assert [(len(page.positions), page.last) for page in told] == [
-        (POSITIONS_A_FRAME, False),
+        (POSITIONS_PER_FRAME, False),
         (5, True),
     ]
 

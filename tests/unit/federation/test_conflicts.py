@@ -43,7 +43,7 @@ def due_ids(ledger: ConflictLedger) -> set[str]:
 
 def test_rivals_that_stand_side_by_side_are_due_with_their_values() -> None:
     ledger = ConflictLedger()
-    ledger.saw_rivals(KEY, (B, A))
+    ledger.record_concurrent(KEY, (B, A))
     [due] = ledger.records_due()
     assert (due.key, due.conflict_id, due.dots) == (KEY, id_of(A, B), (A.dot, B.dot))
     assert due.siblings == {A.dot: A, B.dot: B}
@@ -52,73 +52,73 @@ def test_rivals_that_stand_side_by_side_are_due_with_their_values() -> None:
 
 def test_conflict_that_is_over_is_open_no_more_and_still_due() -> None:
     ledger = ConflictLedger()
-    ledger.saw_rivals(KEY, (A, B))
-    ledger.saw_rivals(KEY, ())
+    ledger.record_concurrent(KEY, (A, B))
+    ledger.record_concurrent(KEY, ())
     assert ledger.open_keys == {}
     assert due_ids(ledger) == {id_of(A, B)}
 
 
 def test_recorded_conflict_is_due_no_more_even_when_its_rivals_are_seen_again() -> None:
     ledger = ConflictLedger()
-    ledger.saw_rivals(KEY, (A, B))
-    ledger.saw_record(id_of(A, B), KEY, C, (A.dot, B.dot))
-    ledger.saw_rivals(KEY, (A, B))
+    ledger.record_concurrent(KEY, (A, B))
+    ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
+    ledger.record_concurrent(KEY, (A, B))
     assert ledger.due == {}
     assert ledger.recorded == {id_of(A, B): (KEY, C)}
 
 
 def test_record_that_came_first_leaves_nothing_due() -> None:
     ledger = ConflictLedger()
-    ledger.saw_record(id_of(A, B), KEY, C, (A.dot, B.dot))
-    ledger.saw_rivals(KEY, (A, B))
-    ledger.saw_resolution(KEY, write("r", resolves="ab"), (), never_here)
+    ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
+    ledger.record_concurrent(KEY, (A, B))
+    ledger.record_resolution(KEY, write("r", resolves="ab"), (), never_here)
     assert ledger.due == {}
 
 
 def test_record_speaks_for_the_pairs_among_its_siblings() -> None:
     ledger = ConflictLedger()
-    ledger.saw_rivals(KEY, (A, B))
-    ledger.saw_rivals(KEY, (A, B, C))
-    ledger.saw_record(id_of(A, B, C), KEY, write("r"), (A.dot, B.dot, C.dot))
-    ledger.saw_rivals(KEY, (A, C))
+    ledger.record_concurrent(KEY, (A, B))
+    ledger.record_concurrent(KEY, (A, B, C))
+    ledger.add_record(id_of(A, B, C), KEY, write("r"), (A.dot, B.dot, C.dot))
+    ledger.record_concurrent(KEY, (A, C))
     assert ledger.due == {}
 
 
 def test_record_does_not_speak_for_a_sibling_it_does_not_list() -> None:
     ledger = ConflictLedger()
-    ledger.saw_record(id_of(A, B), KEY, write("r"), (A.dot, B.dot))
-    ledger.saw_rivals(KEY, (A, B, C))
+    ledger.add_record(id_of(A, B), KEY, write("r"), (A.dot, B.dot))
+    ledger.record_concurrent(KEY, (A, B, C))
     assert due_ids(ledger) == {id_of(A, B, C)}
 
 
 def test_record_speaks_for_its_key_only() -> None:
     ledger = ConflictLedger()
     other = KEY._replace(subject="policies/p2")
-    ledger.saw_record("x", other, write("r"), (A.dot, B.dot))
-    ledger.saw_rivals(KEY, (A, B))
+    ledger.add_record("x", other, write("r"), (A.dot, B.dot))
+    ledger.record_concurrent(KEY, (A, B))
     assert due_ids(ledger) == {id_of(A, B)}
 
 
 def test_resolution_of_rivals_that_never_stood_here_waits_for_their_values() -> None:
     ledger = ConflictLedger()
-    ledger.saw_resolution(KEY, write("r", resolves="ab"), (A,), never_here)
+    ledger.record_resolution(KEY, write("r", resolves="ab"), (A,), never_here)
     assert ledger.records_due() == []
-    ledger.saw_covered(KEY, B)
+    ledger.record_superseded(KEY, B)
     [due] = ledger.records_due()
     assert due.siblings == {A.dot: A, B.dot: B}
 
 
 def test_several_conflicts_may_wait_for_one_value() -> None:
     ledger = ConflictLedger()
-    ledger.saw_resolution(KEY, write("r", resolves="ab"), (B,), never_here)
-    ledger.saw_resolution(KEY, write("r", resolves="abc"), (B, C), never_here)
-    ledger.saw_covered(KEY, A)
+    ledger.record_resolution(KEY, write("r", resolves="ab"), (B,), never_here)
+    ledger.record_resolution(KEY, write("r", resolves="abc"), (B, C), never_here)
+    ledger.record_superseded(KEY, A)
     assert due_ids(ledger) == {id_of(A, B), id_of(A, B, C)}
 
 
 def test_value_that_was_superseded_here_before_is_not_waited_for() -> None:
     ledger = ConflictLedger()
-    ledger.saw_resolution(KEY, write("r", resolves="ab"), (B,), lambda _, dot: dot == A.dot)
+    ledger.record_resolution(KEY, write("r", resolves="ab"), (B,), lambda _, dot: dot == A.dot)
     [due] = ledger.records_due()
     assert due.gone == {A.dot}
     record = conflict_record(due, rank, resolved=True)
@@ -127,10 +127,10 @@ def test_value_that_was_superseded_here_before_is_not_waited_for() -> None:
 
 def test_record_ends_the_waiting_for_values() -> None:
     ledger = ConflictLedger()
-    ledger.saw_resolution(KEY, write("r", resolves="ab"), (), never_here)
-    ledger.saw_record(id_of(A, B), KEY, C, (A.dot, B.dot))
-    ledger.saw_covered(KEY, A)
-    ledger.saw_covered(KEY, B)
+    ledger.record_resolution(KEY, write("r", resolves="ab"), (), never_here)
+    ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
+    ledger.record_superseded(KEY, A)
+    ledger.record_superseded(KEY, B)
     assert ledger.due == {}
 
 

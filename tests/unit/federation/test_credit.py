@@ -15,15 +15,15 @@ def test_last_frame_may_overdraw_and_the_next_waits_for_what_comes_back() -> Non
     credit = Credit()
     credit.opened(100)
     credit.sent(150)
-    assert (credit.may_send, credit.under_way_bytes) == (False, 150)
-    credit.came_back(150)
-    assert (credit.may_send, credit.under_way_bytes) == (True, 0)
+    assert (credit.may_send, credit.in_flight_bytes) == (False, 150)
+    credit.replenished(150)
+    assert (credit.may_send, credit.in_flight_bytes) == (True, 0)
 
 
 def test_credit_without_measure_counts_up_to_the_bound() -> None:
     credit = Credit()
     credit.opened(1 << 62)
-    credit.came_back(1 << 62)
+    credit.replenished(1 << 62)
     credit.sent(MAX_CREDIT_BYTES)
     assert not credit.may_send
 
@@ -31,8 +31,8 @@ def test_credit_without_measure_counts_up_to_the_bound() -> None:
 def test_credit_for_what_was_never_sent_leaves_nothing_under_way() -> None:
     credit = Credit()
     credit.opened(10)
-    credit.came_back(50)
-    assert credit.under_way_bytes == 0
+    credit.replenished(50)
+    assert credit.in_flight_bytes == 0
 
 
 def test_peer_beyond_its_grant_is_told_so_until_credit_is_given_back() -> None:
@@ -40,5 +40,5 @@ def test_peer_beyond_its_grant_is_told_so_until_credit_is_given_back() -> None:
     credit.received(CREDIT_BYTES + 1)
     with pytest.raises(PeerError, match="credit"):
         credit.received(1)
-    credit.gave_back(CREDIT_BYTES + 1)
+    credit.granted(CREDIT_BYTES + 1)
     credit.received(1)

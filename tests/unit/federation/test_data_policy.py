@@ -7,7 +7,7 @@ import pytest
 from federation.events import aspects
 from federation.events.aspects import DOMAIN_SPEC, NODE_SPEC, POLICY
 from federation.events.identifiers import Key, Lane
-from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, keeper_of
+from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, restricting_domain
 from federation.sync.bundles import Selection
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -47,19 +47,19 @@ def test_data_is_kept_from_those_outside_only(
     root: MemoryController, region: MemoryController, kind: data_policy_pb2.DataKind
 ) -> None:
     region.declare("edge-a1", "region-a")
-    assert keeper_of(region.state, kind, "edge-a1", ROOT) == ""
+    assert restricting_domain(region.state, kind, "edge-a1", ROOT) == ""
     keep(region, kind)
-    assert keeper_of(region.state, kind, "edge-a1", ROOT) == "region-a"
-    assert keeper_of(region.state, kind, "region-a", ROOT) == "region-a"
-    assert keeper_of(region.state, kind, "edge-a1", "region-a") == ""
-    assert keeper_of(region.state, kind, "region-a", "edge-a1") == ""
-    assert keeper_of(region.state, kind, ROOT, "region-a") == ""
+    assert restricting_domain(region.state, kind, "edge-a1", ROOT) == "region-a"
+    assert restricting_domain(region.state, kind, "region-a", ROOT) == "region-a"
+    assert restricting_domain(region.state, kind, "edge-a1", "region-a") == ""
+    assert restricting_domain(region.state, kind, "region-a", "edge-a1") == ""
+    assert restricting_domain(region.state, kind, ROOT, "region-a") == ""
 
 
 def test_who_keeps_observations_keeps_their_blobs(region: MemoryController) -> None:
     keep(region, OBSERVATIONS)
-    assert keeper_of(region.state, BLOBS, "region-a", ROOT) == "region-a"
-    assert keeper_of(region.state, PAYLOADS, "region-a", ROOT) == ""
+    assert restricting_domain(region.state, BLOBS, "region-a", ROOT) == "region-a"
+    assert restricting_domain(region.state, PAYLOADS, "region-a", ROOT) == ""
 
 
 def test_kept_observations_do_not_pass_the_link_and_everything_else_does(
@@ -91,7 +91,7 @@ def test_observations_stay_from_the_rule_on_and_follow_when_it_ends(
     below.wake()
     exchange(below, above)
     assert firmware_at(root) == {"1.0"}
-    assert keeper_of(root.state, OBSERVATIONS, "region-a", ROOT) == "region-a"
+    assert restricting_domain(root.state, OBSERVATIONS, "region-a", ROOT) == "region-a"
     keep(region)
     below.wake()
     exchange(below, above)

@@ -54,19 +54,19 @@ def test_numbers_hold_for_later_frames() -> None:
 
 @pytest.mark.parametrize("index", [1, 7])
 def test_numbers_are_given_one_after_the_other(index: int) -> None:
-    with pytest.raises(PeerError, match="is not the next"):
+    with pytest.raises(PeerError, match="is out of order"):
         inbox_of().take(sync_pb2.Runs(interns=[intern(index, STREAM)]))
 
 
 def test_number_is_given_once() -> None:
     inbox = inbox_of()
     inbox.take(sync_pb2.Runs(interns=[intern(0, STREAM)]))
-    with pytest.raises(PeerError, match="is not the next"):
+    with pytest.raises(PeerError, match="is out of order"):
         inbox.take(sync_pb2.Runs(interns=[intern(0, OTHER)]))
 
 
 def test_number_never_given_is_refused() -> None:
-    with pytest.raises(PeerError, match="was not named"):
+    with pytest.raises(PeerError, match="was not announced"):
         inbox_of().take(sync_pb2.Runs(runs=[run(0)]))
 
 

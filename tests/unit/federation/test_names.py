@@ -10,7 +10,7 @@ from federation.events.aspects import KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.names import is_declined, is_stranded, lost_in
-from federation.sync.bundles import Follower, Standing, positions
+from federation.sync.bundles import BundleChecker, RunStatus, positions
 from federation.sync.child_limits import ChildBudget, Limited
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
@@ -154,8 +154,8 @@ def test_a_bundle_with_a_loser_is_taken_without_it(
     declare_staging(b)
     b.write_policy("b", "after")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, b.name, "b")
-    follower, runs = Follower(scope), own_runs(b)
-    assert {follower.stand(run) for run in runs} == {Standing.DECLINED, Standing.NEW}
+    follower, runs = BundleChecker(scope), own_runs(b)
+    assert {follower.classify(run) for run in runs} == {RunStatus.DECLINED, RunStatus.NEW}
     assert follower.shows_clash
     root.submit(lambda p: [receive_on_link(p, scope, run) for run in runs])
     assert versions(root, "b") == {"after"}

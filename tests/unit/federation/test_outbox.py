@@ -11,7 +11,7 @@ from federation.sync.outbox import (
     FAR_COMMITS,
     LEAD_BYTES,
     MAX_JOINED_BYTES,
-    MAX_RUNS_A_FRAME,
+    MAX_RUNS_PER_FRAME,
     PART_BYTES,
     LogReading,
     Outbox,
@@ -47,23 +47,25 @@ def new_outbox(
     controller: MemoryController,
     wanted: Callable[[StreamId], bool] = own_only,
     batch_events: int = 0,
-    max_put_by_bytes: int = PLENTY,
+    max_deferred_bytes: int = PLENTY,
 ) -> Outbox:
-    return Outbox(controller.state, wanted, batch_events, max_put_by_bytes)
+    return Outbox(controller.state, wanted, batch_events, max_deferred_bytes)
 
 
 def outbox_of(
-    controller: MemoryController, batch_events: int = 0, max_put_by_bytes: int = PLENTY
+    controller: MemoryController, batch_events: int = 0, max_deferred_bytes: int = PLENTY
 ) -> Outbox:
-    outbox = new_outbox(controller, batch_events=batch_events, max_put_by_bytes=max_put_by_bytes)
+    outbox = new_outbox(
+        controller, batch_events=batch_events, max_deferred_bytes=max_deferred_bytes
+    )
     outbox.reposition()
     return outbox
 
 
-def frames(outbox: Outbox, under_way_bytes: int = 0) -> list[tuple[sync_pb2.Runs, int]]:
+def frames(outbox: Outbox, in_flight_bytes: int = 0) -> list[tuple[sync_pb2.Runs, int]]:
     """What goes out now, with so much under way already."""
     found = []
-    while (taken := outbox.next_frame(under_way_bytes)) is not None:
+    while (taken := outbox.next_frame(in_flight_bytes)) is not None:
         found.append((taken[0].runs, taken[1]))
     return found
 
@@ -156,7 +158,7 @@ def test_joined_runs_and_frames_are_cut_by_size(region: MemoryController) -> Non
 
 def test_frame_names_no_more_runs_than_its_bound(region: MemoryController) -> None:
     def decide(proposal: Proposal) -> None:
-        for number in range(MAX_RUNS_A_FRAME + 1):
+        for number in range(MAX_RUNS_PER_FRAME + 1):
             proposal.write(
                 f"domain-{number}", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec(), principal="a"
             )
@@ -166,7 +168,7 @@ def test_frame_names_no_more_runs_than_its_bound(region: MemoryController) -> No
     reading = outbox.next_reading()
     assert reading is not None
     outbox.take(reading, commits_from(region, reading))
-    assert [len(runs.runs) for runs, _ in frames(outbox)] == [MAX_RUNS_A_FRAME, 1]
+    assert [len(runs.runs) for runs, _ in frames(outbox)] == [MAX_RUNS_PER_FRAME, 1]
 
 
 def test_streams_are_named_in_full_once_and_by_number_after(region: MemoryController) -> None:
@@ -203,12 +205,12 @@ def overtaken(region: MemoryController) -> None:
         write_node(region)
 
 
-@pytest.mark.parametrize("max_put_by_bytes", [1, 300, PLENTY])
+@pytest.mark.parametrize("max_deferred_bytes", [1, 300, PLENTY])
 def test_control_overtakes_what_lies_before_it(
-    region: MemoryController, max_put_by_bytes: int
+    region: MemoryController, max_deferred_bytes: int
 ) -> None:
     overtaken(region)
-    outbox = outbox_of(region, max_put_by_bytes=max_put_by_bytes)
+    outbox = outbox_of(region, max_deferred_bytes=max_deferred_bytes)
     order = []
     while (reading := outbox.next_reading()) is not None or not outbox.exhausted:
         if reading is not None:
@@ -251,7 +253,7 @@ def test_line_is_not_idle_while_control_is_looked_for(region: MemoryController) 
 def test_fact_stated_during_a_backlog_is_fetched_by_itself(region: MemoryController) -> None:
     for _ in range(FAR_COMMITS + 10):
         write_node(region)
-    outbox = outbox_of(region, max_put_by_bytes=1)
+    outbox = outbox_of(region, max_deferred_bytes=1)
     reading = outbox.next_reading()
     assert reading is not None
     outbox.take(reading, commits_from(region, reading, count=2))

@@ -135,7 +135,7 @@ def test_restored_checkpoint_knows_the_same_winner(fleet: Fleet) -> None:
     store, state = MemoryStore(), fresh()
     store.follow(state)
     for commit in fleet.root.commits:
-        store.take_note(state.apply(commit.offset, commit))
+        store.record_commit(state.apply(commit.offset, commit))
     store.store(lambda: True)
     winner = store.restored(fresh()).winner(POLICY)
     assert winner is not None

@@ -40,7 +40,7 @@ def keep_days(controller: MemoryController, days: int) -> int:
         lambda stream, event, aspect, time_ms: time_ms < cutoff_ms,
     )
     for commit in reversed(controller.commits):
-        superseded.look_at(commit)
+        superseded.scan(commit)
     controller.commits = shorten(controller.commits, superseded.events)
     return sum(map(len, superseded.events.values()))
 

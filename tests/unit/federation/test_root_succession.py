@@ -201,13 +201,13 @@ def test_every_root_of_a_chain_stands_for_the_genesis_and_no_other() -> None:
     chain = chain_of(R0, R1, R2)
     for root in (R0, R1, R2):
         roots = RootChain(VERIFIER, root.public_key, chain)
-        assert roots.genesis_is_good(GENESIS)
-        assert not roots.genesis_is_good(OTHER_GENESIS), "the old root signed it, and is followed"
-        assert not roots.genesis_is_good(
+        assert roots.is_genesis_valid(GENESIS)
+        assert not roots.is_genesis_valid(OTHER_GENESIS), "the old root signed it, and is followed"
+        assert not roots.is_genesis_valid(
             genesis_of(root, "global-control", Ed25519Signer.generate())
         )
-    assert RootChain(VERIFIER, R0.public_key).genesis_is_good(GENESIS)
-    assert not RootChain(VERIFIER, R1.public_key).genesis_is_good(GENESIS)
+    assert RootChain(VERIFIER, R0.public_key).is_genesis_valid(GENESIS)
+    assert not RootChain(VERIFIER, R1.public_key).is_genesis_valid(GENESIS)
 
 
 def test_a_chain_in_which_the_given_root_is_not_is_refused() -> None:
@@ -222,7 +222,7 @@ def test_a_genesis_of_the_same_words_counts_under_the_first_root_only() -> None:
     again.CopyFrom(GENESIS)
     again.signature = genesis_of(R3, "global-control", Ed25519Signer.generate()).signature
     assert genesis_hash(again) == NAMED
-    assert not RootChain(VERIFIER, R1.public_key, chain_of(R0, R1)).genesis_is_good(again)
+    assert not RootChain(VERIFIER, R1.public_key, chain_of(R0, R1)).is_genesis_valid(again)
 
 
 def test_what_is_known_is_no_objection_and_a_fork_of_it_is() -> None:
@@ -379,7 +379,7 @@ def test_a_chain_outlives_a_restart_from_the_store() -> None:
     store.follow(state)
     root.state_succession(successor(root, root.root_signer, new))
     for commit in root.commits:
-        store.take_note(state.apply(commit.offset, commit))
+        store.record_commit(state.apply(commit.offset, commit))
     store.store(lambda: False)
     back = store.restored(fresh(root))
     assert back.keys.roots.successions == root.state.keys.roots.successions

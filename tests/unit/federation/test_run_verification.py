@@ -8,7 +8,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
-from federation.writes.run_verification import RunVerification, examine
+from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller
 
@@ -33,7 +33,7 @@ def found(
 ) -> RunVerification:
     stream = stream_from_message(run.stream)
     start = chain_start(stream) if follows is None else follows
-    return examine(stream, run, start, receiver.state.keys, receiver.state.decoder)
+    return verify_run(stream, run, start, receiver.state.keys, receiver.state.decoder)
 
 
 def receipt(receiver: MemoryController, run: event_pb2.Run, findings: RunVerification) -> Receipt:
@@ -51,8 +51,8 @@ def test_a_good_run_is_found_good_and_decoded(
     root: MemoryController, region: MemoryController
 ) -> None:
     findings = found(root, new_run(region))
-    assert findings.chain_is_good
-    assert findings.seal_is_good
+    assert findings.is_chain_valid
+    assert findings.is_seal_valid
     assert findings.writes is not None
     assert [write.subject for write in findings.writes if write] == ["policies/p1"]
 
@@ -61,15 +61,15 @@ def test_a_run_that_does_not_follow_is_not_decoded(
     root: MemoryController, region: MemoryController
 ) -> None:
     findings = found(root, new_run(region), follows=bytes(32))
-    assert not findings.chain_is_good
+    assert not findings.is_chain_valid
     assert findings.writes is None
 
 
 def test_a_bad_seal_is_found(root: MemoryController, region: MemoryController) -> None:
     bad = changed(new_run(region))
     findings = found(root, bad)
-    assert findings.chain_is_good
-    assert not findings.seal_is_good
+    assert findings.is_chain_valid
+    assert not findings.is_seal_valid
     assert receipt(root, bad, findings) is Receipt.QUARANTINED
 
 
@@ -86,7 +86,7 @@ def test_bytes_that_are_no_event_are_found(
         seal=seal(region.signer, stream, 1, extend(chain_start(stream), events)),
     )
     findings = found(root, run)
-    assert findings.seal_is_good
+    assert findings.is_seal_valid
     assert findings.writes is None
     assert receipt(root, run, findings) is Receipt.QUARANTINED
 
@@ -132,8 +132,8 @@ def test_a_key_that_came_after_the_examination_counts(
     run = new_run(region)
     other = MemoryController("region-b-control", "region-b", root.root_signer)
     findings = found(other, run)
-    assert findings.chain_is_good
-    assert not findings.seal_is_good
+    assert findings.is_chain_valid
+    assert not findings.is_seal_valid
     other.receive_from(root)
     assert receipt(other, run, findings) is Receipt.TAKEN
     winner = other.state.winner(Key("region-a", "policies/p1", POLICY))

@@ -12,7 +12,7 @@ from federation.events.aspects import POLICY
 from federation.events.codec import BODY_TAGS, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.fork_search import (
-    ForkFindings,
+    ForkResult,
     PeerPosition,
     answer,
     compare,
@@ -20,7 +20,7 @@ from federation.sync.fork_search import (
 )
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
-from federation.writes.repair import reappend_overlooked, truncate
+from federation.writes.repair import reappend_masked, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on
@@ -230,7 +230,7 @@ def test_a_child_has_no_other_version_if_its_events_and_more_arrive_during_the_s
     assert region.state.received(stream) > held.sequence
     while isinstance(outcome, sync_pb2.FindFork):
         outcome = read_on(search, region.read, read_on(answer(zone.state, outcome), zone.read))
-    assert outcome == ForkFindings()
+    assert outcome == ForkResult()
 
 
 def test_own_events_that_come_back_before_their_key_come_again(root: MemoryController) -> None:
@@ -277,7 +277,7 @@ def test_a_parent_may_not_have_streams_truncated_that_were_written_below(
     connected(region, root)
     said = sync_pb2.Truncate()
     said.streams.add(stream=stream_to_message(stream_of(region)), sequence=0)
-    with pytest.raises(PeerError, match="was written below"):
+    with pytest.raises(PeerError, match="was written in this subtree"):
         read_on(truncated_by_parent(region.state, said), region.read)
     said = sync_pb2.Truncate()
     said.streams.add(stream=stream_to_message(stream_of(root)), sequence=0)
@@ -304,8 +304,8 @@ def test_a_write_is_not_taken_for_seen_by_who_saw_another_version(
     region.write_policy("region-a", "x1")
     below, above = connected(region, root)
     repaired(below, above)
-    assert [o.write.body().version for o in region.state.reappending.overlooked.values()] == ["v1"]
-    region.submit(reappend_overlooked)
+    assert [o.write.body().version for o in region.state.reappending.masked.values()] == ["v1"]
+    region.submit(reappend_masked)
     assert not region.state.reappending
     connected(region, root)
     assert versions(root, ROOT) == versions(region, ROOT)
@@ -326,7 +326,7 @@ def test_a_write_in_the_commit_of_a_truncation_hides_nothing(
 
     region.submit(write_and_truncate)
     region.go_on_after(region.identity.incarnation)
-    region.submit(reappend_overlooked)
+    region.submit(reappend_masked)
     connected(region, root)
     assert versions(root, "region-a") == versions(region, "region-a")
     assert versions(root, "region-a") >= {"v1", "x1"}
@@ -402,7 +402,7 @@ def test_a_write_that_saw_a_version_given_up_by_a_child_hides_nothing(
     root.go_on_after(1)
     below, above = connected(region, root)
     repaired(above, below)
-    root.submit(reappend_overlooked)
+    root.submit(reappend_masked)
     connected(region, root)
     assert versions(root, "region-a") == versions(region, "region-a")
     assert versions(root, "region-a") >= {"v1", "x1"}

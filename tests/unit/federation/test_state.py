@@ -9,7 +9,7 @@ from federation.events import aspects
 from federation.events.aspects import AUTHORITY, NODE_SPEC
 from federation.events.clock import stamp_of
 from federation.events.identifiers import Dot, Identity, Key, Lane, Origin, StreamId
-from federation.rules.evidence import MAX_EVIDENCE_A_STREAM
+from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
@@ -250,9 +250,9 @@ def test_later_runs_of_a_quarantined_stream_are_kept_without_effect(
 def test_evidence_of_refused_runs_is_bounded(
     root: MemoryController, region: MemoryController
 ) -> None:
-    for number in range(MAX_EVIDENCE_A_STREAM + 3):
+    for number in range(MAX_EVIDENCE_PER_STREAM + 3):
         region.write_policy("region-a", f"v{number}")
-    for run in runs_of(region)[-MAX_EVIDENCE_A_STREAM - 2 :]:
+    for run in runs_of(region)[-MAX_EVIDENCE_PER_STREAM - 2 :]:
         forged = event_pb2.Run()
         forged.CopyFrom(run)
         forged.first_sequence = forged.seal.sequence = 1
@@ -260,7 +260,7 @@ def test_evidence_of_refused_runs_is_bounded(
             assert root.submit(partial(receive, run=forged)) is Receipt.QUARANTINED
 
     kept = [q for commit in root.commits for q in commit.quarantined]
-    assert len(kept) == MAX_EVIDENCE_A_STREAM
+    assert len(kept) == MAX_EVIDENCE_PER_STREAM
     assert len({q.run.seal.chain_hash for q in kept}) == len(kept)
 
 

@@ -34,7 +34,7 @@ class Shelf:
         self.loads += 1
         return dict(self.held[domain, subject])
 
-    def glance(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
+    def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
         self.glances += 1
         return {subject: dict(self.held[domain, subject]) for subject in subjects}
 
@@ -57,14 +57,14 @@ def put(table: Table, *writes: Write) -> None:
 
 
 def store(table: Table, shelf: Shelf) -> None:
-    shelf.held[ZONE, NODE] = dict(table.glance(ZONE, NODE))
+    shelf.held[ZONE, NODE] = dict(table.peek(ZONE, NODE))
 
 
 def test_key_that_was_never_written_has_no_siblings(table: Table) -> None:
     assert table.siblings(SPEC) == ()
     put(table, write(1, "lifecycle"))
     assert table.siblings(SPEC) == ()
-    assert table.glance(ZONE, "nodes/n2") == {}
+    assert table.peek(ZONE, "nodes/n2") == {}
 
 
 def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
@@ -151,7 +151,7 @@ def test_scan_reads_cold_subjects_once_each_and_hot_ones_as_they_are() -> None:
     key = Key("global", "policies/p1", POLICY)
     shelf = Shelf()
     root.state.table.attach(shelf)
-    shelf.held["global", "policies/p1"] = dict(root.state.table.glance("global", "policies/p1"))
+    shelf.held["global", "policies/p1"] = dict(root.state.table.peek("global", "policies/p1"))
     assert root.state.table.cool("global", "policies/p1")
 
     scan = Scan(root.state)

@@ -325,7 +325,7 @@ def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
 
 
 @pytest.mark.parametrize(
-    ("forge", "standing", "reason"),
+    ("forge", "status", "reason"),
     [
         (forged_entry, ProofStatus.BROKEN, "SEAL_INVALID"),
         (entry_by_a_key_of_its_own, ProofStatus.UNPROVED, "KEY_UNKNOWN"),

@@ -23,22 +23,22 @@ def audit_item(controller: str, record: audit_pb2.AuditRecord) -> AuditItem:
 def test_facts_are_untold_until_this_controllers_own_audit_entry_is_applied() -> None:
     state = root_controller().state
     facts = PendingAudit(state)
-    facts.take_note(Applied(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
+    facts.record_commit(Applied(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
     [record] = facts.records(10)
     assert (record.suppressed_count, record.action) == (3, RUN_QUARANTINED)
 
-    facts.take_note(Applied(2, audits=[audit_item("someone-else", record)]))
+    facts.record_commit(Applied(2, audits=[audit_item("someone-else", record)]))
     assert facts.records(10) == [record]
     late = Applied(3, quarantined=[(stream_of(1), "SEAL_INVALID")])
     late.audits.append(audit_item(state.controller, record))
-    facts.take_note(late)
+    facts.record_commit(late)
     assert [r.suppressed_count for r in facts.records(10)] == [1]
 
 
 def test_invented_streams_are_counted_together_beyond_a_bound() -> None:
     facts = PendingAudit(root_controller().state)
     for number in range(MAX_FACTS + 50):
-        facts.take_note(Applied(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")]))
+        facts.record_commit(Applied(number, quarantined=[(stream_of(number), "CHAIN_MISMATCH")]))
     assert len(facts.unaudited) == MAX_FACTS + 1
     rest = facts.records(MAX_FACTS + 1)[-1]
     assert (rest.reason, rest.suppressed_count) == ("MANY_STREAMS", 50)
@@ -46,7 +46,7 @@ def test_invented_streams_are_counted_together_beyond_a_bound() -> None:
 
 def test_what_is_untold_outlasts_a_restart() -> None:
     facts = PendingAudit(root_controller().state)
-    facts.take_note(Applied(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
+    facts.record_commit(Applied(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
     again = PendingAudit(root_controller().state)
     again.restore(facts.stored())
     assert again.unaudited == facts.unaudited

@@ -72,8 +72,8 @@ class Life:
         for commit in self._controller.commits[self.state.next_offset :]:
             again = event_pb2.Commit.FromString(commit.SerializeToString())
             applied = self.state.apply(commit.offset, again)
-            self._histories.take_note(applied)
-            self.store.take_note(applied, self._hash(commit.offset + 1))
+            self._histories.record_commit(applied)
+            self.store.record_commit(applied, self._hash(commit.offset + 1))
             self.changes.publish(applied)
 
     def settle(self) -> None:

@@ -78,7 +78,7 @@ def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.Monkey
     store, state = MemoryStore(), State(*arguments, root.state.validity.preloaded)
     store.follow(state)
     for commit in root.commits:
-        store.take_note(state.apply(commit.offset, commit))
+        store.record_commit(state.apply(commit.offset, commit))
     store.store(lambda: True)
     restored = store.restored(State(*arguments)).dropped
     assert restored.missing == root.state.dropped.missing

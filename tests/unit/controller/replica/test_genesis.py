@@ -24,6 +24,6 @@ def test_a_genesis_that_was_changed_is_good_no_more() -> None:
     root, key = Ed25519Signer.generate(), Ed25519Signer.generate()
     genesis = make_genesis(root, key, "global-control", "global")
     state = State("global-control", Ed25519Verifier(), root.public_key)
-    assert state.keys.roots.genesis_is_good(genesis)
+    assert state.keys.roots.is_genesis_valid(genesis)
     genesis.authority.master_of_record = "somebody-else"
-    assert not state.keys.roots.genesis_is_good(genesis)
+    assert not state.keys.roots.is_genesis_valid(genesis)

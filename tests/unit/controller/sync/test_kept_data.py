@@ -14,7 +14,7 @@ from controller.features.backup.making import BackupMaker, BackupSources
 from controller.rpc.kept_data import check_reader
 from controller.sync import blobs
 from federation.events.codec import stream_to_message
-from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, keeper_of
+from federation.state.data_policy import BLOBS, OBSERVATIONS, PAYLOADS, restricting_domain
 from souverix.internal.v1 import sync_pb2
 from souverix.payloads.files import PayloadStore
 from souverix.trust.documents import sha256_digest
@@ -28,7 +28,9 @@ async def keep(pair: Tree, kind: data_policy_pb2.DataKind) -> None:
     """Declares what the zone keeps, and waits until the domain above knows it."""
     await describe(pair["zone"], domain_pb2.DomainSpec(parent="global", kept_data=[kind]))
     state = pair["global"].replica.state
-    await until(lambda: keeper_of(state, kind, "zone", "global") == "zone", "the policy above")
+    await until(
+        lambda: restricting_domain(state, kind, "zone", "global") == "zone", "the policy above"
+    )
 
 
 def refusals(place: Place) -> list[str]:

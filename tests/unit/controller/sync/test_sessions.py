@@ -137,8 +137,8 @@ async def test_a_newer_session_of_a_child_ends_the_earlier_one(childless: Tree) 
 @pytest.mark.parametrize(
     ("frame", "why"),
     [
-        ({"ack": sync_pb2.Ack()}, "out of place"),
-        ({}, "none is out of place"),
+        ({"ack": sync_pb2.Ack()}, "unexpected frame ack"),
+        ({}, "unexpected frame none"),
     ],
 )
 async def test_a_frame_out_of_place_ends_the_session_with_the_reason(
@@ -170,7 +170,7 @@ async def test_an_empty_frame_of_runs_ends_the_session(childless: Tree) -> None:
     await child.send(runs=sync_pb2.Runs())
     goodbye = await child.receive("goodbye")
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
-    assert "holds none" in goodbye.message
+    assert "without runs" in goodbye.message
 
 
 async def test_a_quarantined_run_holds_up_its_own_stream_only(childless: Tree) -> None:

@@ -88,7 +88,7 @@ class Node:
     def put(self, aspect: Aspect[Any], body: Any, domain: str = ROOT, subject: str = NODE) -> None:
         self.root.submit(lambda p: p.write(domain, subject, aspect, body, principal="user:test"))
         assert self.root.last_applied is not None
-        self._histories.take_note(self.root.last_applied)
+        self._histories.record_commit(self.root.last_applied)
 
     def link(self, mode: Any, **fields: Any) -> None:
         self.put(LINK_STATE, connectivity_pb2.LinkState(mode=mode, **fields))

@@ -55,7 +55,7 @@ def test_a_statement_in_order_is_read() -> None:
 
 
 @pytest.mark.parametrize(
-    "speaker",
+    "attester",
     [
         Attester("other", "n1", "s1", "r1"),
         Attester("c", "n2", "s1", "r1"),

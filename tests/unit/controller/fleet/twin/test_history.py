@@ -20,7 +20,7 @@ def test_a_transition_by_a_clock_that_ran_ahead_takes_its_place_among_the_others
         body = lifecycle_pb2.LifecycleState(state=state)
         root.submit(lambda p: p.write(ROOT, "nodes/n1", LIFECYCLE, body, principal="user:a"))
         assert root.last_applied is not None
-        histories.take_note(root.last_applied)
+        histories.record_commit(root.last_applied)
 
     def admit(proposal: Proposal) -> None:
         for key, record in timestamp_caps_due(root.state, ROOT, root.now_ms):

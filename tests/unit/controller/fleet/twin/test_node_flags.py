@@ -24,13 +24,13 @@ class Shelf:
         self.reads = 0
 
     def cool(self, subject: str, mark: int) -> None:
-        self._held[ROOT, subject] = pack_aspects(self.state.table.glance(ROOT, subject))
+        self._held[ROOT, subject] = pack_aspects(self.state.table.peek(ROOT, subject))
         assert self.state.table.cool(ROOT, subject, mark)
 
     def load(self, domain: str, subject: str) -> Aspects:
         raise AssertionError(f"{subject} was made hot")
 
-    def glance(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
+    def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
         self.reads += len(subjects)
         decoder = self.state.decoder
         return {

@@ -68,8 +68,8 @@ class Opened:
         for commit in self.log.controller.commits[self.state.next_offset :]:
             again = event_pb2.Commit.FromString(commit.SerializeToString())
             applied = self.state.apply(commit.offset, again)
-            self.histories.take_note(applied)
-            self.store.take_note(applied, self.log.hashes[commit.offset + 1])
+            self.histories.record_commit(applied)
+            self.store.record_commit(applied, self.log.hashes[commit.offset + 1])
 
     def cold(self) -> int:
         table = self.state.table

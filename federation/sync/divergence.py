@@ -1,4 +1,4 @@
-"""What one session could not decide when it met it: positions that differ, and events that it could not judge yet."""
+"""Tracks where the peer's log diverges from this one: positions that differ, and events that cannot be checked yet."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from federation.sync.settings import PeerRole
 from souverix.internal.v1 import sync_pb2
 
 
-class Doubts:
-    """Collects the doubts of one session, and tells when a new session could settle them."""
+class Divergence:
+    """Collects the open differences of one session, and tells when a new session could resolve them."""
 
     def __init__(self, scope: LinkScope) -> None:
         #: Positions that differ at the peer, of streams whose valid version this controller decides.
@@ -22,7 +22,7 @@ class Doubts:
         self.awaited_keys: set[str] = set()
         #: Streams that a child holds further than this log, by writers unknown here. A writer may be above or below the
         #: child.
-        self._of_strangers: set[StreamId] = set()
+        self._unknown_writers: set[StreamId] = set()
         #: True if runs were declined while this controller could not record the clash.
         self._has_unrecorded_clash = False
         self._scope = scope
@@ -34,8 +34,8 @@ class Doubts:
         here = state.received(stream), state.chain_hash(stream)
         with_parent = self._scope.peer_role is PeerRole.PARENT
         is_known = bool(state.keys.domains_of(stream.origin.controller))
-        if not with_parent and position.sequence > here[0] and not is_known:
-            self._of_strangers.add(stream)
+        if not with_parent and position.sequence > state.received(stream) and not is_known:
+            self._unknown_writers.add(stream)
         if (position.sequence, position.chain_hash) != here and is_compared(
             state, stream, self._scope.peer, with_parent=with_parent
         ):
@@ -72,9 +72,9 @@ class Doubts:
 
         Then only the child's log may hold what that writer wrote.
         """
-        state, of_strangers = self._state, self._of_strangers
-        known = {s for s in of_strangers if state.keys.domains_of(s.origin.controller)}
-        of_strangers -= known
+        state, unknown_writers = self._state, self._unknown_writers
+        known = {s for s in unknown_writers if state.keys.domains_of(s.origin.controller)}
+        unknown_writers -= known
         return any(
             self._scope.may_hold(stream.domain)
             and is_compared(state, stream, self._scope.peer, with_parent=False)
