@@ -20,7 +20,7 @@ from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, StreamId
 from federation.state.state import State
-from federation.sync.bundles import BundleChecker, Selection, RunStatus
+from federation.sync.bundles import BundleChecker, RunStatus, Selection
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal

@@ -393,10 +393,12 @@ class Component:
             return None
 
     def _end_state(self, update: Update, outcome: Outcome) -> None:
-        after, because = TRANSITIONS[update.state, outcome]
-        reason = because if outcome is Outcome.UNDONE else update.reason
+        transition = TRANSITIONS[update.state, outcome]
+        reason = transition.description if outcome is Outcome.UNDONE else update.reason
         now_us = self._wall_us()
-        update = replace(update, state=after, reason=reason, change_us=now_us, interruptions=0)
+        update = replace(
+            update, state=transition.to, reason=reason, change_us=now_us, interruptions=0
+        )
         self._enter(update, self._record)
 
     def _enter(self, update: Update, record: Record) -> None:

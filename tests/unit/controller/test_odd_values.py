@@ -15,8 +15,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from controller.app import running
 from controller.config.file import load_config
 from federation.events.invalid_values import (
-    MAX_SECONDS,
     MAX_DURATION_SECONDS,
+    MAX_SECONDS,
     MIN_SECONDS,
     remove_invalid,
 )
@@ -45,7 +45,7 @@ ODD = {
     "deep": Odd(1, 1, 1.0, 3, levels=33),
     # These are valid, but at the edge.
     "last": Odd(MAX_SECONDS, MAX_DURATION_SECONDS, 1e308, 255),
-    "first": Odd(MIN_SECONDS, -MAX_SPAN_SECONDS, -1e308, 2),
+    "first": Odd(MIN_SECONDS, -MAX_DURATION_SECONDS, -1e308, 2),
 }
 
 #: What nodes report, and what their controllers write about them.

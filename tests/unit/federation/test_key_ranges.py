@@ -260,6 +260,6 @@ def test_after_a_rewind_the_newest_key_seals_the_next_incarnation_and_the_old_on
     root.receive_from(region)
     keys, table = root.state.keys, root.state.authority
     stream = StreamId("region-a", region.identity.origin._replace(incarnation=2), Lane.STATE)
-    result = partial(keys.standing, stream, "region-a", 1, 1, table=table)
+    result = partial(keys.check_entitlement, stream, "region-a", 1, 1, table=table)
     assert result(key_id=region.signer.key_id) == ""
     assert result(key_id=old.key_id) == KEY_SUPERSEDED
