@@ -92,7 +92,7 @@ def _repeated(
     for i, section in enumerate(sections):
         value, setting = getattr(section, name), f"{place}[{i}].{name}"
         if value in taken:
-            yield f"{setting} {value!r} is that of {taken[value]} already"
+            yield f"{setting} {value!r} is already used by {taken[value]}"
         taken[value] = setting
 
 
@@ -112,19 +112,19 @@ def _trust_problems(config: ControllerConfig) -> Iterator[str]:
         if any(files) != all(files) or any(files) == bool(tls.directory):
             yield "tls names either directory, or certificate, key and roots"
     elif config.authority is not None:
-        yield "[authority] issues certificates, and nobody here speaks TLS: add [tls]"
+        yield "[authority] issues certificates, but TLS is not configured: add [tls]"
 
 
 def _listener_problems(config: ControllerConfig) -> Iterator[str]:
     listen = config.listen
     if listen.enrollment_address and config.authority is None:
-        yield "listen.enrollment_address is of use with [authority] only: what it is for is issuing certificates"
+        yield "listen.enrollment_address requires [authority], which issues the certificates"
     if config.access.oidc is not None and not listen.people_address:
-        yield "[access.oidc] needs listen.people_address, where its tokens are taken"
+        yield "[access.oidc] needs listen.people_address, which accepts its tokens"
     if listen.people_address and config.tls is None:
-        yield "listen.people_address takes tokens, by TLS only: add [tls]"
+        yield "listen.people_address accepts tokens only over TLS: add [tls]"
     if listen.people_address == listen.address:
-        yield "listen.people_address is that of listen.address already, where certificates are demanded"
+        yield "listen.people_address is the same as listen.address, which requires certificates"
     for name, address in (
         ("listen.address", listen.address),
         ("listen.people_address", listen.people_address),

@@ -51,7 +51,7 @@ class NoRoute(ServiceError):
         super().__init__(
             grpc.StatusCode.UNAVAILABLE,
             "LINK_DOWN",
-            f"the write is {master}'s to make, and no link leads from {no_way_from} towards it now; nothing was "
+            f"{master} must make this write, and no link leads from {no_way_from} towards it now; nothing was "
             "changed",
             {"master": master, "no_way_from": no_way_from},
             retry_after_ms=1000,

@@ -114,12 +114,12 @@ class EmbeddedEtcd:
                 "of a running etcd, or use the SQLite log"
             )
         if refusal := refusal_at(self._directory.parent):
-            raise LogUnavailable(f"our own etcd cannot run in {self._directory}; {refusal}")
+            raise LogUnavailable(f"embedded etcd cannot run in {self._directory}; {refusal}")
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
             self._tls = make_certificates(self._directory / "tls")
         except FilesUnusable as error:
-            raise LogRefused(f"our own etcd gets no certificates: {error}") from error
+            raise LogRefused(f"failed to create certificates for embedded etcd: {error}") from error
         for attempt in range(1, START_ATTEMPTS + 1):
             self._client_port, self._peer_port = _free_ports()
             try:
@@ -236,7 +236,7 @@ class EmbeddedEtcd:
             )
             if not healthy.done():
                 raise LogUnavailable(
-                    f"our own etcd {'ended' if ended.done() else 'does not come up'}; "
+                    f"embedded etcd {'exited' if ended.done() else 'did not start'}; "
                     f"it says: {self._last_output()}"
                 )
         finally:

@@ -58,7 +58,7 @@ class Chain:
         if len(stored) < HASH_BYTES:
             raise LogCorrupt(f"commit {offset} is unreadable: {len(stored)} bytes")
         if self._hash is not None and hash_before_in(stored) != self._hash:
-            raise LogCorrupt(f"the chain breaks at commit {offset}: it follows another past")
+            raise LogCorrupt(f"the chain breaks at commit {offset}: it belongs to another history")
         self.next_offset = offset + 1
         self._hash = hashlib.sha256(stored).digest()
         return offset, stored[HASH_BYTES:]

@@ -94,7 +94,7 @@ async def _claim(etcd: Etcd, key: bytes, candidate: str, lease: Lease) -> int | 
             return reply.header.revision
         holder = reply.responses[0].response_range.kvs[0]
         return holder.create_revision if holder.lease == lease.lease_id else None
-    raise EtcdUnavailable("the lease ran out before the claim was answered")
+    raise EtcdUnavailable("the lease expired before the claim was confirmed")
 
 
 async def _wait_until_vacant(etcd: Etcd, key: bytes, revision: int, limit_s: float) -> None:

@@ -271,7 +271,7 @@ class SqliteLog:
                 return work()
             except sqlite3.Error as error:
                 if self._reads_only:
-                    raise LogUnavailable(f"{self._path}: its disk takes no writes") from error
+                    raise LogUnavailable(f"{self._path}: its disk is not writable") from error
                 raise as_log_error(self._path, error) from error
             except OSError as error:
                 raise LogUnavailable(f"{self._path}: {error}") from error

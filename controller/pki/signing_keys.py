@@ -74,7 +74,7 @@ class SigningKeys:
         """Returns the next key, and creates it if there is none. Raises `OSError`, `KeyUnreadable`, `WrongState`."""
         self.reload()
         if self._path is None:
-            raise WrongState("this replica's signing key is in no file; it cannot be exchanged")
+            raise WrongState("this replica's signing key is in no file; it cannot be rotated")
         if not self._others:
             path = _next_key_path(self._path)
             new_key = Ed25519Signer.generate()

@@ -125,7 +125,7 @@ class BlobStore:
                     await self.owners.reported.add([Owned(reported_by, digest)])
             except OSError as error:
                 raise StoreFull(
-                    f"{self.directory} takes no blobs ({error.strerror}); make room on its disk"
+                    f"{self.directory} cannot store blobs ({error.strerror}); make room on its disk"
                 ) from error
 
     def digests(self) -> list[str]:
@@ -139,7 +139,9 @@ class BlobStore:
 
     def _path(self, digest: str) -> Path:
         if not DIGEST_PATTERN.fullmatch(digest):
-            raise InvalidChunk(f"{digest[:80]!r} is no digest (sha256: and 64 hexadecimal digits)")
+            raise InvalidChunk(
+                f"{digest[:80]!r} is not a digest (sha256: and 64 hexadecimal digits)"
+            )
         name = digest.partition(":")[2]
         return self.directory / name[:2] / name
 
@@ -151,7 +153,7 @@ class BlobStore:
         if sha256_digest(data) != digest:
             with contextlib.suppress(OSError):
                 path.unlink()
-            raise ChunkMissing(f"chunk {digest} was corrupt on disk, and is deleted")
+            raise ChunkMissing(f"chunk {digest} was damaged on disk, and is deleted")
         return data
 
     def _write(self, path: Path, data: bytes) -> None:

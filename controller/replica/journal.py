@@ -215,7 +215,7 @@ class Journal:
         finally:
             self._refuse_in_flight(
                 WriteOutcomeUnknown(
-                    "this replica is no longer the master before the log answered; repeat the write with the same "
+                    "this replica lost mastership before the log answered; repeat the write with the same "
                     "request_id"
                 )
             )
@@ -273,7 +273,7 @@ class Journal:
                     f"the log did not confirm the write ({error}); repeat it with the same request_id"
                 )
             )
-            self._fail(JournalClosed(f"the mastership is given up: {error}"))
+            self._fail(JournalClosed(f"the mastership is released: {error}"))
             return
         applied = self._state.apply(built.commit.offset, built.commit, built.prepared)
         rebuild = self._on_applied(applied, built.commit, len(built.data))

@@ -94,7 +94,7 @@ def page_of(request: Any) -> Page:
     token_query, after = read_token(request.page_token, "page_token", str)
     if token_query != query:
         raise InvalidField(
-            "page_token", "belongs to a query with other fields; begin again without it"
+            "page_token", "belongs to a query with other fields; start again without it"
         )
     return Page(size, after, query)
 
@@ -155,4 +155,4 @@ def read_token(token: str, field: str, kind: type[T]) -> tuple[str, T]:
 
 def bad_token(field: str = "page_token") -> InvalidField:
     """Returns the refusal of a token that was not made here."""
-    return InvalidField(field, "was not issued by this service; begin again without it")
+    return InvalidField(field, "was not issued by this service; start again without it")

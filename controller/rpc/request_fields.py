@@ -60,10 +60,10 @@ def check_times(message: Message, path: str = "") -> None:
         for each in value if field.is_repeated else (value,):
             if kind == _TIMESTAMP:
                 if not is_valid_timestamp(each):
-                    raise InvalidField(name, "is no time between the years 1 and 9999")
+                    raise InvalidField(name, "is not a time between the years 1 and 9999")
             elif kind == _DURATION:
                 if not is_valid_duration(each):
-                    raise InvalidField(name, "is no duration of at most 10,000 years")
+                    raise InvalidField(name, "is not a duration of at most 10,000 years")
             else:
                 check_times(each, f"{name}.")
 

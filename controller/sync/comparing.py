@@ -95,12 +95,12 @@ class StreamComparison:
             streams = await self._run(fork_search.truncated_by_parent(state, frame.truncate))
             if not streams:
                 # The parent waits for the end of the session, which a truncation would bring.
-                raise PeerError("the events that it wants truncated are not held here")
+                raise PeerError("the events to truncate are not in this log")
             await self._journal.submit(
                 lambda proposal: truncate(proposal, streams, self._session.peer)
             )
         elif self._answer is None or self._answer.done():
-            raise PeerError("it answers no question")
+            raise PeerError("it matches no request")
         else:
             answered = frame.HasField("fork_found")
             self._answer.set_result(frame.fork_found if answered else frame.run_shown)

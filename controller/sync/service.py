@@ -150,7 +150,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             raise ClientRefused(
                 grpc.StatusCode.PERMISSION_DENIED,
                 "IDENTITY_MISMATCH",
-                f"{named.principal} of domain {named.domain} is no child of {self._replica.config.controller.id}",
+                f"{named.principal} of domain {named.domain} is not a child of {self._replica.config.controller.id}",
             )
         return {named.name: named.domain}
 

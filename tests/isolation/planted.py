@@ -17,7 +17,7 @@ from controller.rpc.facts import (
     freeze_checks,
     policy_checks,
     rollout_checks,
-    supply_gate,
+    supply_checks,
 )
 from controller.rpc.facts.rules import RULES, FactRule
 from souverix.internal.v1 import event_pb2
@@ -101,7 +101,7 @@ FAULTS = {
         _refusals_name_domains, "GetNode", [("read_a_node", {**_OPERATOR, "node": "b2", "seed": 0})]
     ),
     "commands-skip-the-gate": Fault(
-        _without(supply_gate),
+        _without(supply_checks),
         "content passed the gate",
         [("install_by_command", {**_OPERATOR, "version": "2", "overrides": False})],
         "verified software",

@@ -281,7 +281,7 @@ class ArchivedLog:
         await asyncio.to_thread(self.directory.read, segment)
         if await self.store.hash_before(segment.end) != segment.hash_after:
             raise LogCorrupt(
-                f"the log does not go on from {self.directory.file_of(segment)}: it follows another past"
+                f"the log does not continue from {self.directory.file_of(segment)}: it belongs to another history"
             )
         start = Head(segment.end, segment.hash_after, segment.nonce)
         await self.store.trim(mastership, self._start, start)

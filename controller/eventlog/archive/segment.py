@@ -136,7 +136,7 @@ def decode_header(data: bytes) -> Segment:
     if len(data) < (LONGEST_HEADER_BYTES if is_shortened else HEADER_BYTES) or not (
         is_shortened or data.startswith(_FORMAT)
     ):
-        raise LogCorrupt("it is no segment of a log that this release can read")
+        raise LogCorrupt("it is not a log segment that this release can read")
     _, nonce, first, count, size, before, after = _HEADER.unpack_from(data)
     level = _SHORTENED.unpack_from(data, HEADER_BYTES)[0] if is_shortened else 0
     return Segment(nonce, first, first + count, before, after, size, level)
@@ -171,5 +171,5 @@ def decode_segment(data: bytes) -> SegmentContent:
             raise LogCorrupt("its content is not what was written")
         return SegmentContent(segment, commits, hashes[:1])
     if running != segment.hash_after or at != len(content):
-        raise LogCorrupt("its commits do not come to the hash they are to have")
+        raise LogCorrupt("its commits do not match the expected hash")
     return SegmentContent(segment, commits, hashes)

@@ -78,6 +78,6 @@ class Access:
         if self.tls is None and not is_loopback(host):
             raise EtcdRefused(
                 f"etcd endpoint {endpoint} is not on this machine; "
-                "give TLS files, for nothing crosses a network in clear"
+                "give TLS files, because traffic must not cross a network unencrypted"
             )
         return address

@@ -48,9 +48,7 @@ class Compacted(EtcdError):
     """The requested revision was compacted. `revision` is the first one left, 0 if unknown."""
 
     def __init__(self, revision: int) -> None:
-        super().__init__(
-            f"the wanted revision was compacted away; the first one left is {revision}"
-        )
+        super().__init__(f"the requested revision was compacted; the oldest one is {revision}")
         self.revision = revision
 
 

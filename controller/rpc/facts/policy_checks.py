@@ -93,10 +93,10 @@ def check_artifact(change: FactChange) -> None:
     """An artifact is the content of a version. For an enforced one, it may only be a copy of what the policy's domain
     has.
     """
-    new, gate = change.new, AdmissionPolicy(change.before, 0)
+    new, supply_policy = change.new, AdmissionPolicy(change.before, 0)
     for node in _governed(change) if new is not None else ():
         for version, component in node.versions():
-            if covers(new, version, component) and new.digest not in gate.digests(
+            if covers(new, version, component) and new.digest not in supply_policy.digests(
                 node.policy.domain, version, component
             ):
                 _require_operator(change, node.policy)

@@ -27,7 +27,7 @@ from controller.rpc.facts import (
     freeze_checks,
     policy_checks,
     rollout_checks,
-    supply_gate,
+    supply_checks,
 )
 from controller.rpc.facts import checks as fact_checks
 from controller.rpc.facts.change import FactChange, FactsAtMark
@@ -75,7 +75,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
     NODE_SPEC: (policy_checks.check_node_spec, approval_checks.check_node),
     DESIRED_STATE: (
         fact_checks.check_autonomy_for_desired_state,
-        supply_gate.check_desired_state,
+        supply_checks.check_desired_state,
         policy_checks.check_desired_state,
         approval_checks.check_node,
     ),
@@ -88,7 +88,7 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
     LIFECYCLE: (fact_checks.check_lifecycle,),
     ATTESTATION_BASELINE: (fact_checks.check_autonomy_for_baseline,),
     COMMAND: (
-        supply_gate.check_command,
+        supply_checks.check_command,
         policy_checks.check_command,
         approval_checks.check_command,
         freeze_checks.check_command,
@@ -102,13 +102,13 @@ CHECKS: Final[dict[Aspect, tuple[Check, ...]]] = {
     ),
     POLICY: (
         fact_checks.check_autonomy_for_versions,
-        supply_gate.check_policy,
+        supply_checks.check_policy,
         policy_checks.check_policy,
         approval_checks.check_policy,
         approval_checks.check_named_policy,
     ),
     ROLLOUT: (
-        supply_gate.check_rollout,
+        supply_checks.check_rollout,
         policy_checks.check_rollout,
         rollout_checks.check_undo,
         rollout_checks.check_edit,

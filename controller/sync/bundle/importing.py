@@ -60,7 +60,7 @@ _REFUSED = {
     RunStatus.ROLLBACK: (
         "BUNDLE_CHAIN_CONTRADICTED",
         "holds other events than this controller under the same numbers; one of the two logs was set back. Nothing "
-        "was taken in; find out which one before any further exchange",
+        "was imported; find out which one before any further exchange",
     ),
     RunStatus.FORGED: (
         "BUNDLE_SEAL_INVALID",

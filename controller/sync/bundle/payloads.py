@@ -68,12 +68,12 @@ async def needed_in(replica: Replica, top: str) -> set[str]:
     codes = {*zip(*(columns.column(name, rows).tolist() for name in names), strict=True)}
     values = [columns.values[name].values for name in names]
     wanted |= {tuple(held[code] for held, code in zip(values, each, strict=True)) for each in codes}
-    gate = AdmissionPolicy(state, 0)
+    supply_policy = AdmissionPolicy(state, 0)
     # A node whose component is not known here may turn out to run any that has this version.
     found = [
-        gate.artifact(domain, version, each)
+        supply_policy.artifact(domain, version, each)
         for domain, version, component in wanted
         if version
-        for each in ([component] if component else gate.components_with(domain, version))
+        for each in ([component] if component else supply_policy.components_with(domain, version))
     ]
     return {artifact.digest for _, artifact, _ in filter(None, found) if artifact.digest}

@@ -386,7 +386,7 @@ def test_an_embedded_etcd_starts_serves_and_stops_with_its_controller(
 ) -> None:
     edit(laid_out, 'kind = "sqlite"', f'kind = "etcd"\netcd_binary = "{etcd_binary}"')
     process = start(start_process, laid_out)
-    process.wait_for_log("running our own etcd")
+    process.wait_for_log("started embedded etcd")
     process.wait_for_log('"serving"')
     with Clients(laid_out.address("global")) as clients:
         wait_until(

@@ -58,8 +58,8 @@ from tests.unit.controller.written_config import KEY, ROOT, ZONE, loaded
             'controller = "/"',
             "parent.controller is '/', but must be an id",
         ),
-        ('domain = "cell-1"', 'domain = "edge-a1"', "is that of controller.domain already"),
-        ('"cell-1-control"', '"edge-a1-control"', "is that of controller.id already"),
+        ('domain = "cell-1"', 'domain = "edge-a1"', "is already used by controller.domain"),
+        ('"cell-1-control"', '"edge-a1-control"', "is already used by controller.id"),
         ("127.0.0.1:7500", "127.0.0.1", "but must be HOST:PORT"),
         ("127.0.0.1:7500", "127.0.0.1:65536", "but must be HOST:PORT"),
         ("127.0.0.1:7500", "127.0.0.1:²", "but must be HOST:PORT"),
@@ -84,7 +84,7 @@ def test_value_that_cannot_be_is_refused_with_its_place(
 def test_two_children_cannot_have_one_domain(tmp_path: Path) -> None:
     again = f'\n[[children]]\ncontroller = "other"\ndomain = "cell-1"\npublic_key = "{KEY}"\n'
     with pytest.raises(
-        ConfigError, match=r"children\[1\].domain 'cell-1' is that of children\[0\]"
+        ConfigError, match=r"children\[1\].domain 'cell-1' is already used by children\[0\]"
     ):
         loaded(tmp_path, ZONE + again)
 
@@ -154,7 +154,7 @@ def test_an_authority_needs_files_bounds_and_tls(tmp_path: Path, authority: str,
 
 def test_an_enrollment_listener_is_of_use_with_an_authority_only(tmp_path: Path) -> None:
     listening = ZONE.replace("[listen]", '[listen]\nenrollment_address = "127.0.0.1:7501"')
-    with pytest.raises(ConfigError, match="of use with"):
+    with pytest.raises(ConfigError, match="requires"):
         loaded(tmp_path, listening)
     whole = f'{listening}\n[tls]\ndirectory = "tls"\n[authority]\ndirectory = "ca"\n'
     assert loaded(tmp_path, whole).listen.enrollment_address == "127.0.0.1:7501"
@@ -194,8 +194,8 @@ def test_people_can_be_without_a_provider(tmp_path: Path) -> None:
     ("old", "new", "says"),
     [
         ('people_address = "127.0.0.1:7443"', "", "needs listen.people_address"),
-        ('[tls]\ndirectory = "tls"\n', "", "by TLS only: add [tls]"),
-        ("127.0.0.1:7443", "127.0.0.1:7500", "that of listen.address already"),
+        ('[tls]\ndirectory = "tls"\n', "", "only over TLS: add [tls]"),
+        ("127.0.0.1:7443", "127.0.0.1:7500", "the same as listen.address"),
         ("127.0.0.1:7443", "people", "listen.people_address is 'people', but must be HOST:PORT"),
         ('"corp"', '"Corp@evil"', "access.oidc.name is 'Corp@evil', but must be an id"),
         ('"souverix"', '""', "access.oidc.audience is '', but must be"),

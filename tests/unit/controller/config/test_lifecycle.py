@@ -43,7 +43,7 @@ enrollment = "automatic"
         ),
         (
             '[[lifecycle.domains]]\ndomain = "a"\n[[lifecycle.domains]]\ndomain = "a"',
-            "lifecycle.domains[1].domain 'a' is that of lifecycle.domains[0].domain already",
+            "lifecycle.domains[1].domain 'a' is already used by lifecycle.domains[0].domain",
         ),
     ],
 )

@@ -22,7 +22,7 @@ def test_receivers_are_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("more", "says"),
     [
-        (HOOK + HOOK, "webhooks[1].name 'oncall' is that of"),
+        (HOOK + HOOK, "webhooks[1].name 'oncall' is already used by"),
         (HOOK.replace("https", "http"), "but must be a URL"),
         (HOOK + 'min_severity = "urgent"', "but must be one of low, medium"),
         ('[audit_receiver]\naddress = "siem.example.org:514"\ntls = false', "by TLS only"),

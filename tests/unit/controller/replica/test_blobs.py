@@ -61,9 +61,9 @@ async def test_a_damaged_chunk_is_not_passed_on_and_can_be_put_anew(tmp_path: Pa
 @pytest.mark.parametrize("digest", ["", "sha256:abc", "md5:" + "0" * 64, "sha256:../../etc/passwd"])
 async def test_what_is_no_digest_is_refused(tmp_path: Path, digest: str) -> None:
     store = BlobStore(tmp_path)
-    with pytest.raises(InvalidChunk, match="is no digest"):
+    with pytest.raises(InvalidChunk, match="is not a digest"):
         await store.get(digest)
-    with pytest.raises(InvalidChunk, match="is no digest"):
+    with pytest.raises(InvalidChunk, match="is not a digest"):
         await store.put(digest, CHUNK)
 
 

@@ -122,7 +122,7 @@ async def test_a_hold_for_an_unknown_domain_keeps_everything_and_is_told_again_a
     assert not await retained.shorten_next(wall_clock_ms() + 500 * DAY_MS)
     for _ in range(2):
         await retained.run_once(wall_clock_ms(), 0)
-    assert caplog.text.count("names an unknown domain") == 2
+    assert caplog.text.count("unknown domain in history.domains") == 2
 
 
 async def test_a_replica_on_hold_keeps_the_files_that_others_have_shortened(

@@ -76,5 +76,5 @@ def test_what_would_fill_memory_is_refused() -> None:
 
 
 def test_other_files_are_no_segments() -> None:
-    with pytest.raises(LogCorrupt, match="no segment"):
+    with pytest.raises(LogCorrupt, match="not a log segment"):
         decode_header(b"SQLite format 3\0" * 20)

@@ -18,7 +18,7 @@ from souverix.v1.command_pb2 import ApplyConfig
 def check_desired_state(change: FactChange) -> None:
     """Refuses a new version for a node that its domain does not admit."""
     domain, subject, _ = change.key
-    if _gate(change).mode(domain) == ENFORCEMENT_MODE_ENFORCE:
+    if _supply_policy(change).mode(domain) == ENFORCEMENT_MODE_ENFORCE:
         _check_versions(
             change, change.old, change.new, component_type_of(change.after, domain, subject)
         )
@@ -46,7 +46,7 @@ def check_command(change: FactChange) -> None:
 
 
 def _check_content(change: FactChange, apply: ApplyConfig, own_component: str) -> None:
-    if why := why_not_admitted(_gate(change), change.key.domain, own_component, apply):
+    if why := why_not_admitted(_supply_policy(change), change.key.domain, own_component, apply):
         raise NotVerified(why, domain=change.key.domain)
 
 
@@ -54,12 +54,12 @@ def _check_versions(
     change: FactChange, old: Level | None, new: Level | None, own_type: str = ""
 ) -> None:
     """A version that is declared already may stay: it is held back where it would apply."""
-    gate, domain = _gate(change), change.key.domain
+    supply_policy, domain = _supply_policy(change), change.key.domain
     kept = versions_in(old) if old is not None else {}
     for declared, version in versions_in(new).items() if new is not None else ():
         component = declared.component or own_type
-        if kept.get(declared) != version and not gate.admits(domain, version, component):
-            standing = gate.standing(domain, version, component)
+        if kept.get(declared) != version and not supply_policy.admits(domain, version, component):
+            standing = supply_policy.standing(domain, version, component)
             raise NotVerified(
                 f"the gate of domain {domain} is closed to what is not verified: {standing.message}",
                 domain=domain,
@@ -68,5 +68,5 @@ def _check_versions(
             )
 
 
-def _gate(change: FactChange) -> AdmissionPolicy:
+def _supply_policy(change: FactChange) -> AdmissionPolicy:
     return change.once(AdmissionPolicy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))
