@@ -31,7 +31,7 @@ async def test_a_revocation_says_what_is_void(serve: Serve, controller: Scripted
     controller.on(signing_key_pb2.RevokeControllerRequest, reply)
     ran = await ctl(
         "federation", "revoke-controller", "zone-control", "--reason", "taken over",
-        "--void-since", "2026-03-01T10:00:00Z", "--new-key", KEY, "--server", await serve(controller),
+        "--void-since", "2026-03-01T10:00:00Z", "--public-key", KEY, "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
     assert "17 events void" in ran.out

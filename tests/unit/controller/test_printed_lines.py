@@ -120,3 +120,24 @@ async def test_a_mistyped_name_is_answered_with_the_advice_to_look_at_it(
     admin = await operated.run(*words, by=ADMIN)
     assert admin.exit_code in (ExitCode.NOT_FOUND, ExitCode.CONFLICT), admin.err
     assert "known here" in admin.err
+
+
+async def test_conflicts_are_listed_without_a_domain_for_who_may_see_a_part(
+    operated: Operated,
+) -> None:
+    for kind in ("conflicts", "commands", "audit"):
+        ran = await operated.run("get", kind)
+        assert ran.exit_code == ExitCode.OK, ran.err
+
+
+async def test_a_refused_upload_names_the_role_that_it_needs(
+    operated: Operated, tmp_path: Path
+) -> None:
+    payload = tmp_path / "gateway.deb"
+    payload.write_bytes(b"gateway")
+    artifact = (f"{ZONE}/a", "--kind", "package", "--component", "c", "--component-version", "1")
+    ran = await operated.run(
+        "create", "artifact", *artifact, "--payload", str(payload), by="user:nobody"
+    )
+    assert ran.exit_code == ExitCode.DENIED
+    assert "needs the role operator" in ran.err

@@ -57,7 +57,7 @@ def rotate_key(session: Session, **given: Any) -> None:
     type=time_ago,
 )
 @option(
-    "--new-key HEX",
+    "--public-key KEY",
     "New public key of the controller. Default: none yet (see grant-key).",
     "public_key",
     type=read_public_key,
@@ -84,7 +84,7 @@ def revoke_controller(session: Session, controller: str, **given: Any) -> None:
 
 @group.command("grant-key")
 @click.argument("controller", metavar="CONTROLLER")
-@click.argument("public_key", metavar="HEX", type=read_public_key)
+@click.argument("public_key", metavar="KEY", type=read_public_key)
 @options.reason_option
 @options.write_options
 def grant_key(session: Session, **given: Any) -> None:

@@ -1,0 +1,80 @@
+"""The rules of the command tree: few commands, one spelling for each, and one meaning for each option."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import click
+
+from souverix.cli import verbs
+from souverix.cli.program import program
+from tests.unit.cli.scripted import ctl
+from tools.docs.commands import contexts
+
+COMMANDS = {
+    context.command_path.removeprefix("souverixctl").strip(): context.command
+    for context in contexts(program, "souverixctl")
+}
+#: Commands whose --domain says where one thing belongs. In all others, it selects.
+WITH_ONE_DOMAIN = {
+    "auth can-i", "create node", "create payload", "create relationship", "pki init", "pki revoke", "set placement",
+}  # fmt: skip
+
+
+def options_of(command: click.Command) -> dict[str, click.Option]:
+    options = [each for each in command.params if isinstance(each, click.Option)]
+    return {name: each for each in options for name in each.opts}
+
+
+def test_there_are_few_commands() -> None:
+    assert len(program.commands) <= 22
+
+
+async def test_the_help_begins_with_all_commands_and_their_whole_summaries() -> None:
+    commands, _, _ = (await ctl("--help")).out.partition("Examples:")
+    text = " ".join(commands.split())
+    assert "--server" not in text
+    for name, command in program.commands.items():
+        assert f" {name} {command.help}" in text
+
+
+def test_no_command_has_two_names() -> None:
+    assert len({id(command) for command in COMMANDS.values()}) == len(COMMANDS)
+
+
+def test_no_option_has_two_long_names() -> None:
+    for path, command in COMMANDS.items():
+        for option in options_of(command).values():
+            assert sum(name.startswith("--") for name in option.opts) == 1, (path, option.opts)
+
+
+def test_every_kind_has_a_verb_and_every_command_of_a_verb_is_a_kind() -> None:
+    names = {name for verb in verbs.ALL for name in verb.commands}
+    assert {verbs.KINDS[name][0] for name in names} == {forms[0] for forms in verbs.KINDS.values()}
+
+
+def test_an_option_takes_the_same_kind_of_value_everywhere() -> None:
+    values: dict[str, set[tuple[str, str]]] = defaultdict(set)
+    for command in COMMANDS.values():
+        for name, option in options_of(command).items():
+            value = "choice" if isinstance(option.type, click.Choice) else option.metavar or "flag"
+            values[name].add((option.opts[-1], "PATH" if value in ("FILE", "DIR") else value))
+    assert not {name: found for name, found in values.items() if len(found) > 1}
+
+
+def test_no_command_gives_an_option_of_the_program_another_meaning() -> None:
+    shared = options_of(program)
+    for path, command in COMMANDS.items():
+        names = [name for each in command.params for name in each.opts]
+        assert len(names) == len(set(names)), path
+        for name, option in options_of(command).items():
+            assert name not in shared or option.callback is shared[name].callback, (path, name)
+
+
+def test_a_domain_that_selects_comes_with_the_subtree() -> None:
+    without = {
+        path
+        for path, command in COMMANDS.items()
+        if "--domain" in options_of(command) and "--subtree" not in options_of(command)
+    }
+    assert without == WITH_ONE_DOMAIN
