@@ -1,4 +1,4 @@
-"""Durations, sizes, counts and enums as people read and write them, the same in all programs.
+"""Durations, sizes, numbers and enums as people read and write them, the same in all programs.
 
 It imports only the standard library, so that every program and the client can use it.
 """
@@ -66,6 +66,15 @@ def format_size(byte_count: int) -> str:
         if byte_count >= size:
             return f"{byte_count / size:.1f} {unit}"
     return f"{byte_count} B"
+
+
+def whole_numbers(value: Any) -> Any:
+    """Returns a document with 3 instead of 3.0. A protobuf Struct stores all numbers as floating point."""
+    if isinstance(value, dict):
+        return {key: whole_numbers(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [whole_numbers(each) for each in value]
+    return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 def counted(number: int, noun: str) -> str:

@@ -10,9 +10,10 @@ from importlib import import_module
 from typing import Any
 
 import click
+from click.shell_completion import CompletionItem
 
+from souverix.cli.connection import client_context
 from souverix.cli.global_options import settings_of
-from souverix.cli.session import client_context
 from souverix.client import Client, ClientError
 
 #: Longest wait for names, with all addresses of the controller.
@@ -38,18 +39,33 @@ LIST_REQUESTS = {
 }
 
 
-def names(pattern: str) -> Callable[[click.Context, click.Parameter, str], list[str]]:
-    """Returns click's `shell_complete` for names of this form, such as "domains/*/policies/*". It offers `d1/p1`."""
-    collection = pattern.rpartition("/*")[0].rpartition("/")[2]
+#: The form of the names that an option or argument takes, by what the help calls its value.
+_PATTERNS = {"DOMAIN": "domains/*", "NODE": "nodes/*"}
+
+
+def add_by_metavar(parameter: click.Parameter) -> None:
+    """Gives completion to a parameter whose value the help calls DOMAIN or NODE, also as in [DOMAIN|NODE]."""
+    words = (parameter.metavar or "").strip("[].").split("|")
+    complete = names(*(_PATTERNS[word] for word in words if word in _PATTERNS))
+
+    def items(ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        return list(map(CompletionItem, complete(ctx, parameter, incomplete)))
+
+    if _PATTERNS.keys() & words:
+        parameter.shell_complete = items  # type: ignore[method-assign]
+
+
+def names(*patterns: str) -> Callable[[click.Context, click.Parameter, str], list[str]]:
+    """Returns click's `shell_complete` for names of these forms, such as "domains/*/policies/*". It offers `d1/p1`."""
+    collections = [pattern.rpartition("/*")[0].rpartition("/")[2] for pattern in patterns]
 
     def complete(context: click.Context, parameter: click.Parameter, typed: str) -> list[str]:
-        if collection not in LIST_REQUESTS:
-            return []
         found: list[str] = []
 
         def fetch() -> None:
             with suppress(ClientError):
-                found.extend(_fetch_names(context, collection, typed))
+                for collection in filter(LIST_REQUESTS.__contains__, collections):
+                    found.extend(_fetch_names(context, collection, typed))
 
         # The client's time limit is for each address, so only a thread bounds the whole.
         thread = threading.Thread(target=fetch, daemon=True)

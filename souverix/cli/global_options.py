@@ -63,26 +63,6 @@ list_format_option = click.option(
 )
 
 
-def _print_version(context: click.Context, option: click.Parameter, is_given: bool) -> None:
-    if is_given and not context.resilient_parsing:
-        from importlib import metadata  # Not at the top: it loads slowly.
-
-        own, grpc = (metadata.version(name) for name in ("souverix-control-plane", "grpcio"))
-        click.echo(f"{context.info_name} {own} (gRPC {grpc})")
-        context.exit()
-
-
-#: --version of the program.
-version_option = click.Option(
-    ["--version"],
-    is_flag=True,
-    is_eager=True,
-    expose_value=False,
-    callback=_print_version,
-    help="Print the version of this program. `federation status` shows the controller's.",
-)
-
-
 # The options that every verb accepts. Those with a value can also be set in the environment, as SOUVERIX_SERVER.
 _GLOBAL_OPTIONS = {
     "--server HOST:PORT[,HOST:PORT]": "Controllers to ask, in order. If one does not answer or is not the master, the"
@@ -128,7 +108,8 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
             variable = {"SOUVERIX_TRACEPARENT": "TRACEPARENT"}.get(variable, variable)
             attributes |= {"envvar": variable, "show_envvar": True}
         if name == "--output":
-            attributes["type"] = click.Choice([each.value for each in Format])
+            # Eager, so that --version knows it.
+            attributes |= {"type": click.Choice([each.value for each in Format]), "is_eager": True}
         if name == "--context":
             attributes["shell_complete"] = complete_context
         names = ["-o", name] if name == "--output" else [name]

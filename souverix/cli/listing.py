@@ -27,20 +27,27 @@ Reply = TypeVar("Reply")
 MAX_BATCH_ROWS = 1000
 
 
-def options(request_type: Any = None, *, limit: int = 1000, watch: bool = False) -> Decorator:
+def options(
+    request_type: Any = None, *, limit: int = 1000, watch: bool = False, rows: bool = True
+) -> Decorator:
     """Returns the options of a command that prints rows, for `send_list`.
 
     `request_type` is its List request, if it has one; `limit` is the default of --limit. With `watch`, the command
     has -w even if no Watch method matches the request. Without labels or a watch, -l and -w are refused.
+    Without `rows`, so are `-o name` and `-o csv`.
     """
     descriptor = request_type.DESCRIPTOR if request_type else None
     fields = descriptor.fields_by_name if descriptor else {}
-    added = [list_format_option]
+    added = [list_format_option] if rows else []
     if descriptor and _has_labels(descriptor):
         # `options.filter_option` has -l for requests with a filter.
         added += [] if "filter" in fields else [selector_option()]
     else:
-        added.append(_refused("-l --selector SELECTOR", "these have no labels", "remove -l"))
+        labeled = "nodes, domains, policies, rollouts, relationships, artifacts and role bindings"
+        reason = "it shows no labels"
+        added.append(
+            _refused("-l --selector SELECTOR", reason, f"-l is for the lists of {labeled}")
+        )
     if watch or (descriptor and _watch_request(descriptor)):
         added.append(option("-w --watch", "Then show every change, until interrupted."))
     else:
@@ -120,11 +127,7 @@ def send_watch(
     replies = session.connection.watch(request)
     if only or given.get("selector"):
         replies = _select(replies, only, given.get("selector"))
-    if session.output.is_table:
-        _print_changes(session, replies, columns)
-    else:
-        for reply in replies:
-            session.output.step(reply)
+    print_changes(session, replies, columns)
 
 
 def _select(replies: Iterable[Any], only: str, selector: Selector | None) -> Iterator[Any]:
@@ -145,8 +148,13 @@ def _select(replies: Iterable[Any], only: str, selector: Selector | None) -> Ite
             yield reply
 
 
-def _print_changes(session: Session, replies: Iterable[Any], columns: Columns) -> None:
+def print_changes(session: Session, replies: Iterable[Any], columns: Columns) -> None:
+    """Prints the replies of a watch as they arrive. Raises what `replies` raises."""
     output = session.output
+    if not output.is_table:
+        for reply in replies:
+            output.stream_message(reply)
+        return
     keys = key_columns(tuple(columns))
     headings = [Key(name) if at in keys else name for at, name in enumerate(columns)]
     write = output.open_table([Key("EVENT"), *headings])

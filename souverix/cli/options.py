@@ -115,23 +115,15 @@ def node_filter_options(field: str) -> Decorator:
 
 filter_option = node_filter_options("filter")
 scope_options = combined(
-    option(
-        "--domain DOMAIN",
-        "Only this domain. Default: all domains that the controller knows.",
-        shell_complete=completion.names("domains/*"),
-    ),
+    option("--domain DOMAIN", "Only this domain. Default: all domains that the controller knows."),
     option("--subtree", "Include the domains below.", "include_subtree"),
 )
 #: The nodes that a command changes.
 target_options = combined(
-    option(
-        "--domain DOMAIN", "The nodes of this domain.", shell_complete=completion.names("domains/*")
-    ),
+    option("--domain DOMAIN", "The nodes of this domain."),
     option("--subtree", "Include the domains below.", "include_subtree"),
     filter_option,
 )
-#: For commands without `listing.options`.
-watch_option = option("-w --watch", "Then show every change, until interrupted.")
 #: Where a command writes what it downloads.
 out_option = option("--out FILE", "File to write; - is stdout.", "path", default="-")
 replace_option = option("--replace", "Replace the file if it exists.")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import click
 
 from souverix.cli.exit_codes import ExitCode
-from souverix.cli.global_options import global_options, version_option
+from souverix.cli.global_options import Format, global_options, settings_of
 from souverix.cli.groups import Group
 from souverix.settings.commands import DeferredCommand
 
@@ -110,6 +110,31 @@ class Program(Group):
         click.Command.format_options(self, ctx, formatter)
         self.format_epilog(ctx, formatter)
 
+
+def _print_version(context: click.Context, option: click.Parameter, is_given: bool) -> None:
+    if not is_given or context.resilient_parsing:
+        return
+    # Not at the top: they load slowly.
+    from importlib import metadata
+
+    from souverix.cli.output.output import Output
+
+    own, grpc = (metadata.version(name) for name in ("souverix-control-plane", "grpcio"))
+    output = Output(Format(settings_of(context).get("output", Format.TABLE)))
+    if output.is_table:
+        click.echo(f"{PROGRAM} {own} (gRPC {grpc})")
+    else:
+        output.document({"souverixctl": own, "grpc": grpc})
+    context.exit()
+
+
+version_option = click.Option(
+    ["--version"],
+    is_flag=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Print the version of this program. `federation status` shows the controller's.",
+)
 
 program = Program(
     PROGRAM,

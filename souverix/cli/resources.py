@@ -18,7 +18,6 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
 from souverix.cli.documents import read_resource
 from souverix.cli.errors import BadInput, Refused
-from souverix.cli.output.describe import whole_numbers
 from souverix.cli.output.output import as_document
 from souverix.cli.requests import (
     changes_parts,
@@ -30,6 +29,7 @@ from souverix.cli.requests import (
 )
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
+from souverix.formatting import whole_numbers
 from souverix.settings.options import Decorator, combined
 from souverix.v1 import node_pb2
 

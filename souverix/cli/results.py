@@ -106,8 +106,8 @@ def cell(message: Any, path: str) -> Cell:
     if isinstance(value, float):
         return f"{value:g}"
     if field.is_repeated:
-        return describe.scalars(field, value) or ""
-    return word(message, name) if field.enum_type else describe.scalar(field, value) or ""
+        return describe.format_scalars(field, value) or ""
+    return word(message, name) if field.enum_type else describe.format_scalar(field, value) or ""
 
 
 def show_table(session: Session, columns: Columns, items: Iterable[Any], none: str = "") -> None:

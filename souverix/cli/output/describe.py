@@ -16,9 +16,9 @@ from google.protobuf.struct_pb2 import ListValue, Struct, Value
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.output.json_yaml import write_yaml
-from souverix.cli.output.output import clean
+from souverix.cli.output.output import escape_unprintable
 from souverix.cli.output.times import format_time_with_age, seconds_of
-from souverix.formatting import enum_name, format_duration
+from souverix.formatting import enum_name, format_duration, whole_numbers
 
 INDENT = "  "
 
@@ -27,21 +27,21 @@ def describe(message: Message, depth: int = 0) -> Iterator[str]:
     """Yields lines such as "label: value", with nested messages indented. Empty messages are left out. Times
     have their age and exact time.
     """
-    pad = INDENT * depth
+    indent = INDENT * depth
     for field, value in message.ListFields():
         label = field.name.replace("_", " ")
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
-            yield f"{pad}{label}:"
+            yield f"{indent}{label}:"
             entry = field.message_type.fields_by_name["value"]
             for key in sorted(value):
-                yield from _field(clean(str(key)), entry, value[key], depth + 1)
+                yield from _field_lines(escape_unprintable(str(key)), entry, value[key], depth + 1)
         elif field.is_repeated:
-            yield from _list(label, field, value, depth)
+            yield from _repeated_lines(label, field, value, depth)
         else:
-            yield from _field(label, field, value, depth)
+            yield from _field_lines(label, field, value, depth)
 
 
-def scalar(field: FieldDescriptor, value: Any) -> str | None:
+def format_scalar(field: FieldDescriptor, value: Any) -> str | None:
     """Returns the value as one line, or None if it needs several."""
     if isinstance(value, Timestamp):
         return format_time_with_age(value)
@@ -55,48 +55,39 @@ def scalar(field: FieldDescriptor, value: Any) -> str | None:
         return value.hex() if len(value) <= 32 else f"{len(value)} bytes"
     if field.type == FieldDescriptor.TYPE_BOOL:
         return "yes" if value else "no"
-    return clean(str(value))
+    return escape_unprintable(str(value))
 
 
-def scalars(field: FieldDescriptor, values: Any) -> str | None:
+def format_scalars(field: FieldDescriptor, values: Any) -> str | None:
     """Returns the values of a repeated field as one line, or None if they need several. A term path is "1.3.2"."""
-    texts = [scalar(field, value) for value in values]
+    texts = [format_scalar(field, value) for value in values]
     separator = "." if field.name in {"term", "term_path", "since"} else ", "
     return None if None in texts else separator.join(map(str, texts))
 
 
-def _list(label: str, field: FieldDescriptor, values: Any, depth: int) -> Iterator[str]:
-    pad = INDENT * depth
-    text = scalars(field, values)
-    yield f"{pad}{label}:{'' if text is None else f' {text}'}"
+def _repeated_lines(label: str, field: FieldDescriptor, values: Any, depth: int) -> Iterator[str]:
+    indent = INDENT * depth
+    text = format_scalars(field, values)
+    yield f"{indent}{label}:{'' if text is None else f' {text}'}"
     if text is not None:
         return
     for value in values:
-        lines = list(_nested(value, depth + 2))
-        yield f"{pad}{INDENT}- {lines[0].lstrip() if lines else '(empty)'}"
+        lines = list(_message_lines(value, depth + 2))
+        yield f"{indent}{INDENT}- {lines[0].lstrip() if lines else '(empty)'}"
         yield from lines[1:]
 
 
-def _field(label: str, field: FieldDescriptor, value: Any, depth: int) -> Iterator[str]:
-    text = scalar(field, value)
-    lines = list(_nested(value, depth + 1)) if text is None else []
+def _field_lines(label: str, field: FieldDescriptor, value: Any, depth: int) -> Iterator[str]:
+    text = format_scalar(field, value)
+    lines = list(_message_lines(value, depth + 1)) if text is None else []
     if text is not None or lines:
         yield f"{INDENT * depth}{label}:{'' if text is None else f' {text}'}"
         yield from lines
 
 
-def _nested(value: Message, depth: int) -> Iterator[str]:
+def _message_lines(value: Message, depth: int) -> Iterator[str]:
     if isinstance(value, (Struct, Value, ListValue)):
         for line in write_yaml(whole_numbers(MessageToDict(value))).splitlines():
-            yield f"{INDENT * depth}{clean(line)}"
+            yield f"{INDENT * depth}{escape_unprintable(line)}"
     else:
         yield from describe(value, depth)
-
-
-def whole_numbers(value: Any) -> Any:
-    """Writes 3 instead of 3.0. A Struct stores all numbers as floating point."""
-    if isinstance(value, dict):
-        return {key: whole_numbers(each) for key, each in value.items()}
-    if isinstance(value, list):
-        return [whole_numbers(each) for each in value]
-    return int(value) if isinstance(value, float) and value.is_integer() else value

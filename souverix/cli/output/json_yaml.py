@@ -10,15 +10,15 @@ from souverix.cli.errors import BadInput
 from souverix.cli.output.document_values import exact_integer
 
 
-def read_document_text(text: str, where: str) -> Any:
+def read_document_text(text: str, source: str) -> Any:
     """Parses a JSON or YAML document. Values with the tag `!secret` are returned as `Secret`. Raises BadInput."""
-    documents = read_documents_text(text, where)
+    documents = read_documents_text(text, source)
     if len(documents) > 1:
-        raise BadInput(f"{where} contains {len(documents)} documents", "give a file with only one")
+        raise BadInput(f"{source} contains {len(documents)} documents", "give a file with only one")
     return documents[0] if documents else None
 
 
-def read_documents_text(text: str, where: str) -> list[Any]:
+def read_documents_text(text: str, source: str) -> list[Any]:
     """Does the same for a text with several YAML documents, separated by `---`.
 
     Raises `BadInput` if the text is invalid.
@@ -28,7 +28,7 @@ def read_documents_text(text: str, where: str) -> list[Any]:
     except (json.JSONDecodeError, RecursionError):
         pass  # not JSON: it is YAML, or the YAML parser reports the error
     except ValueError as error:
-        raise BadInput(f"{where} is not valid JSON: {error}") from error
+        raise BadInput(f"{source} is not valid JSON: {error}") from error
     import yaml  # Not at the top: most runs print tables, and need no YAML.
 
     from souverix.cli.output.yaml_dialect import Loader
@@ -37,23 +37,25 @@ def read_documents_text(text: str, where: str) -> list[Any]:
         # From a stream, because errors about a text quote the line, which may contain a secret.
         return list(yaml.load_all(io.StringIO(text), Loader=Loader))
     except (yaml.YAMLError, ValueError, RecursionError) as error:
-        raise BadInput(f"{where} is not valid YAML: {' '.join(str(error).split())}") from error
+        raise BadInput(f"{source} is not valid YAML: {' '.join(str(error).split())}") from error
 
 
-def read_flag_value(text: str, where: str) -> Any:
+def read_flag_value(text: str, source: str) -> Any:
     """Parses the value of KEY=VALUE as JSON; other text is returned as it is. Raises BadInput if it is ambiguous."""
-    as_text = f"to write it as text, put it in quotes: '{json.dumps(text, ensure_ascii=False)}'"
+    next_step = f"to write it as text, put it in quotes: '{json.dumps(text, ensure_ascii=False)}'"
     try:
         value = _read_json(text)
     except (ValueError, RecursionError) as error:
         if isinstance(error, json.JSONDecodeError) and text.lstrip()[:1] not in ("{", "[", '"'):
             return text
-        raise BadInput(f"{where} begins like JSON, but is not valid: {error}", as_text) from error
+        raise BadInput(
+            f"{source} begins like JSON, but is not valid: {error}", next_step
+        ) from error
     if isinstance(value, (int, float)) and not isinstance(value, bool):
         number = float(value)
-        kept = str(int(number)) if number.is_integer() else repr(number)
-        if kept != text.strip():
-            raise BadInput(f"{where}, {text}, would be stored as the number {kept}", as_text)
+        stored = str(int(number)) if number.is_integer() else repr(number)
+        if stored != text.strip():
+            raise BadInput(f"{source}, {text}, would be stored as the number {stored}", next_step)
     return value
 
 

@@ -44,7 +44,7 @@ _SETTING = re.compile(
 Cell = str | Text
 
 
-def clean(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escapes every character that is not printable, such as `\\x1b`."""
     if text.isprintable():
         return text
@@ -53,7 +53,7 @@ def clean(text: str) -> str:
 
 def styled(text: str, style: str = "") -> Text:
     """Returns a table cell with escaped text, in a style."""
-    return Text(clean(text) or NOTHING, style=style)
+    return Text(escape_unprintable(text) or NOTHING, style=style)
 
 
 def as_document(message: Message) -> dict[str, Any]:
@@ -72,9 +72,9 @@ class Output:
         self.stderr = _console(sys.stderr, use_color, None)
         self._printed_documents = 0
         self._has_printed_rows = False
-        # Programs read names and CSV, so all other text goes to stderr.
-        self._rows_only = format in LIST_FORMATS
-        self._text = self.stderr if self._rows_only else self.stdout
+        #: True for names and CSV. Programs read them, so all other text goes to stderr.
+        self.rows_only = format in LIST_FORMATS
+        self._text = self.stderr if self.rows_only else self.stdout
         # Most rows of a table repeat the coloured words of others.
         self._coloured = lru_cache(maxsize=10_000)(self._with_colours)
 
@@ -93,28 +93,28 @@ class Output:
         if self.format is Format.YAML:
             text = write_yaml(dict(value))
         else:
-            text = _escape(json.dumps(value, indent=2, ensure_ascii=False))
+            text = _escape_json(json.dumps(value, indent=2, ensure_ascii=False))
         self._write(text)
 
     def message(self, message: Message) -> None:
         """Prints one message as a JSON or YAML document."""
         self.document(as_document(message))
 
-    def step(self, message: Message) -> None:
+    def stream_message(self, message: Message) -> None:
         """Prints one of several messages: one line of JSON, or one YAML document of a sequence."""
         if self.format is Format.YAML:
             if self._printed_documents:
                 self._write("---")
             self.message(message)
         else:
-            self._write(_escape(json.dumps(as_document(message), ensure_ascii=False)))
+            self._write(_escape_json(json.dumps(as_document(message), ensure_ascii=False)))
         self._printed_documents += 1
 
     def table(self, headings: Sequence[str], rows: Sequence[Sequence[Cell]], empty: str) -> None:
         """Prints a table. Without rows, it prints the note `empty` to stderr instead."""
         if not rows:
             self.note(empty)
-        elif self._has_printed_rows and self._rows_only:
+        elif self._has_printed_rows and self.rows_only:
             self.note(f"-o {self.format} shows only the first table; -o wide shows all")
         else:
             self.open_table(headings)(rows)
@@ -131,12 +131,13 @@ class Output:
         header = [self._render(styled(heading, "bold")) for heading in headings]
         table = Table(headings, header, shutil.get_terminal_size().columns if is_fitted else None)
         file = self.stdout.file
-        if self.format is Format.CSV:
-            csv.writer(file, lineterminator="\n").writerow(headings)
+        writer = csv.writer(file, lineterminator="\n")
 
         def write(rows: Sequence[Sequence[Cell]]) -> None:
             if not rows:
                 return
+            if self.format is Format.CSV and not self._has_printed_rows:
+                writer.writerow(headings)
             self._has_printed_rows = True
             rendered = [[self._render(row[at]) for at in shown] for row in rows]
             hidden = table.hidden_headings
@@ -145,7 +146,7 @@ class Output:
                     [cell.plain if cell.plain != NOTHING else "" for cell in row]
                     for row in rendered
                 )
-                csv.writer(file, lineterminator="\n").writerows(values)
+                writer.writerows(values)
             elif self.prints_names:
                 keys = key_columns(headings)
                 file.writelines(f"{'/'.join(row[at].plain for at in keys)}\n" for row in rendered)
@@ -160,12 +161,12 @@ class Output:
     def name(self, name: str) -> None:
         """Prints the name of a resource, for `-o name`."""
         self._has_printed_rows = True
-        self._write(clean(name))
+        self._write(escape_unprintable(name))
 
     def _render(self, cell: Cell) -> RenderedCell:
         """Renders a cell. Rich's own tables take a second for 500 rows."""
         if not isinstance(cell, Text):
-            text = clean(cell) or NOTHING
+            text = escape_unprintable(cell) or NOTHING
             return RenderedCell(text, text, cell_len(text))
         text = cell.plain
         if self.stdout.color_system is not None and (cell.style or cell.spans):
@@ -193,7 +194,7 @@ class Output:
     def note(self, text: str, style: str = "dim") -> None:
         """Prints a note to stderr. A setting that the client names, such as `server_name`, becomes --server-name."""
         text = _SETTING.sub(lambda match: f"--{match[1].replace('_', '-')}", text)
-        self.stderr.print(Text(clean(text), style=style), soft_wrap=True)
+        self.stderr.print(Text(escape_unprintable(text), style=style), soft_wrap=True)
 
     def warn(self, text: str) -> None:
         """Prints an important note to stderr, in yellow."""
@@ -240,7 +241,7 @@ class Output:
         from rich.progress import TimeElapsedColumn  # Not at the top: as above.
 
         progress = self.progress(TimeElapsedColumn())
-        progress.add_task(clean(text), total=None)
+        progress.add_task(escape_unprintable(text), total=None)
         return progress
 
     def _write(self, text: str) -> None:
@@ -248,7 +249,7 @@ class Output:
         self.stdout.file.flush()
 
 
-def _escape(text: str) -> str:
+def _escape_json(text: str) -> str:
     return _UNSAFE_IN_JSON.sub(lambda match: f"\\u{ord(match.group()):04x}", text)
 
 

@@ -10,6 +10,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from souverix.console.display import label
+from souverix.formatting import whole_numbers
 from souverix.v1 import drift_pb2, node_pb2
 
 
@@ -149,16 +150,7 @@ def _flat(document: Mapping[str, Any], above: str) -> Iterator[tuple[str, str]]:
 def _text(value: Any) -> str:
     if isinstance(value, str):
         return value
-    return json.dumps(_whole(value), ensure_ascii=False, sort_keys=True)
-
-
-def _whole(value: Any) -> Any:
-    """Writes 3 in place of 3.0: configurations have only one kind of number."""
-    if isinstance(value, dict):
-        return {name: _whole(each) for name, each in value.items()}
-    if isinstance(value, list):
-        return [_whole(each) for each in value]
-    return int(value) if isinstance(value, float) and value.is_integer() else value
+    return json.dumps(whole_numbers(value), ensure_ascii=False, sort_keys=True)
 
 
 def _is_listed(field: str, listed: set[str]) -> bool:

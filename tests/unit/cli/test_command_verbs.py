@@ -277,7 +277,7 @@ async def test_watch_command_ends_when_it_is_done(
     script_end(controller, "SUCCEEDED", "SUCCEEDED")
     ran = await ctl("get", "command", "c1", "-w", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
-    assert [line.split()[:2] for line in ran.out.splitlines()] == [
+    assert [line.split()[1:3] for line in ran.out.splitlines()[1:]] == [
         ["n1", "PENDING"],
         ["n2", "SUCCEEDED"],
         ["n1", "SUCCEEDED"],

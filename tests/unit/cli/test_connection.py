@@ -121,7 +121,7 @@ async def test_retries_are_bounded(serve: Serve, controller: ScriptedController)
 @pytest.fixture
 def one_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each address is asked once."""
-    monkeypatch.setattr("souverix.cli.session.RETRY_FOR_S", 0.0)
+    monkeypatch.setattr("souverix.cli.connection.RETRY_FOR_S", 0.0)
 
 
 @pytest.mark.usefixtures("one_round")

@@ -9,12 +9,20 @@ import time
 import grpc
 import pytest
 
-from souverix.cli import completion
+from souverix.cli import completion, verbs
 from souverix.cli.errors import BadInput, ExitCode
 from souverix.cli.selectors import parse_selector
 from souverix.v1 import node_pb2, policy_pb2
 from tests.unit.cli.conftest import Serve
-from tests.unit.cli.scripted import Answer, Fail, ScriptedController, Silence, completions, ctl
+from tests.unit.cli.scripted import (
+    Answer,
+    Fail,
+    ScriptedController,
+    Silence,
+    completions,
+    ctl,
+    verbs_of,
+)
 
 END = Fail(grpc.StatusCode.PERMISSION_DENIED, "enough")
 LABELS = {
@@ -146,6 +154,7 @@ async def test_names_are_completed(address: str, controller: ScriptedController)
     assert await completions(f"describe policy --server {address}", "z/a") == ["z/a"]
     assert await completions(f"--server {address} delete node", "edge") == ["edge-7", "edge-8"]
     assert controller.requests(node_pb2.ListNodesRequest)[0].filter == 'id = "edge*"'
+    assert await completions(f"get commands --server {address} --node", "edge-7") == ["edge-7"]
 
 
 @pytest.mark.parametrize("answer", [END, Silence()])
@@ -163,3 +172,11 @@ async def test_completion_is_quick_and_silent_without_an_answer(
     assert await completions(f"delete node --timeout 1m --server {address}", "") == []
     assert time.monotonic() - began_s < 10
     assert capsys.readouterr() == ("", "")
+
+
+def test_every_get_has_the_formats_and_takes_or_explains_l_and_w() -> None:
+    downloads = {"blob", "verification-summary"}
+    for kind, command in verbs_of(verbs.get).items():
+        flags = {flag: each for each in command.params for flag in each.opts}
+        assert {"-l", "-w"} <= flags.keys(), kind
+        assert getattr(flags["-o"], "hidden", None) is (kind in downloads), kind

@@ -154,6 +154,7 @@ async def test_wrong_usage_is_said_on_stderr(arguments: tuple[str, ...]) -> None
 
 async def test_the_version_is_printed() -> None:
     assert (await ctl("--version")).out.startswith("souverixctl ")
+    assert '"souverixctl"' in (await ctl("--version", "-o", "json")).out
 
 
 @pytest.mark.usefixtures("outside")

@@ -68,7 +68,7 @@ async def test_returns_are_followed(
     controller.on(node_pb2.ListReconnectsRequest, first, first, last, NOT_FOUND)
     ran = await ctl("get", "reconnects", "nodes/n1", "--watch", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.NOT_FOUND
-    lines = [line.split() for line in ran.out.splitlines()]
+    lines = [line.split() for line in ran.out.splitlines()[1:]]
     assert [(line[0], line[2]) for line in lines] == [("n1", "REPLAYING"), ("n1", "LIVE")]
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import new_file
 from souverix.cli.errors import BadInput, CtlError
 from souverix.cli.output.output import as_document
@@ -63,6 +63,7 @@ class Sums:
     "path",
     type=options.FILE,
 )
+@listing.options()
 def availability(
     session: Session,
     domain: str | None,

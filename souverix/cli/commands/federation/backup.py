@@ -212,7 +212,7 @@ def _require_key(path: Path, reader: BackupReader, key_file: Path | None) -> Non
 def _show(session: Session, path: Path, backup: backup_pb2.Backup) -> None:
     """Prints what a backup holds."""
     if not session.output.is_table:
-        session.output.step(backup)
+        session.output.stream_message(backup)
         return
     encrypted = "not encrypted"
     if backup.HasField("encryption"):

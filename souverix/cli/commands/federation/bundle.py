@@ -273,7 +273,7 @@ def _import_one(session: Session, path: Path, *, check_only: bool) -> controller
 
 def _show_import(session: Session, path: Path, result: controller_pb2.ImportResult) -> None:
     if not session.output.is_table:
-        session.output.step(result)
+        session.output.stream_message(result)
         return
     parts: list[Cell] = [
         f"{path.name}:",

@@ -78,7 +78,7 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
         if session.output.is_table:
             _show_manifest(session, path, manifest)
         else:
-            session.output.step(manifest)
+            session.output.stream_message(manifest)
         if chain_file is not None:
             if not manifest.root_chain:
                 raise BadInput(

@@ -304,6 +304,7 @@ def attach_envelope(session: Session, **given: Any) -> None:
 @verbs.get.command("verdict")
 @ARTIFACTS.argument
 @option("--for-domain DOMAIN", "Use the trust settings of this domain below.")
+@listing.options()
 def verify_artifact(session: Session, **given: Any) -> None:
     """Verify an artifact now, and show the result of each proof. Nothing is written.
 
@@ -335,6 +336,7 @@ def list_unverified(session: Session, **given: Any) -> None:
 @verbs.get.command("verification-summary")
 @ARTIFACTS.argument
 @options.out_option
+@listing.options(rows=False)
 def write_summary(session: Session, name: str, path: str) -> None:
     """Write the signed verification summary of an artifact. It is a SLSA VSA in a DSSE envelope, signed by the
     artifact's controller.

@@ -12,7 +12,7 @@ from typing import IO, Any
 
 import click
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import new_file
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.errors import BadInput, CtlError, NotIntact, Refused
@@ -35,6 +35,7 @@ MAX_BREAKS = 3
 )
 @options.out_option
 @options.replace_option
+@listing.options(rows=False)
 def get_blob(session: Session, source: str, name: str | None, path: str, replace: bool) -> None:
     """Download a blob and verify it. It is named by its digest, or by its name in the inventory of a node.
 

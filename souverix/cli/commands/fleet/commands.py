@@ -8,12 +8,11 @@ from typing import Any
 
 import click
 
-from souverix.cli import completion, listing, options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
 from souverix.cli.documents import read_configuration, refuse_secret
 from souverix.cli.encryption import for_node
 from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
-from souverix.cli.output.describe import whole_numbers
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import format_time_with_age, parse_duration, seconds_of
@@ -25,11 +24,10 @@ from souverix.cli.results import (
     present_rows,
     present_write,
     show_table,
-    word,
 )
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
-from souverix.formatting import counted, enum_field_name, format_duration
+from souverix.formatting import counted, enum_field_name, format_duration, whole_numbers
 from souverix.settings.options import combined, option
 from souverix.v1 import command_pb2
 
@@ -120,9 +118,7 @@ COMMANDS = Resource(
 )
 add_wait(COMMANDS, "done=true")
 _issue_options = combined(
-    click.argument(
-        "nodes", nargs=-1, metavar="[NODE]...", shell_complete=completion.names("nodes/*")
-    ),
+    click.argument("nodes", nargs=-1, metavar="[NODE]..."),
     options.target_options,
     option(
         "--at-most-once",
@@ -433,12 +429,8 @@ def describe_command(session: Session, name: str) -> None:
 
 
 def _watch(session: Session, name: str) -> None:
-    for reply, _ in _changes(session, _fetch(session, name)):
-        each = reply.changed
-        if not session.output.is_table:
-            session.output.step(reply)
-        elif reply.HasField("changed"):
-            session.output.line(f"{each.node:24}", word(each, "state"), each.reason, _answer(each))
+    replies = (reply for reply, _ in _changes(session, _fetch(session, name)))
+    listing.print_changes(session, replies, DELIVERIES)
     _check(_fetch(session, name))
 
 
@@ -462,6 +454,8 @@ def _present(
             present_details(session, message, message)
     else:
         show_table(session, COLUMNS, [shown])
+        if session.output.rows_only:
+            return shown
         if shown.HasField("cancel_time"):
             asked, why = (
                 format_time_with_age(shown.cancel_time),

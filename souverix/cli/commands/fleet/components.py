@@ -101,6 +101,7 @@ def _print_counts(session: Session, reply: artifact_pb2.FindAffectedNodesRespons
 @option(
     "--compare-with DIGEST", "Compare the newest SBOM with this one. Default: the one before it."
 )
+@listing.options()
 def get_sboms(session: Session, name: str, **given: Any) -> None:
     """Show the SBOMs that a node had, newest first, and the differences between two of them.
 

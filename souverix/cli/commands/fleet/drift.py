@@ -18,7 +18,6 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.errors import Refused
-from souverix.cli.output.describe import whole_numbers
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import format_time, seconds_of, time_in
@@ -35,7 +34,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.formatting import counted, format_duration
+from souverix.formatting import counted, format_duration, whole_numbers
 from souverix.settings.options import option
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
@@ -76,7 +75,7 @@ DRIFTING = "drift.state = DRIFTING OR drift.state = UNKNOWN"
 #: Status of a request for a domain if the name is that of a node. Callers who may see only a part of the tree get the
 #: second one.
 MAYBE_A_NODE = (StatusCode.NOT_FOUND, StatusCode.PERMISSION_DENIED)
-NODE_FIELDS = FieldMask(paths=["id", "domain", "drift"])
+NODE_FIELDS = FieldMask(paths=["name", "id", "domain", "drift"])
 
 
 @verbs.get.command(
@@ -84,10 +83,7 @@ NODE_FIELDS = FieldMask(paths=["id", "domain", "drift"])
 )
 @click.argument("target", metavar="[DOMAIN|NODE]", default="")
 @option("--subtree", "Include the domains below.")
-@option(
-    "-w --watch",
-    "Show every change of nodes that drift or whose drift is unknown, until interrupted.",
-)
+@listing.options(watch=True)
 @options.as_of_option
 @options.limit_option
 def get_drift(
@@ -96,7 +92,8 @@ def get_drift(
     """Show the drift of a domain, with its nodes that drift or whose drift is unknown. Or show one node, field by
     field.
 
-    A name is looked up among the domains first. To be unambiguous, write domains/NAME or nodes/NAME.
+    A name is looked up among the domains first. To be unambiguous, write domains/NAME or nodes/NAME. A watch, `-o name`
+    and `-o csv` show only the nodes.
 
     \b
     souverixctl get drift
@@ -154,8 +151,9 @@ def _show_domains(
     if not session.output.is_table:
         session.output.document(as_document(heat) | {"nodes": as_document(found).get("nodes", [])})
         return
-    show_table(session, DOMAIN_COLUMNS, heat.domains, "no domains")
-    session.output.line()
+    if not session.output.rows_only:
+        show_table(session, DOMAIN_COLUMNS, heat.domains, "no domains")
+        session.output.line()
     worst_first = sorted(found.nodes, key=lambda each: (-each.drift.score, each.id))
     show_table(session, NODE_COLUMNS, worst_first, "no node drifts")
     note_freshness(session, heat)

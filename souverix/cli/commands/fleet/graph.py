@@ -16,14 +16,24 @@ from souverix.cli.commands.fleet.graph_drawing import dot_lines, draw_tree, heal
 from souverix.cli.commands.fleet.graph_watching import watch_graph
 from souverix.cli.errors import BadInput, Refused
 from souverix.cli.output.output import styled
+from souverix.cli.output.table import Key
 from souverix.cli.requests import fill, send
-from souverix.cli.results import Columns, coloured, note_freshness, present, present_rows
+from souverix.cli.results import (
+    Columns,
+    cells,
+    coloured,
+    note_freshness,
+    present,
+    present_rows,
+    show_table,
+)
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import Decorator, option
 from souverix.v1 import graph_pb2
 
+EDGES: Columns = {Key("FROM"): start_of, Key("TO"): "to", "TYPE": "type", "HEALTH": health_word}
 IMPACTS: Columns = {
     "VERTEX": "vertex",
     "LOSES": "edge_type",
@@ -84,7 +94,7 @@ def ask(vertex: str, call: Callable[[str], Any]) -> Any:
 )
 @direction_option
 @option("--dot", "Print it in the language of Graphviz.")
-@options.watch_option
+@listing.options(watch=True)
 @options.as_of_option
 @options.limit_option
 def get_graph(
@@ -103,8 +113,10 @@ def get_graph(
     """
     if watch:
         options.refuse_past(given)
-        if dot:
-            raise BadInput("--watch cannot be combined with --dot", "remove --dot")
+        if dot or session.output.rows_only:
+            raise BadInput(
+                "--watch cannot be combined with --dot, -o name or -o csv", "remove one of them"
+            )
         _watch(session, vertex, given)
         return
     request = graph_pb2.GetGraphRequest()
@@ -114,7 +126,12 @@ def get_graph(
         return session.connection.fetch_all(request, limit)
 
     reply = ask(vertex, call)
-    if dot and session.output.is_table:
+    if session.output.prints_names:
+        for each in reply.vertices:
+            session.output.name(each.name)
+    elif session.output.rows_only:
+        show_table(session, EDGES, reply.edges, "no edges")
+    elif dot and session.output.is_table:
         for line in dot_lines(reply):
             session.output.line(Text(line))
     else:
@@ -181,6 +198,7 @@ def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
 @direction_option
 @depth_option(8, "Maximum number of edges in a path.")
 @option("--limit N", "Maximum number of paths.", "max_paths", type=click.IntRange(1, 16), default=3)
+@listing.options()
 def paths(session: Session, start: str, end: str, **given: Any) -> None:
     """Show the shortest paths between two vertices, with the health of each edge. Names without prefix are nodes.
 
@@ -205,7 +223,15 @@ def paths(session: Session, start: str, end: str, **given: Any) -> None:
         if not reply.paths:
             session.output.note(f"no path with at most {counted(given['depth'], 'edge')}")
 
-    present(session, reply, show_ways)
+    if session.output.rows_only:
+        rows = [
+            [str(number), *cells(EDGES, edge)]
+            for number, way in enumerate(reply.paths, 1)
+            for edge in way.edges
+        ]
+        session.output.table(("PATH", *EDGES), rows, "no path")
+    else:
+        present(session, reply, show_ways)
     if reply.truncated:
         session.output.warn("the search reached its limit: there may be more paths")
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from rich.text import Text
 from rich.tree import Tree
 
-from souverix.cli.output.output import clean, styled
+from souverix.cli.output.output import escape_unprintable, styled
 from souverix.cli.results import coloured
 from souverix.formatting import enum_field_name
 from souverix.v1 import graph_pb2
@@ -64,7 +64,11 @@ def draw_tree(reply: graph_pb2.GetGraphResponse) -> Tree:
     for edge in reply.edges:
         branch = branches.get(start_of(edge))
         if id(edge) not in led and branch is not None:
-            branch.add(_edge_text(edge, outwards=True).append(f" {clean(edge.to)}", style="dim"))
+            branch.add(
+                _edge_text(edge, outwards=True).append(
+                    f" {escape_unprintable(edge.to)}", style="dim"
+                )
+            )
     return root
 
 
@@ -85,7 +89,7 @@ def vertex_line(vertex: graph_pb2.Vertex) -> Text:
     """Formats a vertex with its state."""
     text = styled(vertex.name, "bold")
     if vertex.display_name:
-        text.append(f" {clean(vertex.display_name)}", style="dim")
+        text.append(f" {escape_unprintable(vertex.display_name)}", style="dim")
     for each in kind_labels(vertex):
         text.append("  ").append_text(coloured(each))
     return text
@@ -100,7 +104,7 @@ def _edge_text(edge: graph_pb2.Edge, *, outwards: bool) -> Text:
 
 def edge_line(edge: graph_pb2.Edge, before: graph_pb2.Edge | None = None) -> Text:
     """Formats an edge with both ends and its health, and also its earlier health if that was different."""
-    text = Text(f"{clean(start_of(edge))} → {clean(edge.to)}  ")
+    text = Text(f"{escape_unprintable(start_of(edge))} → {escape_unprintable(edge.to)}  ")
     text.append(enum_field_name(edge, "type").lower(), style="cyan")
     was = health_word(before) if before is not None else ""
     if was and was != health_word(edge):
@@ -113,7 +117,7 @@ def _with_health(text: Text, edge: graph_pb2.Edge) -> Text:
     if state:
         text.append(f" {state}", style=_HEALTH_STYLES.get(state, ""))
     if edge.health.reason:
-        text.append(f" ({clean(edge.health.reason)})", style="dim")
+        text.append(f" ({escape_unprintable(edge.health.reason)})", style="dim")
     return text
 
 
@@ -140,6 +144,6 @@ def dot_lines(reply: graph_pb2.GetGraphResponse) -> Iterator[str]:
 
 def quoted(text: str) -> str:
     """Quotes text for DOT. Quotation marks are escaped, so that names from the fleet cannot break the syntax."""
-    lines = [clean(line) for line in text.split("\n")]
+    lines = [escape_unprintable(line) for line in text.split("\n")]
     escaped = [line.replace("\\", "\\\\").replace('"', '\\"') for line in lines]
     return '"' + "\\n".join(escaped) + '"'

@@ -22,7 +22,7 @@ def watch_graph(session: Session, request: graph_pb2.WatchGraphRequest) -> None:
     replies = session.connection.watch(request, opened=picture.opened)
     for reply in replies:
         if not session.output.is_table:
-            session.output.step(reply)
+            session.output.stream_message(reply)
             continue
         for line in picture.take(reply):
             session.output.line(line)

@@ -379,6 +379,7 @@ HISTORY_TYPES = {
     type=click.Choice(["info", "warning", "error"]),
 )
 @options.limit_option
+@listing.options()
 def get_history(
     session: Session, name: str, types: Sequence[str], severity: str | None, limit: int
 ) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from souverix.cli import completion, options, verbs
+from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.documents import read_resource
 from souverix.cli.encryption import for_node
@@ -49,12 +49,7 @@ def create_node(session: Session, file: str | None, **given: Any) -> None:
 
 @verbs.set_.command("placement")
 @options.node_argument
-@option(
-    "--domain DOMAIN",
-    "The new domain.",
-    required=True,
-    shell_complete=completion.names("domains/*"),
-)
+@option("--domain DOMAIN", "The new domain.", required=True)
 @options.reason_option
 @options.change_options
 def move_node(session: Session, **given: Any) -> None:

@@ -89,16 +89,17 @@ def overview(session: Session, domain: str, watch: bool, limit: int, **as_of: An
 
 def _watch(session: Session, domain: str) -> None:
     """Shows the table after the present state, and after each set of changes."""
-    replies = session.connection.watch(
-        domain_pb2.WatchDomainsRequest(
-            domain=domain, include_subtree=True, view=domain_pb2.DOMAIN_VIEW_SUMMARY
-        )
+    request = domain_pb2.WatchDomainsRequest(
+        domain=domain, include_subtree=True, view=domain_pb2.DOMAIN_VIEW_SUMMARY
     )
+    if session.output.rows_only:
+        listing.send_watch(session, request, {}, COLUMNS)
+        return
     domains: dict[str, domain_pb2.Domain] = {}
     has_changed = True
-    for reply in replies:
+    for reply in session.connection.watch(request):
         if not session.output.is_table:
-            session.output.step(reply)
+            session.output.stream_message(reply)
         elif not reply.bookmark:
             domains.pop(reply.deleted or reply.changed.name, None)
             if reply.HasField("changed"):

@@ -10,7 +10,7 @@ from typing import BinaryIO
 import click
 from rich.progress import Progress
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.blobs import MAX_BREAKS, save
 from souverix.cli.errors import Refused
 from souverix.cli.results import columns_of, present, show_table
@@ -102,6 +102,7 @@ def _upload(
 @click.argument("digest")
 @option("--out FILE", "Download it to this file; - is stdout.", "path")
 @options.replace_option
+@listing.options()
 def get_payload(session: Session, digest: str, path: str | None, replace: bool) -> None:
     """Show how much of a payload the controller has, or download it.
 

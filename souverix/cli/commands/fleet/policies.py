@@ -6,7 +6,7 @@ import json
 
 import click
 
-from souverix.cli import options, verbs
+from souverix.cli import listing, options, verbs
 from souverix.cli.editing import add_edit, add_label
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.resources import NodeImpact, Resource
@@ -87,6 +87,7 @@ add_wait(POLICIES, "unconfirmed=false")
 
 @verbs.get.command("advice")
 @POLICIES.argument
+@listing.options()
 def advice(session: Session, name: str) -> None:
     """Say whether it is safe to bring a policy to more nodes: SAFE, WAIT, UNSAFE or UNKNOWN, with the reasons.
 
@@ -100,7 +101,11 @@ def advice(session: Session, name: str) -> None:
     domain, policy = options.short_name(name).split("/")
 
     def show() -> None:
-        session.output.line(word(reply, "advice"), "; ".join(reply.reasons))
+        row = (word(reply, "advice"), "; ".join(reply.reasons))
+        if session.output.rows_only:
+            session.output.table(("POLICY", "ADVICE", "REASONS"), [(name, *row)], "")
+        else:
+            session.output.line(*row)
         if reply.advice in (advice_pb2.ADVICE_UNSAFE, advice_pb2.ADVICE_WAIT):
             nodes = f"policy = {policy} AND (health = FAILED OR drift.state != IN_SPEC)"
             session.output.note(

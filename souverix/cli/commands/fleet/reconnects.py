@@ -80,14 +80,17 @@ def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> N
         return reply
 
     shown: dict[str, tuple[int, int, int]] = {}
+    write = session.output.open_table(tuple(COLUMNS))
     while watch:
+        rows = []
         for each in fetch(0).reconnects:
             progress = (each.state, each.reports_staged, each.reports_applied)
             if shown.get(each.node) != progress and session.output.is_table:
-                session.output.line(*cells(COLUMNS, each))
+                rows.append(cells(COLUMNS, each))
             elif shown.get(each.node) != progress:
-                session.output.step(each)
+                session.output.stream_message(each)
             shown[each.node] = progress
+        write(rows)
         time.sleep(LOOK_INTERVAL_S)
     reply = fetch(limit)
     present_rows(session, reply, COLUMNS, reply.reconnects, "no node is replaying a backlog")
