@@ -66,9 +66,16 @@ class RunningProcess:
         self, condition: Callable[[], bool], what: str, *, within_s: float = READY_WITHIN_S
     ) -> None:
         """Waits until the condition holds. Fails at the deadline, or if the process ends."""
+
+        def holds() -> bool:
+            was_running = self.is_running()
+            if condition():
+                return True
+            assert was_running, f"ended with {self._process.returncode} before: {what}"
+            return False
+
         try:
-            wait_until(lambda: condition() or not self.is_running(), what, within_s)
-            assert condition(), f"ended with {self._process.returncode} before: {what}"
+            wait_until(holds, what, within_s)
         except AssertionError as error:
             raise AssertionError(f"{self.name}: {error}\n{self._tail()}") from None
 
