@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.duration_pb2 import Duration
@@ -17,7 +17,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from federation.events.aspects import EXISTENCE
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
-from federation.events.identifiers import Key, as_key
+from federation.events.identifiers import Aspect, B, Key, as_key
 from federation.events.merge import Siblings, concurrent_writes, winner_of
 from federation.rules.authority import AuthorityTable
 from federation.rules.streams import own_stream
@@ -38,11 +38,34 @@ REMEMBERED_FACTS = 20_000
 class Facts(Protocol):
     """Read access to the values of keys. Implemented by `State`, `Proposal` and `Scan`."""
 
-    def siblings(self, key: Key) -> Siblings:
+    def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values of a key: the writes of which none had seen another."""
 
-    def winner(self, key: Key) -> Write | None:
+    def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, or None if the key was never written."""
+
+
+class Winners(Protocol):
+    """The winning writes of one subject by aspect: a dictionary, typed by its keys."""
+
+    def get(self, aspect: Aspect[B], /) -> Write[B] | None:
+        """Returns the write of an aspect, or None."""
+
+    def items(self) -> Iterable[tuple[Aspect, Write]]:
+        """Returns all aspects with their writes."""
+
+    def __getitem__(self, aspect: Aspect[B], /) -> Write[B]: ...
+
+
+class Bodies(Protocol):
+    """The current values of one subject by aspect: a dictionary, typed by its keys."""
+
+    def get(self, aspect: Aspect[B], /) -> B | None:
+        """Returns the value of an aspect, or None."""
+
+    def __getitem__(self, aspect: Aspect[B], /) -> B: ...
+
+    def __contains__(self, aspect: object, /) -> bool: ...
 
 
 class Home(NamedTuple):
@@ -71,12 +94,6 @@ def conflicts_in(facts: Facts) -> ConflictLedger:
     """Returns the recorded and the open conflicts: for facts of a past time, those of that time."""
     ledger: ConflictLedger = getattr(facts, "conflicts", state_of(facts).conflicts)
     return ledger
-
-
-def body_of(facts: Facts, key: Key) -> Any:
-    """Returns the current value of a key, or None if the key was never written."""
-    winner = facts.winner(key)
-    return winner.body() if winner is not None else None
 
 
 def domains_of(facts: Facts, subject: str) -> list[str]:
@@ -128,7 +145,7 @@ def _existence_in(raw: bytes) -> bool:
 
 
 def held_of(
-    facts: Facts, domain: str, subject: str, aspects: Iterable[str]
+    facts: Facts, domain: str, subject: str, aspects: Iterable[Aspect]
 ) -> list[tuple[Key, Siblings]]:
     """Returns the concurrent values of each aspect; an empty tuple for an aspect that was never written."""
     keys = [as_key((domain, subject, aspect)) for aspect in aspects]
@@ -181,14 +198,15 @@ def is_unconfirmed(facts: Facts, domain: str, write: Write) -> bool:
     return write.unconfirmed and not state_of(facts).confirmations.is_confirmed(domain, write)
 
 
-def winners_of(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> dict[str, Write]:
+def winners_of(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> Winners:
     """Returns the winning write of each aspect that was ever written."""
     rank = state_of(facts).rank
-    return {
+    winners: dict[Aspect, Any] = {
         key.aspect: siblings[0] if len(siblings) == 1 else winner_of(key, siblings, rank)
         for key, siblings in held
         if siblings
     }
+    return winners
 
 
 def effective_time(facts: Facts, key: Key, write: Write) -> Timestamp:
@@ -213,7 +231,7 @@ def arrived_ms(facts: Facts, key: Key, write: Write) -> int | None:
     return held.index.time_ms_of(write.sequence) if held is not None else None
 
 
-def updated_ms(facts: Facts, domain: str, subject: str, winners: Mapping[str, Write]) -> int:
+def updated_ms(facts: Facts, domain: str, subject: str, winners: Winners) -> int:
     """Returns the latest effective time of a subject's writes, in milliseconds since the epoch. `winners` holds the
     writes by aspect and must not be empty.
     """

@@ -30,7 +30,7 @@ MAX_PAUSE_S = 60.0
 _LAST_SECOND = 253_402_300_799
 
 
-def key_of(domain: str, controller: str) -> Key:
+def key_of(domain: str, controller: str) -> Key[facts_pb2.LogSetBack]:
     """Returns the key of a controller's record."""
     return Key(domain, f"controllers/{controller}", LOG_SET_BACK)
 

@@ -6,8 +6,6 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any
 
-from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
-
 from controller.fleet.attestation.baseline import Baseline, Update
 from controller.fleet.attestation.record import (
     Decision,
@@ -22,6 +20,8 @@ from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.transitions import transit
 from controller.replica.writes import write_audit
 from controller.scheduling.token_bucket import TokenBucket
+from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
+from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from souverix.v1 import attestation_pb2, audit_pb2
 
@@ -88,7 +88,7 @@ def draft_decision(proposal: Proposal, given: Given, decision: Decision) -> None
     domain, subject = given.domain, given.subject
     principal = f"controller:{proposal.identity.controller}"
 
-    def write(aspect: str, body: Any) -> None:
+    def write(aspect: Aspect, body: Any) -> None:
         proposal.write(domain, subject, aspect, body, principal=principal)
 
     if decision.new_baseline is not None:

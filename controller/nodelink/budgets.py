@@ -14,10 +14,10 @@ from controller.fleet.facts import Facts, effective_ms
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, INVENTORY, LOCAL_EVENT
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 
 #: The aspects that reports write.
-REPORTED_ASPECTS = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
+REPORTED_ASPECTS: tuple[Aspect, ...] = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
 
 #: Most credit for reports: the largest backlog of an agent, 4,096 reports of the largest size.
 MAX_REPORT_CREDIT_BYTES = 1024**3

@@ -11,7 +11,6 @@ from datetime import timedelta
 from functools import cache
 from itertools import islice
 
-from federation.events.aspects import LINK_STATE
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.command.targets import delivered_domains
@@ -27,6 +26,7 @@ from controller.replica.replica import Replica
 from controller.replica.retrying_commits import MAX_SUBMISSION_FACTS, commit
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.token_bucket import TokenBucket
+from federation.events.aspects import LINK_STATE
 from federation.events.identifiers import Key
 from federation.events.invalid_values import remove_invalid
 from federation.state.scan import Scan
@@ -235,7 +235,7 @@ class ConnectivityRecorder:
             before = (recorded.relay, recorded.run)
             link = self._links.get(change.node)
             relay, run = (_relay_of(link), link.run) if link is not None else before
-            if recorded.mode == change.mode and (relay, run) == before:
+            if recorded.mode == int(change.mode) and (relay, run) == before:
                 continue
             message = _message(change, coalesced)
             message.previous_mode, message.relay, message.run = recorded.mode, relay, run

@@ -15,7 +15,8 @@ from controller.fleet.twin.node import DROPS_MATTER_S
 from controller.nodelink.budgets import REPORT_COST_BYTES, REPORTED_ASPECTS, Budgets
 from controller.replica.retrying_commits import MAX_SUBMISSION_BYTES
 from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, LOCAL_EVENT
-from federation.events.identifiers import Key
+from federation.events.codec import ASPECTS
+from federation.events.identifiers import Aspect, Key
 from federation.events.invalid_values import remove_invalid
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
@@ -35,7 +36,7 @@ class CheckedReport(NamedTuple):
 
     report: nodelink_pb2.Report
     size_bytes: int
-    aspect: str
+    aspect: Aspect
     #: It had invalid values, which are removed now.
     is_repaired: bool
     #: It is an event beyond the limits of events.
@@ -51,7 +52,7 @@ class Drafted(NamedTuple):
 
 def checked(report: nodelink_pb2.Report) -> CheckedReport:
     """Checks the content of a report that has a body, and removes its invalid values."""
-    aspect = str(report.WhichOneof("body"))
+    aspect = ASPECTS[str(report.WhichOneof("body"))]
     is_repaired = remove_invalid(getattr(report, aspect))
     is_invalid = aspect == LOCAL_EVENT and not _is_within_limits(report.local_event)
     return CheckedReport(report, report.ByteSize(), aspect, is_repaired, is_invalid)

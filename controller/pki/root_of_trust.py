@@ -60,6 +60,6 @@ def is_genesis_waiting(state: State) -> bool:
     return any(state.streams[stream].waiting_reason == ROOT_UNKNOWN for stream in state.blocked)
 
 
-def succession_key(root_domain: str) -> Key:
+def succession_key(root_domain: str) -> Key[signing_key_pb2.RootSuccession]:
     """Returns the key of the fact that holds the newest root succession."""
     return Key(root_domain, f"domains/{root_domain}", ROOT_SUCCESSION)

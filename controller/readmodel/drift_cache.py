@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from controller.fleet.facts import Bodies
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import NodeDrift
 from controller.fleet.twin.drift_waivers import (
@@ -82,7 +83,7 @@ class Basis(NamedTuple):
     inputs: bytes = ALONE
 
 
-def inputs_of(bodies: dict[str, Any]) -> bytes:
+def inputs_of(bodies: Bodies) -> bytes:
     """Returns the digest of the node's facts that its drift is computed from. Tags are not included, because only those
     that policies name have an effect.
     """

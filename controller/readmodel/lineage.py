@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from federation.events.codec import ASPECTS, Write
+from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Origin, StreamId
 from federation.events.merge import Siblings, merge
 from souverix.internal.v1 import event_pb2
@@ -24,7 +24,7 @@ class Place(NamedTuple):
     @property
     def stream(self) -> StreamId:
         """The stream that holds the event."""
-        return StreamId(self.key.domain, self.dot.origin, ASPECTS[self.key.aspect].lane)
+        return StreamId(self.key.domain, self.dot.origin, self.key.aspect.lane)
 
 
 def places_of(key: Key, siblings: Siblings) -> list[Place]:

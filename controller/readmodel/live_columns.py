@@ -33,6 +33,7 @@ from controller.readmodel.node_summary import FORM, Summariser, pack, unpack
 from controller.readmodel.store.connections import StoreDamaged
 from controller.scheduling.time_slices import TimeSlices
 from federation.events.aspects import ADMISSION, AUTHORITY, EXISTENCE, SUPPLY_POLICY
+from federation.events.codec import aspect_named
 from federation.events.identifiers import Key
 from federation.state.scan import Scan
 from federation.state.state import Applied, State
@@ -353,7 +354,8 @@ class LiveColumns:
     def _notify(self, changed: list[str]) -> None:
         """Notifies watchers of nodes whose computed values changed without a commit to them."""
         if changed:
-            keys = [Key("", subject, "drift") for subject in changed]
+            computed = aspect_named("drift")  # No event has it.
+            keys = [Key("", subject, computed) for subject in changed]
             self._changes.recomputed(Applied(self._state.next_offset - 1, keys))
 
     def _read(self, subjects: Iterable[str]) -> list[str]:

@@ -17,7 +17,9 @@ from typing import Annotated, Any, Final, NamedTuple
 
 from controller.fleet.attestation.record import state_in
 from controller.fleet.facts import (
+    Bodies,
     Facts,
+    Winners,
     conflicted,
     effective_ms,
     held_of,
@@ -64,8 +66,7 @@ from federation.events.aspects import (
     NODE_SPEC,
     RETURN_INCIDENT,
 )
-from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from federation.state.state import State
 from souverix.internal.v1 import snapshot_pb2
 from souverix.v1 import node_pb2
@@ -187,7 +188,7 @@ def summarise(
     facts: Facts,
     analyzer: DriftAnalyzer,
     at: NodeAt,
-    compare: Callable[[dict[str, Any]], tuple[Comparison, int]] | None = None,
+    compare: Callable[[Bodies], tuple[Comparison, int]] | None = None,
 ) -> NodeSummary:
     """Returns the summary of an existing node. `compare` may give its comparison from the bodies of its aspects, and
     until when it is valid.
@@ -195,7 +196,9 @@ def summarise(
     domain, subject = at.home.domain, at.subject
     held = held_of(facts, domain, subject, NODE_ASPECTS)
     winners = winners_of(facts, held)
-    bodies = {aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS}
+    bodies: Bodies = {
+        aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
+    }
     if compare is not None:
         compared, valid_until_ms = compare(bodies)
     else:
@@ -227,7 +230,7 @@ class Summariser:
         domain_inputs = self.domain_inputs.of(at.home.domain)
         inputs = ALONE
 
-        def compare(bodies: dict[str, Any]) -> tuple[Comparison, int]:
+        def compare(bodies: Bodies) -> tuple[Comparison, int]:
             nonlocal inputs
             inputs = ALONE if domain_inputs.is_gated else inputs_of(bodies)
             spec = bodies.get(NODE_SPEC)
@@ -256,7 +259,7 @@ _READ_ASPECTS = frozenset({
 
 
 #: The aspects that are parts of `souverix.v1.Node` as they are, by their path in it.
-_PARTS: Final[dict[str, str]] = {
+_PARTS: Final[dict[str, Aspect]] = {
     "spec.": NODE_SPEC,
     "desired_state.": DESIRED_STATE,
     "actual_state.": ACTUAL_STATE,
@@ -265,7 +268,7 @@ _PARTS: Final[dict[str, str]] = {
 }
 
 
-def _reader(field: Field) -> tuple[str, str, Callable[[Any], Any]]:
+def _reader(field: Field) -> tuple[str, Aspect, Callable[[Any], Any]]:
     """Returns the column of a copied field, its aspect, and a function that reads it from a value of that aspect."""
     (prefix,) = (prefix for prefix in _PARTS if field.path.startswith(prefix))
     path = field.path.removeprefix(prefix)
@@ -286,11 +289,11 @@ def _reader(field: Field) -> tuple[str, str, Callable[[Any], Any]]:
 _READERS: Final = [_reader(field) for column in COLUMNS for field in column.fields if field.copied]
 
 
-def _copied(bodies: dict[str, Any]) -> dict[str, Any]:
+def _copied(bodies: Bodies) -> dict[str, Any]:
     return {column: read(bodies[aspect]) for column, aspect, read in _READERS if aspect in bodies}
 
 
-def _derived(bodies: dict[str, Any]) -> dict[str, Any]:
+def _derived(bodies: Bodies) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     spec, actual = bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)
     incident, attested = bodies.get(RETURN_INCIDENT), bodies.get(ATTESTATION)
@@ -316,7 +319,7 @@ def _derived(bodies: dict[str, Any]) -> dict[str, Any]:
 
 
 def _times(
-    facts: Facts, domain: str, subject: str, winners: dict[str, Write], bodies: dict[str, Any]
+    facts: Facts, domain: str, subject: str, winners: Winners, bodies: Bodies
 ) -> dict[str, int]:
     times: dict[str, int] = {}
     link, existence = bodies.get(LINK_STATE), bodies.get(EXISTENCE)

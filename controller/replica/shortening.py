@@ -18,7 +18,7 @@ from pathlib import Path
 from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import SEGMENT_BYTES, Segment, shortened_segment
 from federation.events.codec import ASPECTS
-from federation.events.identifiers import Lane, Origin, StreamId
+from federation.events.identifiers import Aspect, Lane, Origin, StreamId
 from federation.storage.retention import Superseded, shorten
 from souverix.internal.v1 import aspect_pb2, event_pb2
 
@@ -76,7 +76,7 @@ def run_job(job: Job) -> int:
         for domain, controller, incarnation, lane in job.streams
     }
 
-    def is_old(stream: StreamId, event: event_pb2.Event, aspect: str, time_ms: int) -> bool:
+    def is_old(stream: StreamId, event: event_pb2.Event, aspect: Aspect, time_ms: int) -> bool:
         cutoff = job.cutoffs[stream.domain]
         is_report = aspect in REPORTED_ASPECTS
         return time_ms < (cutoff.reports_ms if is_report else cutoff.state_ms)

@@ -29,7 +29,7 @@ from federation.errors import (
 )
 from federation.events.aspects import AUDIT
 from federation.events.codec import Write
-from federation.events.identifiers import StreamId
+from federation.events.identifiers import Aspect, B, StreamId
 from federation.rules.authority import Permission, Placement, WriteDecision
 from federation.rules.streams import own_stream
 from federation.state.requests import request_digest
@@ -82,7 +82,7 @@ class WriteContext(NamedTuple):
     #: each item, so that items are refused singly. None: the write is no client's.
     check_rules: Callable[[WriteContext], None] | None = None
 
-    def write(self, domain: str, subject: str, aspect: str, body: Any) -> Write:
+    def write(self, domain: str, subject: str, aspect: Aspect[B], body: B) -> Write[B]:
         """Drafts one event of this request."""
         return self.proposal.write(
             domain,

@@ -30,7 +30,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
 from federation.events.aspects import AUTHORITY, PEER_LINK
 from federation.events.codec import Write, stream_from_message
-from federation.events.identifiers import Key, StreamId
+from federation.events.identifiers import B, Key, StreamId
 from federation.events.merge import Siblings, concurrent_writes, winner_of
 from federation.rules.authority import AuthorityTable
 from federation.state.conflicts import ConflictLedger
@@ -232,11 +232,11 @@ class PastFacts:
         self.conflicts = conflicts
         self._siblings = siblings
 
-    def siblings(self, key: Key) -> Siblings:
+    def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values of a key at the past time, like `State.siblings`."""
         return self._siblings.get(key, ())
 
-    def winner(self, key: Key) -> Write | None:
+    def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning value of a key at the past time, ranked by the current state."""
         siblings = self.siblings(key)
         return winner_of(key, siblings, self.state.rank) if siblings else None

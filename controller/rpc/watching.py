@@ -19,7 +19,6 @@ from google.protobuf.message import Message
 from controller.errors.exceptions import ServiceError, SlowWatcher
 from controller.readmodel.changes import Changes, Subscription
 from controller.rpc.paging import encode_token, query_digest, read_token
-from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import Applied, State
 
@@ -180,7 +179,7 @@ class Watch(Generic[R]):
         siblings = self._state.siblings(key)
         if len(siblings) > 1:
             return True
-        lane = ASPECTS[key.aspect].lane
+        lane = key.aspect.lane
         for write in siblings:
             stream = self._state.streams.get(StreamId(key.domain, write.origin, lane))
             written = stream.index.offset_of(write.sequence) if stream is not None else None

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from federation.errors import InvalidWrite
 from federation.events.aspects import DECLARED
 from federation.events.causality import EMPTY, Context
-from federation.events.identifiers import LANES, Aspect, Dot, Lane, Origin, StreamId, as_dot
+from federation.events.identifiers import LANES, Aspect, B, Dot, Lane, Origin, StreamId, as_dot
 from federation.events.invalid_values import remove_invalid
 from souverix.internal.v1 import aspect_pb2, event_pb2
 from souverix.v1 import stream_pb2
@@ -65,14 +65,14 @@ STRATEGY_ASPECTS: Final = frozenset(
 BACKLOG_KINDS: Final = ("message", "config", "policy", "version")
 
 
-class Write(NamedTuple):
+class Write(NamedTuple, Generic[B]):
     """One event, as the merge sees it. A tuple for speed: a backlog creates hundreds of thousands per second."""
 
     origin: Origin
     sequence: int
     stamp: int
     subject: str
-    aspect: str
+    aspect: Aspect[B]
     context: Context
     term: Term
     request_id: str
@@ -102,14 +102,15 @@ class Write(NamedTuple):
         """Returns the whole event."""
         return event_pb2.Event.FromString(self.raw)
 
-    def body(self) -> Any:
+    def body(self) -> B:
         """Returns the value: the body message of the aspect, without invalid values."""
-        body, known_as = getattr(_parse(self.raw), self.aspect), hash(self.raw)
+        body: Any = getattr(_parse(self.raw), self.aspect)
+        known_as = hash(self.raw)
         if known_as not in _valid_events and not remove_invalid(body):
             if len(_valid_events) >= VALID_EVENTS_KEPT:
                 _valid_events.clear()
             _valid_events.add(known_as)
-        return body
+        return body  # type: ignore[no-any-return]
 
 
 #: Hashes of events that have no invalid values. Most events are read several times, and a search costs more than
@@ -122,9 +123,9 @@ _parse_run = event_pb2.RunEvents.FromString
 _parse_rare_fields = event_pb2.RunRareFields.FromString
 _new: Final[Callable[[type, tuple[Any, ...]], Any]] = tuple.__new__
 
-#: The names of the bodies of each lane. Writes share these strings.
-_ASPECTS_OF_LANE: Final[dict[Lane, dict[str | None, str]]] = {
-    lane: {name: name for name, rule in ASPECTS.items() if rule.lane is lane} for lane in Lane
+#: The aspects of each lane, by name.
+_ASPECTS_OF_LANE: Final[dict[Lane, dict[str | None, Aspect]]] = {
+    lane: {name: aspect for name, aspect in ASPECTS.items() if aspect.lane is lane} for lane in Lane
 }
 
 #: Smallest number of events in a run that are parsed together. For fewer, it costs more than it saves.
@@ -205,8 +206,9 @@ class EventDecoder:
     ) -> Write | None:
         """Like `decode`, for an event that already took effect earlier. Only an unknown body needs its `lane`."""
         event = _parse(raw)
-        aspect = event.WhichOneof("body") or UNKNOWN_ASPECTS.get(LANES.get(lane, Lane.AUDIT), "")
-        return self._write(origin, sequence, event, aspect, raw) if aspect in ASPECTS else None
+        name = event.WhichOneof("body")
+        aspect = ASPECTS[name] if name else UNKNOWN_ASPECTS.get(LANES.get(lane, Lane.AUDIT))
+        return self._write(origin, sequence, event, aspect, raw) if aspect else None
 
     def origin(self, controller: str, incarnation: int) -> Origin:
         """Returns the shared object for an origin."""
@@ -217,7 +219,7 @@ class EventDecoder:
         return known
 
     def _write(
-        self, origin: Origin, sequence: int, event: event_pb2.Event, aspect: str, raw: bytes
+        self, origin: Origin, sequence: int, event: event_pb2.Event, aspect: Aspect, raw: bytes
     ) -> Write:
         others, own_seen, resolves = event.context, event.own_seen, event.resolves
         context = self._dots(others) if others else EMPTY
@@ -254,19 +256,24 @@ class EventDecoder:
         return tuple(dots)
 
 
-def aspect_in(stream: StreamId, event: event_pb2.Event) -> str | None:
+def aspect_named(name: str) -> Aspect:
+    """Returns the aspect of a name. An undeclared one, as of a later release, keeps its name and has no effect."""
+    return ASPECTS.get(name) or _unknown(name, stream_pb2.LANE_STATE, aspect_pb2.RETENTION_STATE)
+
+
+def aspect_in(stream: StreamId, event: event_pb2.Event) -> Aspect | None:
     """Returns the aspect of an event, or None for a removed event and for an unknown body in the audit lane.
 
     Raises `InvalidWrite` if the aspect belongs to another lane.
     """
-    aspect: str | None = event.WhichOneof("body")
-    if aspect is None:
+    name = event.WhichOneof("body")
+    if name is None:
         # A removed event (see `federation.storage.retention`) is empty, and has no subject either.
         return UNKNOWN_ASPECTS.get(stream.lane) if event.subject else None
-    rule = ASPECTS[aspect]
-    if rule.lane is not stream.lane:
+    aspect = ASPECTS[name]
+    if aspect.lane is not stream.lane:
         raise InvalidWrite(
-            f"aspect {aspect} belongs in lane {rule.lane.name}, not {stream.lane.name}"
+            f"aspect {aspect} belongs in lane {aspect.lane.name}, not {stream.lane.name}"
         )
     return aspect
 
@@ -274,7 +281,7 @@ def aspect_in(stream: StreamId, event: event_pb2.Event) -> str | None:
 def encode_event(
     origin: Origin,
     subject: str,
-    aspect: str,
+    aspect: Aspect,
     body: Any,
     *,
     stamp: int,

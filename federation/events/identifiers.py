@@ -93,41 +93,47 @@ class Aspect(str, Generic[B]):
         options: Any = event_pb2.Event.DESCRIPTOR.fields_by_name[name].GetOptions()
         return cls(name, message, options.Extensions[aspect_pb2.aspect])
 
-    def read(self, facts: Winners, domain: str, subject: str) -> B | None:
+    def read(self, facts: _Facts, domain: str, subject: str) -> B | None:
         """Returns the current value of this aspect of a subject, or None if it was never written."""
         winner = facts.winner(as_key((domain, subject, self)))
         return winner.body() if winner is not None else None
 
-    def require(self, facts: Winners, domain: str, subject: str) -> B:
+    def require(self, facts: _Facts, domain: str, subject: str) -> B:
         """Like `read`, for a value that must be there. Raises `NotFound` if it is not."""
-        value = self.read(facts, domain, subject)
-        if value is None:
-            raise NotFound(f"no {self} of {subject} in {domain} is known here", subject=subject)
-        return value
+        return Key(domain, subject, self).require(facts)
 
 
-class Key(NamedTuple):
+class Key(NamedTuple, Generic[B]):
     """What a write replaces: one aspect of one subject in the stream's domain. No stream writes to another domain."""
 
     domain: str
     subject: str
-    aspect: str
+    aspect: Aspect[B]
 
-    def read(self, facts: Winners) -> Any:
+    def read(self, facts: _Facts) -> B | None:
         """Returns the current value of the key, or None if it was never written."""
         winner = facts.winner(self)
         return winner.body() if winner is not None else None
+
+    def require(self, facts: _Facts) -> B:
+        """Like `read`, for a value that must be there. Raises `NotFound` if it is not."""
+        value = self.read(facts)
+        if value is None:
+            raise NotFound(
+                f"no {self.aspect} of {self.subject} in {self.domain} is known here",
+                subject=self.subject,
+            )
+        return value
 
 
 class _Written(Protocol):
     def body(self) -> Any: ...
 
 
-class Winners(Protocol):
-    """Read access to the current values: of a state, of a proposal, or of a past time."""
+class _Facts(Protocol):
+    """A state, a proposal, or the facts of a past time."""
 
-    def winner(self, key: Key) -> _Written | None:
-        """Returns the winning write of a key, or None if the key was never written."""
+    def winner(self, key: Key) -> _Written | None: ...
 
 
 #: Build a name from a tuple of its parts. The named tuple's own constructor is Python code and slower: it costs a tenth

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 from federation.events.aspects import EXISTENCE
 from federation.events.causality import Context, has_seen, join
-from federation.events.codec import ASPECTS, Term, Write
-from federation.events.identifiers import Dot, Key, as_dot
+from federation.events.codec import Term, Write
+from federation.events.identifiers import B, Dot, Key, as_dot
 from souverix.v1 import conflict_pb2
 
-Siblings = tuple[Write, ...]
+Siblings = tuple[Write[B], ...]
 
 
 class Weight(enum.IntEnum):
@@ -113,7 +113,7 @@ def context_of(siblings: Siblings) -> Context:
     return join((s.context, s.dot) for s in siblings)
 
 
-def winner_of(key: Key, siblings: Siblings, rank: Rank) -> Write:
+def winner_of(key: Key[B], siblings: Siblings[B], rank: Rank) -> Write[B]:
     """Returns the write with the highest precedence. The highest origin and event number break a tie."""
     if len(siblings) == 1:
         return siblings[0]
@@ -141,7 +141,7 @@ def concurrent_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
     A forwarded write can be executed twice. Writes of one request therefore count as one, the highest. Writes with
     equal values are no conflict: whichever wins, nothing is lost.
     """
-    if len(siblings) < 2 or not ASPECTS[key.aspect].contested:
+    if len(siblings) < 2 or not key.aspect.contested:
         return ()
     ordered = sorted(siblings, key=lambda s: (*rank(key, s), s.origin, s.sequence), reverse=True)
     seen: set[tuple[str, str, bytes]] = set()

@@ -15,8 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from federation.events.aspects import DECLARED
-from federation.events.codec import ASPECTS
-from federation.events.identifiers import Lane, Origin, StreamId
+from federation.events.identifiers import Aspect, Lane, Origin, StreamId
 from federation.rules.keys import ends_of
 from federation.rules.truncation import Truncation
 from souverix.internal.v1 import facts_pb2
@@ -67,7 +66,7 @@ class KnownInvalidations:
     #: Truncated streams of this log, which continue with other events than it first held.
     truncations: set[Truncation] = field(default_factory=set)
 
-    def add(self, aspect: str, body: bytes) -> None:
+    def add(self, aspect: Aspect, body: bytes) -> None:
         """Adds a fact."""
         self.facts.setdefault(aspect, set()).add(body)
 
@@ -81,10 +80,10 @@ class KnownInvalidations:
             )
         )
 
-    def bodies(self, aspect: str) -> Iterator[Any]:
+    def bodies(self, aspect: Aspect) -> Iterator[Any]:
         """Returns the facts of an aspect, in an order that is the same everywhere."""
         for body in sorted(self.facts.get(aspect, ())):
-            yield ASPECTS[aspect].message.FromString(body)
+            yield aspect.message.FromString(body)
 
 
 class Bounds:

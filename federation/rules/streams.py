@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from federation.errors import InvalidWrite
 from federation.events.chain import REMOVED, extend
-from federation.events.codec import ASPECTS, EventDecoder, Write
-from federation.events.identifiers import Origin, StreamId
+from federation.events.codec import EventDecoder, Write
+from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.rules.stream_index import StreamIndex
 from souverix.internal.v1 import event_pb2
 
@@ -39,7 +39,7 @@ class ReceivedRun(NamedTuple):
         aspects = [write.aspect for write in self.writes if write]
         kinds = {"message": len(self.writes) - len(aspects)}
         for aspect in set(aspects):
-            kind = ASPECTS[aspect].backlog_kind
+            kind = aspect.backlog_kind
             kinds[kind] = kinds.get(kind, 0) + aspects.count(aspect)
         return kinds
 
@@ -113,9 +113,9 @@ class StreamState:
 
 
 @lru_cache(OWN_STREAM_CACHE_SIZE)
-def own_stream(domain: str, origin: Origin, aspect: str) -> StreamId:
+def own_stream(domain: str, origin: Origin, aspect: Aspect) -> StreamId:
     """Returns the stream in which an origin writes an aspect of a domain."""
-    return StreamId(domain, origin, ASPECTS[aspect].lane)
+    return StreamId(domain, origin, aspect.lane)
 
 
 def decode_run(decoder: EventDecoder, stream: StreamId, run: event_pb2.Run) -> ReceivedRun:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from federation.events import aspects
 from federation.events.aspects import KEY_SUCCESSION
 from federation.events.codec import Write
-from federation.events.identifiers import StreamId
+from federation.events.identifiers import Aspect, StreamId
 from federation.events.merge import Siblings
 from federation.rules.authority import AuthorityTable
 from federation.rules.bounds import (
@@ -86,7 +86,7 @@ class Validity:
         self.needs_rebuild = needs_rebuild
         self._put_all(discovered)
 
-    def take(self, aspect: str, body: Any) -> None:
+    def take(self, aspect: Aspect, body: Any) -> None:
         """Applies a fact of `BOUNDING_FACTS` that took effect."""
         raw = body.SerializeToString(deterministic=True)
         self.discovered.add(aspect, raw)
@@ -244,7 +244,7 @@ class Validity:
         for stream in known.contradicted:
             self.bounds.contradict(stream)
 
-    def _put(self, aspect: str, body: Any) -> None:
+    def _put(self, aspect: Aspect, body: Any) -> None:
         if aspect == KEY_SUCCESSION:
             self._keys.end(body)
         elif aspect == aspects.STREAM_SEALED:

@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, overload
 
 from federation.errors import CorruptStore
 from federation.events.aspects import DECLARED
 from federation.events.codec import EventDecoder, Write
-from federation.events.identifiers import Key, StreamId
+from federation.events.identifiers import Aspect, B, Key, StreamId
 
 #: Aspects whose writes are transitions: the history of values matters, not only the latest one.
 TRANSITION_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.history)
@@ -41,9 +41,9 @@ as_audit_item: Callable[[tuple[Any, ...]], AuditItem] = partial(tuple.__new__, A
 
 
 class _Groups(NamedTuple):
-    by_aspect: dict[str, list[Key]]
+    by_aspect: dict[Aspect, list[Key]]
     #: The subjects of nodes, by aspect.
-    nodes: dict[str, list[str]]
+    nodes: dict[Aspect, list[str]]
     others: list[Key]
 
 
@@ -65,12 +65,18 @@ class Applied:
     authority_changed: bool = False
     _groups: _Groups | None = field(default=None, init=False, repr=False)
 
-    def of(self, *aspects: str) -> list[Key]:
+    @overload
+    def of(self, aspect: Aspect[B], /) -> list[Key[B]]: ...
+
+    @overload
+    def of(self, *aspects: Aspect) -> list[Key]: ...
+
+    def of(self, *aspects: Aspect) -> list[Key]:
         """Returns the changed keys of these aspects."""
         by_aspect = self._grouped().by_aspect
         return [key for aspect in aspects for key in by_aspect.get(aspect, ())]
 
-    def nodes(self, without: Container[str] = ()) -> list[str]:
+    def nodes(self, without: Container[Aspect] = ()) -> list[str]:
         """Returns the subjects of the changed keys of nodes, except those of some aspects. A node can occur twice."""
         found: list[str] = []
         for aspect, subjects in self._grouped().nodes.items():

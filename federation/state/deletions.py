@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from federation.events.aspects import DECLARED, EXISTENCE
 from federation.events.causality import Context, covers, join
 from federation.events.codec import Write
-from federation.events.identifiers import Dot, Key, Origin
+from federation.events.identifiers import Aspect, Dot, Key, Origin
 from federation.events.merge import Siblings
 from souverix.internal.v1 import aspect_pb2, event_pb2
 
@@ -49,7 +49,7 @@ def seen_values(siblings: Callable[[Key], Siblings], domain: str, subject: str) 
     return join((write.context, write.dot) for write in writes)
 
 
-def lost_values(aspects: Mapping[str, Siblings]) -> list[Write]:
+def lost_values(aspects: Mapping[Aspect, Siblings]) -> list[Write]:
     """Returns the values of a subject that were lost, because no deletion of the subject had seen them."""
     deletions = aspects.get(EXISTENCE, ())
     if not deletions or any(write.body().exists for write in deletions):

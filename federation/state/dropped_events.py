@@ -14,7 +14,8 @@ import heapq
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from federation.events.codec import ASPECTS, Write
+from federation.events.codec import Write, aspect_named
+from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
 
 #: Largest number of dropped events that are remembered per domain, the newest ones. They take about 4 MB.
@@ -30,7 +31,7 @@ class EventName(NamedTuple):
     controller: str
     stamp: int
     subject: str
-    aspect: str
+    aspect: Aspect
     principal: str
 
 
@@ -70,7 +71,7 @@ class DroppedEvents:
         """Returns the record of a domain. It names up to `MAX_NAMED` events: declared values first, then new ones."""
         missing = self.missing[domain]
         named = heapq.nlargest(
-            MAX_NAMED, missing, key=lambda each: (ASPECTS[each.aspect].contested, each.stamp)
+            MAX_NAMED, missing, key=lambda each: (each.aspect.contested, each.stamp)
         )
         return _record(domain, len(missing), named)
 
@@ -83,7 +84,13 @@ class DroppedEvents:
         """Reverses `stored`."""
         for record in stored.domains:
             self.missing[record.domain] = dict.fromkeys(
-                EventName(each.controller, each.stamp, each.subject, each.aspect, each.principal)
+                EventName(
+                    each.controller,
+                    each.stamp,
+                    each.subject,
+                    aspect_named(each.aspect),
+                    each.principal,
+                )
                 for each in record.events
             )
 

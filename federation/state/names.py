@@ -16,12 +16,13 @@ from __future__ import annotations
 from federation.events.aspects import NAME_CLASH
 from federation.events.identifiers import Key, StreamId
 from federation.state.state import State
+from souverix.internal.v1 import facts_pb2
 
 #: The kind of the facts' subjects: "names/domains/{id}" and "names/nodes/{id}".
 COLLECTION = "names"
 
 
-def clash_key(domain: str, subject: str) -> Key:
+def clash_key(domain: str, subject: str) -> Key[facts_pb2.NameClash]:
     """Returns the key of the fact, in a domain, that "domains/{id}" or "nodes/{id}" has lost its id."""
     return Key(domain, f"{COLLECTION}/{subject}", NAME_CLASH)
 

@@ -25,8 +25,6 @@ from federation.state.table import Table
 #: Aspects whose writes are never plain, because the core itself acts on them.
 CORE_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.HasField("core"))
 
-_CONTESTED = frozenset(aspect for aspect in DECLARED if aspect.contested)
-
 
 class MergeTarget(Protocol):
     """The parts of `State` that plain writes read or change."""
@@ -63,7 +61,7 @@ def merge_plain(
             yield write
             term = state.authority.term_of(domain)
             continue
-        if aspect == AUDIT:
+        if aspect is AUDIT:
             item = as_audit_item((stream, sequence, raw))
             state.audits.append(item)
             state.audits_seen += 1
@@ -79,7 +77,7 @@ def merge_plain(
                 yield write
                 continue
             is_reported = previous[0].sequence > earlier and previous[0].origin == origin
-        if aspect in _CONTESTED:
+        if aspect.contested:
             # Another controller may have deleted the subject meanwhile (see `federation.state.deletions`).
             existence = aspects.get(EXISTENCE)
             if existence and (len(existence) > 1 or existence[0].origin != origin):

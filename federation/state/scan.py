@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.identifiers import B, Key
 from federation.events.merge import Siblings, winner_of
 from federation.state.state import State
 from federation.state.table import Aspects
@@ -25,7 +25,7 @@ class Scan:
         self._domain = self._subject = ""
         self._aspects: Aspects = {}
 
-    def siblings(self, key: Key) -> Siblings:
+    def siblings(self, key: Key[B]) -> Siblings[B]:
         """Like `State.siblings`."""
         domain, subject, aspect = key
         return self.aspects(domain, subject).get(aspect, ())
@@ -41,7 +41,7 @@ class Scan:
             aspects = self._aspects
         return aspects
 
-    def winner(self, key: Key) -> Write | None:
+    def winner(self, key: Key[B]) -> Write[B] | None:
         """Like `State.winner`."""
         siblings = self.siblings(key)
         return winner_of(key, siblings, self.state.rank) if siblings else None

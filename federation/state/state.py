@@ -27,8 +27,8 @@ from federation.events.aspects import (
     RUN_DECISION,
 )
 from federation.events.chain import Verifier, chain_start
-from federation.events.codec import ASPECTS, EventDecoder, Write, stream_from_message
-from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId, as_key
+from federation.events.codec import EventDecoder, Write, aspect_named, stream_from_message
+from federation.events.identifiers import B, Dot, Key, Lane, Origin, StreamId, as_key
 from federation.events.merge import (
     Precedence,
     Siblings,
@@ -131,7 +131,7 @@ class State:
 
     # Reading.
 
-    def winner(self, key: Key) -> Write | None:
+    def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, or None if the key was never written."""
         siblings = self.siblings(key)
         if not siblings:
@@ -153,7 +153,7 @@ class State:
 
     def effective_stamp(self, key: Key, write: Write) -> int:
         """Returns the write's timestamp, limited by the timestamp caps that cover it."""
-        return self.timestamp_caps.effective_stamp(key.domain, ASPECTS[write.aspect].lane, write)
+        return self.timestamp_caps.effective_stamp(key.domain, write.aspect.lane, write)
 
     def received(self, stream: StreamId) -> int:
         """Returns the number of the last event held of a stream, or 0."""
@@ -366,7 +366,7 @@ class State:
         applied.keys.append(key)
         if write.request_id:
             self.requests.note(stream, write, applied.offset)
-        if ASPECTS[aspect].contested:
+        if aspect.contested:
             if write.term < self.authority.term_of(domain):
                 self._note_superseded(key, write, applied)
             # A writer has seen its own deletions.
@@ -415,13 +415,13 @@ class State:
             self.lost_changes.discard((key.domain, key.subject))
 
     def _is_applied(self, key: Key, dot: Dot) -> bool:
-        lane = ASPECTS[key.aspect].lane
+        lane = key.aspect.lane
         stream = self.streams.get(StreamId(key.domain, dot.origin, lane))
         return stream is not None and dot.sequence <= stream.applied
 
     def _note_conflict_record(self, write: Write) -> None:
         record = write.body()
-        key = Key(record.domain, record.subject, record.aspect)
+        key = Key(record.domain, record.subject, aspect_named(record.aspect))
         dots = tuple(Dot(Origin(s.controller, s.incarnation), s.sequence) for s in record.siblings)
         self.conflicts.add_record(record.conflict_id, key, write, dots)
 
@@ -486,7 +486,7 @@ class State:
     def _recheck_winners(self, capped: StreamId, applied: Applied) -> None:
         """Handles a new cap, which may change the winner among concurrent values, also of authority records."""
         for key in self.conflicts.open_keys:
-            if key.domain == capped.domain and ASPECTS[key.aspect].lane is capped.lane:
+            if key.domain == capped.domain and key.aspect.lane is capped.lane:
                 applied.keys.append(key)
         authority = Key(capped.domain, f"domains/{capped.domain}", AUTHORITY)
         record = self.winner(authority)

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 from federation.errors import CorruptStore
-from federation.events.identifiers import Key, as_key
+from federation.events.identifiers import Aspect, B, Key, as_key
 from federation.events.merge import Siblings
 
 #: The current values of one subject in one domain, by aspect.
-Aspects = dict[str, Siblings]
+Aspects = dict[Aspect, Siblings]
 
 
 class ColdSubjects(Protocol):
@@ -60,7 +60,7 @@ class Table:
 
     # Reading.
 
-    def siblings(self, key: Key) -> Siblings:
+    def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values of a key. Empty if it was never written. Makes the subject hot."""
         domain, subject, aspect = key
         subjects = self._by_domain.get(domain)

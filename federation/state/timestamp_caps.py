@@ -27,7 +27,7 @@ from souverix.internal.v1 import facts_pb2
 MAX_UNCAPPED_PER_STREAM = 1000
 
 
-def cap_key(domain: str, record: facts_pb2.Admission) -> Key:
+def cap_key(domain: str, record: facts_pb2.Admission) -> Key[facts_pb2.Admission]:
     """Returns the key under which a cap is written."""
     origin = f"{record.controller}.{record.incarnation}.{record.lane}.{record.first_sequence}"
     return Key(domain, f"admissions/{origin}", ADMISSION)

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 
 from federation.errors import CorruptStore, InvalidWrite
 from federation.events.aspects import KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
-from federation.events.codec import stream_from_message
+from federation.events.codec import aspect_named, stream_from_message
 from federation.events.identifiers import Dot, Key, StreamId
 from federation.rules.bounds import KnownInvalidations
 from federation.rules.streams import ReceivedRun, StreamState
@@ -171,7 +171,7 @@ class _Restorer:
                     confirmations.reached[stream] = part.reached
                 if part.waiting:
                     confirmations.waiting[stream] = {
-                        Key(stream.domain, each.subject, each.aspect): each.sequence
+                        Key(stream.domain, each.subject, aspect_named(each.aspect)): each.sequence
                         for each in part.waiting
                     }
 
@@ -235,4 +235,4 @@ def _bounds(part: snapshot_pb2.Bounds) -> KnownInvalidations:
 
 
 def _key(key: snapshot_pb2.ConflictKey) -> Key:
-    return Key(key.domain, key.subject, key.aspect)
+    return Key(key.domain, key.subject, aspect_named(key.aspect))

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from federation.errors import InvalidWrite
 from federation.events.chain import REMOVED, SHORTENED_LANES
 from federation.events.codec import aspect_in, stream_from_message
-from federation.events.identifiers import Origin, StreamId
+from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.state.state import State
 from souverix.internal.v1 import event_pb2
 
@@ -26,7 +26,7 @@ MAX_JOINED_EVENTS = 50_000
 
 #: Tells whether an event is older than its history is kept. Gets its aspect, and when it was committed, in milliseconds
 #: since the epoch.
-IsOld = Callable[[StreamId, event_pb2.Event, str, int], bool]
+IsOld = Callable[[StreamId, event_pb2.Event, Aspect, int], bool]
 
 
 def may_shorten(state: State, own_domain: str, stream: StreamId) -> bool:
@@ -58,7 +58,7 @@ class Superseded:
         self._may_shorten = may_shorten
         self._is_old = is_old
         #: For each domain, subject, aspect and origin, the last event that an old event later in the log had seen.
-        self._seen: dict[tuple[str, str, str, Origin], int] = {}
+        self._seen: dict[tuple[str, str, Aspect, Origin], int] = {}
         #: The numbers of the events that can go, by stream.
         self.events: dict[StreamId, set[int]] = {}
 

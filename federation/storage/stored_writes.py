@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from federation.errors import CorruptStore
-from federation.events.codec import ASPECTS, UNKNOWN_ASPECTS, EventDecoder, Write
+from federation.events.codec import UNKNOWN_ASPECTS, EventDecoder, Write
 from federation.events.identifiers import Origin
 from federation.state.table import Aspects
 from souverix.internal.v1 import snapshot_pb2
@@ -26,7 +26,7 @@ def pack_writes(writes: Iterable[Write]) -> snapshot_pb2.StoredWrites:
             stored.origins.add(controller=origin.controller, incarnation=origin.incarnation)
         each = add(origin=number, sequence=write.sequence, event=write.raw)
         if write.aspect in _UNKNOWN:
-            each.lane = ASPECTS[write.aspect].lane
+            each.lane = write.aspect.lane
     return stored
 
 

@@ -15,13 +15,13 @@ from typing import Any
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, KEY_GRANT
 from federation.events.chain import key_id_of
 from federation.events.codec import STRATEGY_ASPECTS, Term
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, domain_pb2
 
 #: Drafts one event from its domain, subject, aspect and body, as `Proposal.write` does for a certain principal.
-WriteEvent = Callable[[str, str, str, Any], object]
+WriteEvent = Callable[[str, str, Aspect, Any], object]
 
 #: Term of a domain's first authority record.
 FIRST_TERM = 1
@@ -42,7 +42,7 @@ class KnownStrategies:
         self._state = state
         self._known: dict[str, domain_pb2.ConflictStrategy] = {}
 
-    def is_last_write_wins(self, domain: str, aspect: str) -> bool:
+    def is_last_write_wins(self, domain: str, aspect: Aspect) -> bool:
         """Tells whether last-write-wins is known to decide the conflicts of an aspect in a domain."""
         if aspect not in STRATEGY_ASPECTS:
             return False

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from federation.events.aspects import EXISTENCE
 from federation.events.clock import stamp_of, wall_ms_of
-from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.state.deletions import lost_values
 from federation.state.state import State
@@ -48,7 +47,7 @@ def _show_lost_change(proposal: Proposal, domain: str, subject: str) -> None:
     exists = facts_pb2.Existence(
         exists=True,
         reason="it was changed at the same time",
-        yields=ASPECTS[change.aspect].options.deletion == aspect_pb2.DELETION_WINS,
+        yields=change.aspect.options.deletion == aspect_pb2.DELETION_WINS,
     )
     exists.time.FromMilliseconds(wall_ms_of(stamp))
     proposal.write(

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.codec import Write
-from federation.events.identifiers import Key, Lane, StreamId, as_key
+from federation.events.identifiers import B, Key, Lane, StreamId, as_key
 from federation.state.names import clash_key, lost_in, means_other_domain, reaches
 from federation.state.state import State
 from federation.writes.proposal import Proposal
@@ -29,7 +29,7 @@ PLACEMENT_CACHE_SIZE = 20_000
 class Winners(Protocol):
     """Read access to the current values: of a state, of a proposal, or of a past time."""
 
-    def winner(self, key: Key) -> Write | None:
+    def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, or None if the key was never written."""
 
 

@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import DECLARED, PLACEMENT
 from federation.events.causality import Context, join
-from federation.events.codec import ASPECTS, Write, dot_to_message
+from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.events.merge import context_of
 from federation.rules.authority import AuthorityTable
@@ -150,7 +150,7 @@ def late_writes(state: State, controller: str, subject: str) -> list[tuple[Key, 
         for aspect in CARRIED_ASPECTS:
             key = Key(domain, subject, aspect)
             for sibling in state.siblings(key):
-                taken_at = _offset(state, domain, ASPECTS[aspect].lane, sibling)
+                taken_at = _offset(state, domain, aspect.lane, sibling)
                 # In the commit of the move, the mover's own writes were moved. Events received from others were not
                 # seen yet.
                 own = sibling.origin.controller == controller
@@ -214,7 +214,7 @@ def _carry(
         report=report if event.report_source else None,
         # A timestamp cap applies only to streams of the old domain. So use the capped timestamp here.
         stamp=proposal.state.timestamp_caps.effective_stamp(
-            old_key.domain, ASPECTS[old_key.aspect].lane, write
+            old_key.domain, old_key.aspect.lane, write
         ),
         moved_from=event_pb2.MovedFrom(
             domain=old_key.domain,

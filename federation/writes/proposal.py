@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from federation.errors import InvalidWrite, WrongState
-from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, EXISTENCE, GENESIS, KEY_SUCCESSION
+from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS, KEY_SUCCESSION
 from federation.events.causality import Context, covers
 from federation.events.chain import Signer, key_id_of, sealed_runs
 from federation.events.clock import HybridClock
@@ -28,7 +28,7 @@ from federation.events.codec import (
     stream_from_message,
     with_context,
 )
-from federation.events.identifiers import Dot, Identity, Key, Lane, StreamId, as_key
+from federation.events.identifiers import Aspect, B, Dot, Identity, Key, Lane, StreamId, as_key
 from federation.events.merge import Siblings, concurrent_writes, context_of, merge, winner_of
 from federation.rules.streams import ReceivedRun, own_stream
 from federation.state.deletions import seen_values
@@ -156,12 +156,12 @@ class Proposal:
         """Makes the proposal `full`, because later decisions depend on what it has received."""
         self._closed = True
 
-    def siblings(self, key: Key) -> Siblings:
+    def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values of a key, including this commit's local writes."""
         siblings = self._overlay.get(key)
         return siblings if siblings is not None else self.state.siblings(key)
 
-    def winner(self, key: Key) -> Write | None:
+    def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write of a key, including this commit's local writes, or None."""
         siblings = self.siblings(key)
         if not siblings:
@@ -190,8 +190,8 @@ class Proposal:
         self,
         domain: str,
         subject: str,
-        aspect: str,
-        body: Any,
+        aspect: Aspect[B],
+        body: B,
         *,
         principal: str,
         request_id: str = "",
@@ -202,7 +202,7 @@ class Proposal:
         stamp: int | None = None,
         context: Context | None = None,
         last_write_wins: bool | None = None,
-    ) -> Write:
+    ) -> Write[B]:
         """Drafts one event, which replaces all current values of its key, and returns the write.
 
         `report` is (source, number) of a node's report. An event moved from another domain keeps its `stamp`. It has
@@ -229,7 +229,7 @@ class Proposal:
             stamp = self._clock.tick(self._clock_ms)
         if last_write_wins is None:
             last_write_wins = self._strategies.is_last_write_wins(domain, aspect)
-        is_deletion = aspect == EXISTENCE and not body.exists
+        is_deletion = isinstance(body, facts_pb2.Existence) and not body.exists
         raw = encode_event(
             self._origin,
             subject,
@@ -293,7 +293,7 @@ class Proposal:
         self._next[stream] = write.sequence + 1
         self._drafts.append(draft)
 
-    def _note_control(self, domain: str, aspect: str, body: Any) -> None:
+    def _note_control(self, domain: str, aspect: Aspect, body: Any) -> None:
         """Remembers facts that later decisions depend on, some of them in this same commit."""
         self._closed = self._closed or aspect in CLOSING_ASPECTS
         if aspect == AUTHORITY:

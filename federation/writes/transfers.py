@@ -19,12 +19,12 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2
 
 
-def authority_key(domain: str) -> Key:
+def authority_key(domain: str) -> Key[authority_pb2.AuthorityRecord]:
     """Returns the key of a domain's authority record."""
     return Key(domain, f"domains/{domain}", AUTHORITY)
 
 
-def release_key(domain: str) -> Key:
+def release_key(domain: str) -> Key[facts_pb2.AuthorityRelease]:
     """Returns the key of the release by the outgoing master."""
     return Key(domain, f"domains/{domain}", AUTHORITY_RELEASE)
 

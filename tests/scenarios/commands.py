@@ -9,9 +9,10 @@ from itertools import pairwise
 from controller.pki.signing import Ed25519Signer
 from controller.replica.writes import WriteContext, check_repeat, write_audit
 from federation.errors import AuthorityError, FederationError
+from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, GENESIS
 from federation.events.chain import seal
 from federation.events.clock import HybridClock
-from federation.events.codec import stream_to_message
+from federation.events.codec import aspect_named, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.authority import Permission, Placement
 from federation.rules.streams import own_stream
@@ -35,7 +36,7 @@ from tests.unit.federation.sealed_tree import decide
 
 USER = "user:ann"
 
-ASPECTS = {field: aspect for aspect, field in words.FIELDS.items()}
+ASPECTS = {field: aspect_named(name) for name, field in words.FIELDS.items()}
 
 #: What autonomy must allow for a write of an aspect. For all others, it is `OPERATE`.
 PERMISSIONS = {"policy": Permission.POLICIES, "desired_state": Permission.VERSIONS}
@@ -81,7 +82,7 @@ class Commands:
         if not self._controllers:
             root = self._add(names[0], Ed25519Signer.generate())
             genesis = genesis_of(root.root_signer, root.name, root.signer, root.name)
-            written = root.name, f"domains/{root.name}", "genesis", genesis
+            written = root.name, f"domains/{root.name}", GENESIS, genesis
             root.submit(lambda proposal: proposal.write(*written, principal=USER))
         may = autonomy == "yes"
         flags = authority_pb2.Autonomy(
@@ -148,8 +149,8 @@ class Commands:
         """`strategy zone-a1 master-wins`: sets the conflict strategy of a controller's own domain."""
         constant = f"CONFLICT_STRATEGY_{name.upper().replace('-', '_')}"
         spec = domain_pb2.DomainSpec(parent=self._parents[at], conflict_strategy=constant)
-        written = (at, f"domains/{at}", "domain_spec", spec)
-        self._execute(at, at, lambda context: context.write(*written), "domain_spec")
+        written = (at, f"domains/{at}", DOMAIN_SPEC, spec)
+        self._execute(at, at, lambda context: context.write(*written), DOMAIN_SPEC)
 
     def move(self, at: str, node: str, old: str, new: str) -> None:
         """`move region-a nodes/n1 zone-a1 zone-a2`: moves a node to another domain."""
@@ -228,7 +229,7 @@ class Commands:
         """
         controller, event = self._controllers[at], event_pb2.Event()
         event.actual_state.reported_version = version
-        written = controller.identity.domain, node, "actual_state", event.actual_state
+        written = controller.identity.domain, node, ACTUAL_STATE, event.actual_state
 
         def report(proposal: Proposal) -> None:
             proposal.write(*written, principal=node)

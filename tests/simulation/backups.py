@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.causality import covers
-from federation.events.codec import ASPECTS, EventDecoder, Write, stream_from_message
-from federation.events.identifiers import Key, Lane, Origin
+from federation.events.codec import EventDecoder, Write, stream_from_message
+from federation.events.identifiers import Aspect, Key, Lane, Origin
 from federation.state.state import State
 from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key, transfer
@@ -55,7 +55,7 @@ class Event(NamedTuple):
     domain: str
     stamp: int
     subject: str
-    aspect: str
+    aspect: Aspect
 
 
 class Backup(NamedTuple):
@@ -313,7 +313,7 @@ class Backups:
             )
         ended = {event for write in self.kept & self.since_repair for event in self.seen[write]}
         # Other aspects have no conflicts: the last value counts.
-        again = {event for event in standing & ended if ASPECTS[event.aspect].contested}
+        again = {event for event in standing & ended if event.aspect.contested}
         if again and self._is_repaired_once():
             raise InvariantViolated(
                 "I16",

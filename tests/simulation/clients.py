@@ -12,7 +12,8 @@ from controller.replica.writes import write_audit
 from federation.errors import AuthorityError, FederationError, NotFound
 from federation.events.aspects import ACTUAL_STATE, AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.causality import Context, join
-from federation.events.identifiers import Key
+from federation.events.codec import ASPECTS
+from federation.events.identifiers import Aspect, Key
 from federation.rules.authority import Permission, Placement
 from federation.state.deletions import VALUES
 from federation.writes.proposal import Proposal
@@ -55,7 +56,7 @@ class Request:
     request_id: str
     domain: str
     subject: str
-    aspect: str
+    aspect: Aspect
     permission: Permission
     body: Any
     tries: int = 0
@@ -81,7 +82,12 @@ class Clients:
         aspect, subject, permission = world.chance.choice(TARGETS)
         self._count += 1
         request = Request(
-            f"r{self._count}", domain, subject, aspect, permission, self._body(aspect)
+            f"r{self._count}",
+            domain,
+            subject,
+            ASPECTS[aspect],
+            permission,
+            self._body(ASPECTS[aspect]),
         )
         self._ask(request, self._near(domain))
 
@@ -95,7 +101,7 @@ class Clients:
         )
         self._count += 1
         request = Request(
-            f"r{self._count}", domain, f"domains/{domain}", "domain_spec", Permission.OPERATE, spec
+            f"r{self._count}", domain, f"domains/{domain}", DOMAIN_SPEC, Permission.OPERATE, spec
         )
         self._ask(request, self._near(domain))
 
@@ -360,7 +366,7 @@ class Clients:
             [controller, self._world.chance.choice(self._above(controller))]
         )
 
-    def _body(self, aspect: str) -> Any:
+    def _body(self, aspect: Aspect) -> Any:
         version = f"v{self._count}"
         if aspect == "policy":
             return policy_pb2.PolicySpec(version=version)

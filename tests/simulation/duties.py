@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from federation.events.aspects import CONFLICT
+from federation.events.identifiers import Aspect
 from federation.state.conflicts import conflict_record
 from federation.state.state import Applied
 from federation.sync.name_claims import give_up, withdrawals_due
@@ -106,7 +107,7 @@ def _declare_child(replica: Replica, child: Any, proposal: Proposal) -> None:
         return
     principal = f"controller:{replica.controller.name}"
 
-    def write(domain: str, subject: str, aspect: str, body: Any, /) -> None:
+    def write(domain: str, subject: str, aspect: Aspect, body: Any, /) -> None:
         proposal.write(domain, subject, aspect, body, principal=principal)
 
     declare_domain(

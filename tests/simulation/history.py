@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from federation.events.causality import Context
 from federation.events.clock import MAX_AHEAD_MS, stamp_of
-from federation.events.codec import ASPECTS, Term, Write
+from federation.events.codec import Term, Write
 from federation.events.identifiers import Key, StreamId
 from federation.state.state import State
 from federation.writes.proposal import Built
@@ -120,7 +120,7 @@ class History:
                     continue
                 key = Key(stream.domain, write.subject, write.aspect)
                 self.by_key[key].append(write)
-                if write.request_id and ASPECTS[write.aspect].contested:
+                if write.request_id and write.aspect.contested:
                     self.figures.writes += 1
                     self.executions[write.request_id].append(place)
 
@@ -143,7 +143,7 @@ class History:
 
     def mastership_of(self, key: Key, write: Write) -> Mastership | None:
         """Returns the mastership under which a client's write was made; None for other writes."""
-        stream = StreamId(key.domain, write.origin, ASPECTS[key.aspect].lane)
+        stream = StreamId(key.domain, write.origin, key.aspect.lane)
         return self.masterships.get((stream, write.sequence, write.stamp))
 
     def note_received_at_root(self, stream: StreamId, run: event_pb2.Run, bound: int) -> None:

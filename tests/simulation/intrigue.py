@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from federation.events.chain import extend, seal
-from federation.events.codec import stream_to_message
+from federation.events.codec import ASPECTS, stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.authority import Permission, Placement
 from federation.state.state import State
@@ -119,7 +119,7 @@ class Intrigue:
             grant = new_key(state, child.name, domain, signer.public_key, sealed.incarnation + 1)
             subject = f"controllers/{child.name}"
             for aspect, body in (("stream_sealed", sealed), ("key_grant", grant)):
-                proposal.write(domain, subject, aspect, body, principal="user:operator")
+                proposal.write(domain, subject, ASPECTS[aspect], body, principal="user:operator")
             return True
 
         return expel

@@ -8,7 +8,7 @@ from typing import Any
 
 from federation.events.causality import covers
 from federation.events.clock import MAX_AHEAD_MS, stamp_of
-from federation.events.codec import ASPECTS, Write
+from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
 from federation.events.merge import concurrent_writes
 from federation.state.deletions import VALUES
@@ -82,7 +82,7 @@ class _Void:
 
     def write(self, key: Key, dot: Dot) -> bool:
         """Returns whether a write of a key is void."""
-        return self.covers(StreamId(key.domain, dot.origin, ASPECTS[key.aspect].lane), dot.sequence)
+        return self.covers(StreamId(key.domain, dot.origin, key.aspect.lane), dot.sequence)
 
 
 def _check_void(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
@@ -183,9 +183,7 @@ def _view(state: State) -> View:
     for key, siblings in state.table.items():
         winner = state.winner(key)
         assert winner is not None
-        effective = state.timestamp_caps.effective_stamp(
-            key.domain, ASPECTS[key.aspect].lane, winner
-        )
+        effective = state.timestamp_caps.effective_stamp(key.domain, key.aspect.lane, winner)
         if len(siblings) == 1:
             view[key.domain][key] = (siblings[0].raw, winner.dot, effective)
         else:
@@ -243,7 +241,7 @@ def _check_losses(fleet: Fleet, states: dict[str, State], void: _Void) -> None:
         standing = {(s.origin, s.sequence) for s in root.siblings(key)}
         if standing != expected:
             _fail("I2", f"{key}: {sorted(standing)} stand, not {sorted(expected)}")
-        if not ASPECTS[key.aspect].contested:
+        if not key.aspect.contested:
             continue
         rivals = concurrent_writes(key, root.siblings(key), root.rank)
         if rivals:
@@ -277,7 +275,7 @@ def _check_deletions(fleet: Fleet, root: State) -> None:
         ]
         seen = [deleted[place] for place in places]
         for aspect in VALUES:
-            for write in root.siblings(key._replace(aspect=aspect)):
+            for write in root.siblings(Key(*key[:2], aspect)):
                 if not any(covers(context, write.dot) for context in seen):
                     _fail(
                         "I2", f"{write.dot} of {key.subject} is lost to a deletion, and no conflict"
@@ -332,7 +330,7 @@ def _check_terms(fleet: Fleet, states: dict[str, State]) -> None:
     root = states[fleet.root.name]
     mastership_of, forked = fleet.history.mastership_of, _forked_authorities(fleet)
     for key, siblings in root.table.items():
-        if len(siblings) < 2 or not ASPECTS[key.aspect].contested or key.aspect == "authority":
+        if len(siblings) < 2 or not key.aspect.contested or key.aspect == "authority":
             continue
         if forked.intersection(root.authority.path_of(key.domain) or ()):
             continue
@@ -397,7 +395,7 @@ def _check_clocks(fleet: Fleet, states: dict[str, State]) -> None:
     root = states[fleet.root.name]
     now = stamp_of(fleet.world.wall_ms + HONEST_SKEW_MS + MAX_AHEAD_MS)
     for key, siblings in root.table.items():
-        lane = ASPECTS[key.aspect].lane
+        lane = key.aspect.lane
         for write in siblings if key.domain not in SHARED_IDS else ():
             if root.effective_stamp(key, write) > now and not fleet.history.figures.restores:
                 _fail(

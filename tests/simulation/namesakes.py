@@ -119,9 +119,9 @@ class Namesakes:
         if is_new and state.authority.path_of(domain) is not None:
             self._creators.add(controller.name)
             write = partial(proposal.write, domain, NODE, principal=PRINCIPAL)
-            write("existence", facts_pb2.Existence(exists=True))
-            write("placement", facts_pb2.Placement(domain=domain, epoch=1))
-            write("node_spec", node_pb2.NodeSpec(display_name=controller.name))
+            write(EXISTENCE, facts_pb2.Existence(exists=True))
+            write(PLACEMENT, facts_pb2.Placement(domain=domain, epoch=1))
+            write(NODE_SPEC, node_pb2.NodeSpec(display_name=controller.name))
             self._world.trace(f"{controller.name} creates {NODE}")
 
     def _move_node(self, controller: Controller, proposal: Proposal) -> None:

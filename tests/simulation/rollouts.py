@@ -12,6 +12,7 @@ from controller.fleet.facts import Facts
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.rollout.orders import declared, strictest_order
 from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.state.state import State as FleetState
 from federation.writes.proposal import Proposal
@@ -100,7 +101,7 @@ class Rollouts:
         )
         exists = facts_pb2.Existence(exists=True)
         for aspect, body in (("existence", exists), ("rollout", spec)):
-            proposal.write(ROOT_DOMAIN, SUBJECT, aspect, body, principal="user:operator")
+            proposal.write(ROOT_DOMAIN, SUBJECT, ASPECTS[aspect], body, principal="user:operator")
 
     def _resume(self, proposal: Proposal) -> None:
         key = Key(ROOT_DOMAIN, SUBJECT, ROLLOUT_ORDER)

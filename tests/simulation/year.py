@@ -17,7 +17,7 @@ from typing import Any
 
 from controller.replica.shortening import REPORTED_ASPECTS
 from federation.events.codec import EventDecoder, stream_from_message
-from federation.events.identifiers import Lane, StreamId
+from federation.events.identifiers import Aspect, Lane, StreamId
 from federation.state.state import State
 from souverix.internal.v1 import event_pb2
 from tests.simulation import invariants
@@ -160,7 +160,9 @@ class Year:
                     f"{self._sizes[controller.name]} after the first quarter",
                 )
 
-    def _is_old(self, stream: StreamId, event: event_pb2.Event, aspect: str, time_ms: int) -> bool:
+    def _is_old(
+        self, stream: StreamId, event: event_pb2.Event, aspect: Aspect, time_ms: int
+    ) -> bool:
         is_report = stream.lane is Lane.TELEMETRY or aspect in REPORTED_ASPECTS
         days = REPORTS_DAYS if is_report else STATE_DAYS
         return time_ms < self._world.wall_ms - days * DAY_MS

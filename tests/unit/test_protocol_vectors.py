@@ -20,7 +20,7 @@ from federation.events.aspects import GENESIS
 from federation.events.chain import chain_start, seal_message
 from federation.events.clock import HybridClock, wall_ms_of
 from federation.events.codec import Write
-from federation.events.identifiers import Identity, Key, Lane, Origin, StreamId
+from federation.events.identifiers import Aspect, Identity, Key, Lane, Origin, StreamId
 from federation.events.merge import etag_of
 from federation.rules.root_succession import genesis_message
 from federation.state.conflicts import DueConflict, conflict_record
@@ -89,7 +89,7 @@ def begin_federation(root: Controller) -> facts_pb2.Genesis:
     root.commit(proposal)
     proposal = root.proposal(BEGIN_MS + 1)
 
-    def write(domain: str, subject: str, aspect: str, body: object, /) -> Write:
+    def write(domain: str, subject: str, aspect: Aspect, body: object, /) -> Write:
         return proposal.write(domain, subject, aspect, body, principal="controller:root")
 
     declaration = DomainDeclaration(

@@ -18,6 +18,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.errors import CorruptStore
 from federation.events.aspects import EXISTENCE, POLICY
 from federation.events.clock import HybridClock
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Identity
 from federation.state.state import State
 from federation.state.table import Aspects
@@ -104,7 +105,7 @@ class FleetLogWriter:
             reporter = f"node:{node}"
             for aspect, body in bodies.items():
                 principal = reporter if aspect == "actual_state" else _OPERATOR
-                proposal.write(zone, f"nodes/{node}", aspect, body, principal=principal)
+                proposal.write(zone, f"nodes/{node}", ASPECTS[aspect], body, principal=principal)
         await self._append(proposal)
         for node, zone, bodies in nodes:
             self._state.table.cool(zone, f"nodes/{node}")

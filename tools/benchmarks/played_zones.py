@@ -32,6 +32,7 @@ from controller.rpc.services import LocalCalls, Services
 from controller.sync.dialer import Dialer
 from controller.sync.links import Links
 from federation.events.aspects import ACTUAL_STATE, ROLLOUT_ATTEMPT
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.state.applied import Applied
 from federation.writes.proposal import Proposal
@@ -88,10 +89,10 @@ def report_target(proposal: Proposal, domain: str, nodes: Sequence[str]) -> None
     """Writes the reports of those nodes whose updates have begun: they have what they should have."""
     for node in nodes:
         subject = f"nodes/{node}"
-        attempt = attempt_key(domain, subject).read(proposal)
+        attempt = attempt_key(domain, subject).require(proposal)
         if State(attempt.state) is State.UPDATING:
             key = Key(domain, subject, ACTUAL_STATE)
-            report = key.read(proposal)
+            report = key.require(proposal)
             report.reported_version = attempt.wanted.target_version
             report.report_time.GetCurrentTime()
             proposal.write(*key, report, principal=f"node:{node}")
@@ -112,7 +113,7 @@ def write_nodes(proposal: Proposal, nodes: Iterable[NodeFacts]) -> None:
     """Writes all facts of some nodes."""
     for node, zone, bodies in nodes:
         for aspect, body in bodies.items():
-            proposal.write(zone, f"nodes/{node}", aspect, body, principal="user:operator")
+            proposal.write(zone, f"nodes/{node}", ASPECTS[aspect], body, principal="user:operator")
 
 
 async def play(nodes_a_zone: int, configs: Iterable[ControllerConfig]) -> None:

@@ -6,6 +6,8 @@ import random
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from federation.events.aspects import ACTUAL_STATE, AUDIT, DESIRED_STATE, INVENTORY, POLICY
+from federation.events.identifiers import Aspect
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, node_pb2, observation_pb2, policy_pb2
 
@@ -13,17 +15,17 @@ NODES = 2_000
 POLICIES = 50
 
 #: The kinds of ten consecutive events: nodes report more often than operators declare, and declarations are audited.
-MIX = (
-    "actual_state",
-    "actual_state",
-    "desired_state",
-    "audit",
-    "actual_state",
-    "inventory",
-    "actual_state",
-    "policy",
-    "audit",
-    "actual_state",
+MIX: tuple[Aspect, ...] = (
+    ACTUAL_STATE,
+    ACTUAL_STATE,
+    DESIRED_STATE,
+    AUDIT,
+    ACTUAL_STATE,
+    INVENTORY,
+    ACTUAL_STATE,
+    POLICY,
+    AUDIT,
+    ACTUAL_STATE,
 )
 
 REALM = "ims.mnc001.mcc001.3gppnetwork.org"
@@ -35,7 +37,7 @@ class Fact(NamedTuple):
     """The content of one event. Its domain is the zone."""
 
     subject: str
-    aspect: str
+    aspect: Aspect
     body: Any
     principal: str
     request_id: str
@@ -47,14 +49,14 @@ def facts(count: int, seed: int = 1) -> Iterator[Fact]:
     for number in range(count):
         aspect = MIX[number % len(MIX)]
         node = f"edge-zone-a1-n{chance.randrange(NODES)}"
-        if aspect == "actual_state":
+        if aspect == ACTUAL_STATE:
             yield Fact(f"nodes/{node}", aspect, actual_state(chance, number), f"node:{node}", "")
-        elif aspect == "inventory":
+        elif aspect == INVENTORY:
             yield Fact(f"nodes/{node}", aspect, _inventory(chance, node), f"node:{node}", "")
-        elif aspect == "desired_state":
+        elif aspect == DESIRED_STATE:
             body = declared_state(chance)
             yield Fact(f"nodes/{node}", aspect, body, "user:operator", _request_id(chance))
-        elif aspect == "policy":
+        elif aspect == POLICY:
             subject = f"policies/p{chance.randrange(POLICIES)}"
             yield Fact(subject, aspect, _policy(chance), "user:operator", _request_id(chance))
         else:

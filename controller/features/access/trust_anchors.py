@@ -98,5 +98,5 @@ class TrustAnchors(Reconciler[AuthorityFile]):
         write_audit(proposal, record, domain=self.replica.config.controller.domain)
 
 
-def _fact_of(domain: str) -> Key:
+def _fact_of(domain: str) -> Key[facts_pb2.CertificateAuthority]:
     return Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)

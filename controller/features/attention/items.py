@@ -175,7 +175,7 @@ def _message_of(
     return message
 
 
-def mark_key(item: Item) -> Key:
+def mark_key(item: Item) -> Key[attention_pb2.AttentionMark]:
     """Returns the key that holds the mark of an item."""
     return Key(item.domain, item_name(item.id), ATTENTION_MARK)
 

@@ -16,6 +16,7 @@ from controller.replica.replica import Replica
 from controller.rpc.past import everything_at, freshness_at
 from federation.events.clock import wall_ms_of
 from federation.events.codec import Write
+from federation.events.identifiers import Aspect
 
 #: Kinds that follow from what a controller measured. Its log does not say when they existed.
 UNKNOWN_KINDS = sorted(kind.number for kind in KINDS.values() if not kind.from_log)
@@ -30,7 +31,7 @@ async def past_reader(replica: Replica, domains: Sequence[str], time_ms: int) ->
     facts, weights = await everything_at(replica, domains, time_ms), rules.weights()
     freshness = freshness_at(replica, facts, time_ms)
 
-    def history(subject: str, aspect: str) -> list[Write]:
+    def history(subject: str, aspect: Aspect) -> list[Write]:
         transitions = replica.histories.of(subject, aspect)
         return [write for write in transitions if wall_ms_of(write.stamp) <= time_ms]
 

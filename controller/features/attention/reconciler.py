@@ -19,12 +19,13 @@ from federation.events.aspects import ATTENTION_MARK
 from federation.events.identifiers import Key
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
+from souverix.v1 import attention_pb2
 
 #: Seconds between two looks at a mark. If a cause ends and returns within this time, it counts as one occurrence.
 LOOK_S = 2.0
 
 
-class MarkEnding(Reconciler[Key]):
+class MarkEnding(Reconciler[Key[attention_pb2.AttentionMark]]):
     """Ends marks in the domains of which this controller is master-of-record."""
 
     def __init__(self, replica: Replica, feed: AttentionFeed) -> None:
@@ -41,9 +42,9 @@ class MarkEnding(Reconciler[Key]):
         for key in applied.of(ATTENTION_MARK):
             self.queue.add(key, LOOK_S)
 
-    async def reconcile(self, key: Key) -> Outcome:
+    async def reconcile(self, key: Key[attention_pb2.AttentionMark]) -> Outcome:
         """See `Reconciler.reconcile`."""
-        mark = key.read(self.state)
+        mark = key.require(self.state)
         kind = KINDS.get(mark.kind)
         if mark.state not in STANDING or kind is None or not kind.from_log:
             return None
@@ -55,7 +56,7 @@ class MarkEnding(Reconciler[Key]):
             return LOOK_S
         return partial(self._end, key=key)
 
-    def _end(self, proposal: Proposal, key: Key) -> None:
-        mark = key.read(proposal)
+    def _end(self, proposal: Proposal, key: Key[attention_pb2.AttentionMark]) -> None:
+        mark = key.require(proposal)
         if mark.state in STANDING:
             proposal.write(*key, ending(mark), principal=self.principal)

@@ -24,7 +24,7 @@ SIGN_INTERVAL_S = 60.0
 MIN_OUTAGE_MS = 120_000
 
 
-def outage_key(domain: str, controller: str) -> Key:
+def outage_key(domain: str, controller: str) -> Key[facts_pb2.ControllerOutage]:
     """Returns the key under which a controller's outages are recorded."""
     return Key(domain, f"controllers/{controller}", CONTROLLER_OUTAGE)
 

@@ -52,6 +52,9 @@ from federation.events.identifiers import Aspect, Key
 from federation.events.merge import WIN_EXPLANATIONS, Precedence, why_wins
 from souverix.v1 import history_pb2, node_pb2
 
+#: Aspects that state who decides in a domain.
+_AUTHORITY_ASPECTS: tuple[Aspect, ...] = (AUTHORITY, GENESIS)
+
 #: Aspects that state each part of a node, if they have other names than the part.
 STATED: dict[str, tuple[Aspect, ...]] = {
     **dict.fromkeys(("name", "id", "create_time"), (EXISTENCE,)),
@@ -141,8 +144,8 @@ class _Explainer:
             # The records of the domain and of those above it, nearest first.
             domain = self._at.home.domain
             for above in reversed(self._state.authority.path_of(domain) or (domain,)):
-                for record in (AUTHORITY, GENESIS):
-                    key = Key(above, f"domains/{above}", record)
+                for aspect in _AUTHORITY_ASPECTS:
+                    key = Key(above, f"domains/{above}", aspect)
                     yield from self._key(key, _DECIDES if above == domain else _INPUT)
         else:
             aspects = STATED.get(part, tuple(each for each in NODE_ASPECTS if each == part))
@@ -151,7 +154,7 @@ class _Explainer:
             if len(aspects) == 1:
                 yield from self._earlier(self._own(aspects[0]))
 
-    def _own(self, aspect: str) -> Key:
+    def _own(self, aspect: Aspect) -> Key:
         return Key(self._at.home.domain, self._at.subject, aspect)
 
     def _key(self, key: Key, role: history_pb2.ExplanationRole, note: str = "") -> _Chain:

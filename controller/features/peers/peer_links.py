@@ -83,7 +83,7 @@ class PeerLinkRecorder:
             default=None,
         )
         recorded = PeerLinkState.UP
-        if link is not None and link.state == PeerLinkState.DOWN:
+        if link is not None and link.state == facts_pb2.PEER_LINK_STATE_DOWN:
             recorded = PeerLinkState.DOWN
             heard_ms = max(heard_ms or 0, link.last_heard_time.ToMilliseconds())
         heard_s = None if heard_ms is None else now_s - max(0, wall_clock_ms() - heard_ms) / 1000

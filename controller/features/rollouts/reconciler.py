@@ -93,7 +93,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         if applied.authority_changed or applied.of(ROLLOUT, ROLLOUT_ORDER, ROLLOUT_RUN):
             self.queue.scan(self._runs)
         for key in applied.of(ROLLOUT_ATTEMPT):
-            attempt = key.read(self.state)
+            attempt = key.require(self.state)
             for run, nodes in self._nodes.items():
                 if run.domain == key.domain:
                     nodes.note(key.subject.partition("/")[2], attempt)
@@ -104,8 +104,8 @@ class RolloutReconciler(Reconciler[Run | str]):
                 if key.subject.startswith("nodes/") and not lives_in(self.state, *key[:2]):
                     nodes.forget(key.subject.partition("/")[2])
                     self.queue.add(run)
-        for key in applied.of(DELIVERY):
-            self.queue.add(f"nodes/{key.subject.rpartition('/')[2]}")
+        for _, subject, _ in applied.of(DELIVERY):
+            self.queue.add(f"nodes/{subject.rpartition('/')[2]}")
         kinds = self.state.table.subjects
         for domain, subject, _ in applied.of(ACTUAL_STATE, LINK_STATE):
             if (domain, "attempts") in kinds and self.state.siblings(attempt_key(domain, subject)):

@@ -54,7 +54,7 @@ class Run(NamedTuple):
         """The name of the rollout."""
         return f"domains/{self.owner}/{self.subject}"
 
-    def key_in(self, domain: str) -> Key:
+    def key_in(self, domain: str) -> Key[facts_pb2.RolloutRun]:
         """Returns the key of a domain's record. That of the owner belongs to the rollout, so that watches show it."""
         rollout_id = self.subject.partition("/")[2]
         is_owner = domain == self.owner

@@ -117,7 +117,7 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
     lifecycle = LIFECYCLE.read(proposal, run.domain, subject)
     earlier = attempt_key(run.domain, subject).read(proposal)
     is_busy = earlier is not None and State(earlier.state) in IN_PROGRESS
-    is_held = earlier is not None and State(earlier.state) in HELD
+    held = earlier if earlier is not None and State(earlier.state) in HELD else None
     if is_busy or not takes_desired_state(lifecycle):
         return False
     key = Key(run.domain, subject, DESIRED_STATE)
@@ -140,8 +140,8 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
         state=facts_pb2.ROLLOUT_ATTEMPT_STATE_UPDATING,
         known_report_time=report.report_time,
         known_health=report.runtime.health,
-        known_version=earlier.known_version if is_held else report.reported_version,
-        before=earlier.before if is_held else present,
+        known_version=held.known_version if held else report.reported_version,
+        before=held.before if held else present,
         refused_targets=earlier.refused_targets if earlier is not None else (),
     )
     if earlier is not None:
@@ -164,7 +164,7 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
 
     effective = declare()
     is_undeclared = not effective.desired.target_version
-    if spec.undoes and is_undeclared and earlier.wanted.target_version:
+    if spec.undoes and is_undeclared and earlier and earlier.wanted.target_version:
         proposal.revert(mark)
         desired.target_version = earlier.known_version
         effective = declare()

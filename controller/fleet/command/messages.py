@@ -83,7 +83,7 @@ def subject_of_command(command_id: str) -> str:
     return f"commands/{command_id}"
 
 
-def delivery_key(target: Target) -> Key:
+def delivery_key(target: Target) -> Key[command_pb2.Delivery]:
     """Returns the key that holds the delivery to one node."""
     return Key(target.domain, f"commands/{target.command_id}/{target.node}", DELIVERY)
 

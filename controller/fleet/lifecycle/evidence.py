@@ -20,7 +20,7 @@ from controller.fleet.lifecycle.transitions import Asked
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.clock import stamp_of
 from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from souverix.formatting import enum_field_name
 from souverix.settings.declaration import one_of
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
@@ -101,7 +101,7 @@ def facts_of(
     facts: Facts,
     domain: str,
     subject: str,
-    history: Callable[[str, str], Sequence[Write]],
+    history: Callable[[str, Aspect], Sequence[Write]],
     now_ms: int,
 ) -> NodeFacts | None:
     """Returns the facts about a node, or None if evidence cannot change its stage. `history` returns the transitions of
@@ -109,7 +109,7 @@ def facts_of(
     """
     effective_stamp = state_of(facts).effective_stamp
 
-    def recorded(aspect: str, empty: M) -> tuple[M, int]:
+    def recorded(aspect: Aspect, empty: M) -> tuple[M, int]:
         key = Key(domain, subject, aspect)
         write = facts.winner(key)
         return (write.body(), effective_stamp(key, write)) if write is not None else (empty, 0)

@@ -126,7 +126,7 @@ def limits_of(spec: rollout_pb2.RolloutSpec) -> Limits:
     return Limits(soak_ms, timeout_ms)
 
 
-def attempt_key(domain: str, subject: str) -> Key:
+def attempt_key(domain: str, subject: str) -> Key[facts_pb2.RolloutAttempt]:
     """Returns the key of the last attempt to update a node ("nodes/{id}")."""
     return Key(domain, f"attempts/{subject.partition('/')[2]}", ROLLOUT_ATTEMPT)
 

@@ -7,13 +7,10 @@ known state is shown, and since when it may be outdated.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from controller.fleet.connectivity.table import Measured
-from controller.fleet.facts import Facts, set_span, set_time
+from controller.fleet.facts import Facts, Winners, set_span, set_time
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import LINK_STATE
-from federation.events.codec import Write
 from souverix.v1 import connectivity_pb2, node_pb2
 
 _LINKED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
@@ -81,7 +78,7 @@ def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.Conne
     return connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
 
 
-def fill_recorded_link(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
+def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
     """Fills the recorded link state, if any, after the declared and the reported state of `node` are filled."""
     if node.actual_state.HasField("link_quality"):
         node.connectivity.quality.CopyFrom(node.actual_state.link_quality)

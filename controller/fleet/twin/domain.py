@@ -45,7 +45,8 @@ def domain_etag(facts: Facts, domain: str) -> str:
 
 def authority_etag(facts: Facts, domain: str) -> str:
     """Returns an etag that changes with each authority record of a domain. The record of the root is its genesis."""
-    for key in (authority_key(domain), Key(domain, f"domains/{domain}", GENESIS)):
+    keys: list[Key] = [authority_key(domain), Key(domain, f"domains/{domain}", GENESIS)]
+    for key in keys:
         winner = facts.winner(key)
         if winner is not None:
             return etag_of(facts.siblings(key), winner)

@@ -69,7 +69,7 @@ class PolicyAt(NamedTuple):
         return f"domains/{self.domain}/policies/{self.policy}"
 
     @property
-    def key(self) -> Key:
+    def key(self) -> Key[policy_pb2.PolicySpec]:
         """The key under which the policy is written."""
         return Key(self.domain, f"policies/{self.policy}", POLICY)
 

@@ -14,7 +14,7 @@ from controller.fleet.facts import domains_of
 from controller.fleet.twin.updates import is_installation
 from federation.events.aspects import ATTESTATION, LOCAL_EVENT
 from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, B, Key
 from federation.state.applied import Applied
 from federation.state.state import State
 
@@ -64,7 +64,7 @@ class Histories:
             if len(held) > TRIM_ABOVE:
                 held[:] = newest(held)
 
-    def of(self, subject: str, aspect: str) -> list[Write]:
+    def of(self, subject: str, aspect: Aspect[B]) -> list[Write[B]]:
         """Returns the transitions of one aspect of a subject, in the order in which they happened."""
         dated = [
             (self._state.effective_stamp(Key(domain, subject, aspect), write), write)

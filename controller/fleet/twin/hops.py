@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from controller.fleet.connectivity.peer_links import PeerLinkState
 from controller.fleet.facts import Facts, arrived_ms, effective_ms
 from federation.events.aspects import PEER_LINK
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
+from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2
 
 #: Sync modes in which a link is always up.
@@ -59,7 +59,7 @@ def is_kept_open(table: AuthorityTable, hop: Hop) -> bool:
     return record is None or record.sync.mode in CONTINUOUS
 
 
-def link_key(hop: Hop) -> Key:
+def link_key(hop: Hop) -> Key[facts_pb2.PeerLink]:
     """Returns the key under which the nearer end records the hop."""
     return Key(hop.domain, f"controllers/{hop.far}", PEER_LINK)
 
@@ -78,7 +78,7 @@ def recorded_down_since_ms(facts: Facts, hop: Hop, up_before_ms: float = math.in
         return None
     link = write.body()
     received_ms = arrived_ms(facts, key, write)
-    if link.state != PeerLinkState.DOWN and (received_ms or 0) <= up_before_ms:
+    if link.state != facts_pb2.PEER_LINK_STATE_DOWN and (received_ms or 0) <= up_before_ms:
         return None
     silence_ms = link.time.ToMilliseconds() - link.last_heard_time.ToMilliseconds()
     bounds: list[int] = [

@@ -12,7 +12,7 @@ The trust score of a node depends on its attestation:
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from controller.fleet.attestation.record import state_at, state_in
@@ -20,6 +20,7 @@ from controller.fleet.attestation.states import Integrity
 from controller.fleet.facts import (
     Facts,
     Home,
+    Winners,
     authority_in,
     conflicted,
     digest_of,
@@ -77,7 +78,7 @@ UNDECIDED_SCORE = 0.25
 DROPS_MATTER_S = 86_400.0
 
 
-def fill_attestation(node: node_pb2.Node, winners: Mapping[str, Write], now_ms: int) -> None:
+def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None:
     """Fills `trust.runtime_attestation` and `trust.trust_score`. Both stay empty for a node that was never attested."""
     written = winners.get(ATTESTATION)
     if written is None:
@@ -133,7 +134,7 @@ def fill_authority(
 SIGNATURE_DIGITS = 32
 
 
-def fill_supply_chain(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
+def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     """Fills `supply_chain` and `trust.sbom_lineage`, after the declared and the reported state of `node`."""
     if node.spec.HasField("hardware"):
         node.supply_chain.hardware.CopyFrom(node.spec.hardware)
@@ -296,7 +297,7 @@ def fill_written(
     facts: Facts,
     at: NodeAt,
     held: Sequence[tuple[Key, Siblings]],
-    winners: Mapping[str, Write],
+    winners: Winners,
 ) -> None:
     """Fills the fields that depend only on the node's own events, unless an aspect has concurrent values."""
     node.name = at.subject
@@ -315,9 +316,7 @@ def fill_written(
     _fill_times(node, facts, at, winners)
 
 
-def fill_present(
-    node: node_pb2.Node, facts: Facts, winners: Mapping[str, Write], freshness: Freshness
-) -> None:
+def fill_present(node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness) -> None:
     """Fills the fields that also depend on the current time, the domain tree, the links, or confirmations."""
     node.unconfirmed = any_unconfirmed(facts, node.domain, winners)
     as_of_ms = freshness.as_of_ms(node.domain)
@@ -331,7 +330,7 @@ def fill_present(
 
 
 def _fill_last_contact(
-    node: node_pb2.Node, facts: Facts, winners: Mapping[str, Write], freshness: Freshness
+    node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness
 ) -> None:
     """Brings what changes all the time from the last report to the last contact, because nodes do not report it."""
     report = winners.get(ACTUAL_STATE)
@@ -349,7 +348,7 @@ def _fill_last_contact(
         set_span(runtime.uptime, min(uptime_ms, MAX_DURATION_SECONDS * 1000))
 
 
-def any_unconfirmed(facts: Facts, domain: str, winners: Mapping[str, Write]) -> bool:
+def any_unconfirmed(facts: Facts, domain: str, winners: Winners) -> bool:
     """Tells whether a declared value of the node waits for the master-of-record's confirmation."""
     # A loop, because this runs for every node of a list.
     for aspect in DECLARED_ASPECTS:
@@ -359,7 +358,7 @@ def any_unconfirmed(facts: Facts, domain: str, winners: Mapping[str, Write]) -> 
     return False
 
 
-def _fill_declared(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
+def _fill_declared(node: node_pb2.Node, winners: Winners) -> None:
     spec, declared = winners.get(NODE_SPEC), winners.get(DESIRED_STATE)
     if spec is not None:
         node.spec.CopyFrom(spec.body())
@@ -373,7 +372,7 @@ def _fill_declared(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
         node.drift_waivers.extend(waived.body().waivers)
 
 
-def _fill_reported(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
+def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
     for aspect in _SHOWN_ASPECTS:
         winner = winners.get(aspect)
         if winner is not None:
@@ -388,9 +387,7 @@ def _fill_reported(node: node_pb2.Node, winners: Mapping[str, Write]) -> None:
         node.observations.last_event_ref = observation_id(report)
 
 
-def _fill_times(
-    node: node_pb2.Node, facts: Facts, at: NodeAt, winners: Mapping[str, Write]
-) -> None:
+def _fill_times(node: node_pb2.Node, facts: Facts, at: NodeAt, winners: Winners) -> None:
     existence = winners.get(EXISTENCE)
     if existence is not None:
         body = existence.body()
@@ -415,7 +412,7 @@ class _Kept(NamedTuple):
     at: NodeAt
     aspects: Aspects
     written: node_pb2.Node
-    winners: dict[str, Write]
+    winners: Winners
 
 
 class NodeCache:

@@ -15,7 +15,7 @@ from controller.fleet.facts import Facts, Home, home_of
 from controller.readmodel.live_columns import LiveColumns
 from controller.replica.writes import WriteContext
 from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.identifiers import B, Key
 from federation.events.merge import Siblings, winner_of
 from federation.writes.proposal import Mark, Proposal
 
@@ -31,12 +31,12 @@ class FactsAtMark:
         #: The keys that were written since, in order, each with its earlier values.
         self.replaced = proposal.replaced_since(mark)
 
-    def siblings(self, key: Key) -> Siblings:
+    def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values that a key had."""
         siblings = self.replaced.get(key)
         return siblings if siblings is not None else self._proposal.siblings(key)
 
-    def winner(self, key: Key) -> Write | None:
+    def winner(self, key: Key[B]) -> Write[B] | None:
         """Returns the winning write that a key had, or None."""
         siblings = self.siblings(key)
         return winner_of(key, siblings, self.state.rank) if siblings else None

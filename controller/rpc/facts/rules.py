@@ -128,7 +128,7 @@ def _rule_of(aspect: Aspect) -> FactRule:
 
 
 #: The rules by aspect. A change of `existence` is a change of the values of its collection.
-RULES: Final[dict[str, FactRule]] = {
+RULES: Final[dict[Aspect, FactRule]] = {
     aspect: _rule_of(aspect) for aspect in DECLARED if aspect.options.HasField("write")
 }
 
@@ -138,7 +138,7 @@ _VALUES_OF: Final = {
 }
 
 
-def ruled_aspects(key: Key) -> list[str]:
+def ruled_aspects(key: Key) -> list[Aspect]:
     """Returns the aspects whose rules hold for a write of a key."""
     if key.aspect == EXISTENCE:
         return _VALUES_OF.get(key.subject.partition("/")[0], [])
@@ -190,7 +190,7 @@ class RuleCheck:
         domain = key.domain
         if key.aspect == DOMAIN_SPEC and domain not in proposal.state.authority.records:
             # A new domain has its place in the tree only once it is committed.
-            domain = key.read(proposal).parent
+            domain = DOMAIN_SPEC.require(proposal, domain, key.subject).parent
         if (role, domain) not in self._granted:
             action = f"{method_of(self._request)} (writing the {key.aspect} of {key.subject})"
             self._authorizer.require(role, action, self._caller, domain)
@@ -204,7 +204,8 @@ def _changed(proposal: Proposal, before: FactsAtMark) -> Iterator[Key]:
     arrivals = {
         (target, key.subject)
         for key in before.replaced
-        if key.aspect == PLACEMENT and (target := key.read(proposal).domain) != key.domain
+        if key.aspect == PLACEMENT
+        and (target := PLACEMENT.require(proposal, *key[:2]).domain) != key.domain
     }
     for key in before.replaced:
         if key[:2] not in arrivals:

@@ -12,6 +12,7 @@ from typing import Any, Self
 import grpc
 
 from controller.pki.signing import Ed25519Signer
+from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2, sync_pb2_grpc
 from souverix.v1 import policy_pb2
@@ -117,7 +118,9 @@ class Forger:
                 ("existence", facts_pb2.Existence(exists=True)),
                 ("policy", spec),
             ):
-                proposal.write(domain, subject, aspect, body, principal="user:forger", **claims)
+                proposal.write(
+                    domain, subject, ASPECTS[aspect], body, principal="user:forger", **claims
+                )
 
         self._memory.submit(decide)
         return _copy(self._memory.commits[-1].runs[0])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from controller.replica.replica import Replica
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from souverix.cli.errors import ExitCode
 from tests.unit.cli.scripted import Ran, ctl
@@ -30,5 +31,5 @@ class Operated:
         assert ran.exit_code == ExitCode.OK, ran.err
 
     async def write(self, subject: str, aspect: str, body: Any) -> None:
-        key = Key(ZONE, subject, aspect)
+        key = Key(ZONE, subject, ASPECTS[aspect])
         await self.replica.journal().submit(lambda p: p.write(*key, body, principal="node:x"))

@@ -14,6 +14,8 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from controller.app import running
 from controller.config.file import load_config
+from federation.events.aspects import DROPPED_REPORTS
+from federation.events.codec import aspect_named
 from federation.events.invalid_values import (
     MAX_DURATION_SECONDS,
     MAX_SECONDS,
@@ -117,7 +119,9 @@ async def test_odd_values_of_one_node_break_no_list_and_no_page(
     operated, console = served
     await operated.done("set", "desired-state", "odd", "--target-version", "1", "--config", "x=1")
     for aspect in ASPECTS:
-        await operated.write("nodes/odd", aspect, fill(getattr(event_pb2.Event(), aspect), odd))
+        await operated.write(
+            "nodes/odd", aspect_named(aspect), fill(getattr(event_pb2.Event(), aspect), odd)
+        )
     broken = {}
     for line in COMMANDS:
         ran = await operated.run(*line.split())
@@ -138,7 +142,7 @@ async def test_operators_see_how_many_reports_were_dropped(
     counts = event_pb2.Event().dropped_reports
     counts.over_budget = 7
     counts.last_time.GetCurrentTime()
-    await operated.write("nodes/odd", "dropped_reports", counts)
+    await operated.write("nodes/odd", DROPPED_REPORTS, counts)
     node = json.loads((await operated.run("get", "node", "odd", "-o", "json")).out)
     assert node["node"]["droppedReports"]["overBudget"] == "7"
     async with asyncio.timeout(DEADLINE_S):

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import ADMISSION, AUTHORITY, CERTIFICATE_AUTHORITY
+from federation.events.aspects import ADMISSION, AUTHORITY, CERTIFICATE_AUTHORITY, POLICY
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.rules.acceptance import PENDING_REASONS, adopt_genesis, check_event, check_run
@@ -275,7 +275,7 @@ def policy_with_term(term: tuple[int, ...]) -> tuple[StreamId, Write]:
         1,
         1,
         "policies/p1",
-        "policy",
+        POLICY,
         (),
         term,
         "",

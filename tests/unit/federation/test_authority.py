@@ -5,6 +5,7 @@ import itertools
 import pytest
 
 from federation.errors import AuthorityError, OutOfReach, WrongState
+from federation.events.aspects import POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Origin
 from federation.rules.authority import AuthorityTable, Permission, Placement, next_record
@@ -45,7 +46,7 @@ def table(*changed: authority_pb2.AuthorityRecord) -> AuthorityTable:
 
 def write(controller: str, term: tuple[int, ...]) -> Write:
     return Write(
-        Origin(controller, 1), 1, 1, "policies/p1", "policy", (), term, "", "", False, (), b""
+        Origin(controller, 1), 1, 1, "policies/p1", POLICY, (), term, "", "", False, (), b""
     )
 
 

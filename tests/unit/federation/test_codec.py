@@ -113,7 +113,7 @@ def test_encoded_event_is_decoded_to_what_was_written(context: Context) -> None:
         9,
         7,
         "policies/p1",
-        "policy",
+        POLICY,
         context,
         (1, 2),
         "r1",

@@ -11,9 +11,9 @@ import pytest
 import souverix.v1
 from controller.fleet.facts import exists as is_there
 from federation.events import aspects
-from federation.events.aspects import LIFECYCLE, ROLE_BINDING, ROLLOUT
+from federation.events.aspects import DRIFT_WAIVER, LIFECYCLE, ROLE_BINDING, ROLLOUT, ROLLOUT_ORDER
 from federation.events.codec import ASPECTS, encode_event
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from federation.state.deletions import VALUES
 from federation.writes import proposal as proposal_module
 from federation.writes.due_records import confirm
@@ -42,7 +42,11 @@ DELETABLE = {
     "DeleteRoleBinding": ("bindings/b", ("role_binding",)),
     "DeleteRollout": ("rollouts/r", ("rollout", "rollout_order")),
 }
-KEYS = [Key(ZONE, subject, aspect) for subject, aspects in DELETABLE.values() for aspect in aspects]
+KEYS = [
+    Key(ZONE, subject, ASPECTS[aspect])
+    for subject, aspects in DELETABLE.values()
+    for aspect in aspects
+]
 each_value = pytest.mark.parametrize("key", KEYS, ids=lambda key: key.aspect)
 
 Pair = tuple[MemoryController, MemoryController]
@@ -154,7 +158,7 @@ def write(controller: MemoryController, key: Key, body: Any, principal: str = "u
 def created(pair: Pair, key: Key) -> Key:
     """Creates a resource that both know, and returns the key of its existence."""
     root, zone = pair
-    existence = key._replace(aspect=aspects.EXISTENCE)
+    existence = Key(*key[:2], aspects.EXISTENCE)
     write(zone, existence, facts_pb2.Existence(exists=True))
     change(zone, key)
     meet(root, zone)
@@ -174,7 +178,7 @@ def test_every_resource_that_can_be_deleted_is_tested() -> None:
     assert {m for m in methods if m.startswith("Delete")} == {*DELETABLE, "DeletePayload"}
     assert sorted(key.aspect for key in KEYS) == sorted(VALUES)
     for _, values in DELETABLE.values():
-        assert len({ASPECTS[aspect].lane for aspect in values}) == 1
+        assert len({ASPECTS[name].lane for name in values}) == 1
 
 
 @each_value
@@ -209,9 +213,9 @@ def test_a_deletion_that_has_seen_everything_is_no_conflict(pair: Pair, key: Key
     assert not root.state.conflicts.open_keys
 
 
-@pytest.mark.parametrize("aspect", ["role_binding", "rollout", "rollout_order", "drift_waiver"])
+@pytest.mark.parametrize("aspect", [ROLE_BINDING, ROLLOUT, ROLLOUT_ORDER, DRIFT_WAIVER])
 def test_a_deletion_of_an_earlier_release_does_not_become_a_conflict(
-    pair: Pair, aspect: str, monkeypatch: pytest.MonkeyPatch
+    pair: Pair, aspect: Aspect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root, zone = pair
     existence = created(pair, next(key for key in KEYS if key.aspect == aspect))

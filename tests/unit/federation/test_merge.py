@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, POLICY
 from federation.events.causality import Context, covers
 from federation.events.codec import Term, Write
-from federation.events.identifiers import Dot, Key, Origin
+from federation.events.identifiers import Aspect, Dot, Key, Origin
 from federation.events.merge import (
     Precedence,
     Siblings,
@@ -44,7 +44,7 @@ def write(
 ) -> Write:
     """A write of a value that no other one has, unless it is given."""
     principal, request_id = request
-    aspect = "existence" if isinstance(value, facts_pb2.Existence) else KEY.aspect
+    aspect: Aspect = EXISTENCE if isinstance(value, facts_pb2.Existence) else KEY.aspect
     event = event_pb2.Event()
     getattr(event, aspect).CopyFrom(
         value or policy_pb2.PolicySpec(version=f"{origin.controller}{sequence}")
@@ -182,7 +182,7 @@ def test_equal_values_are_no_conflict_until_another_one_stands_beside_them() -> 
 
 
 def test_what_was_created_twice_exists_and_is_no_conflict_but_created_and_deleted_is() -> None:
-    key = KEY._replace(aspect=EXISTENCE)
+    key = Key(*KEY[:2], EXISTENCE)
     times = (Timestamp(seconds=1), Timestamp(seconds=2))
     one, other = (
         write(origin, 1, value=facts_pb2.Existence(exists=True, time=time))

@@ -4,6 +4,7 @@ import pytest
 
 from federation.errors import NotFound
 from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.events.merge import concurrent_writes
 from federation.writes.placement import (
@@ -47,7 +48,7 @@ def create(proposal: Proposal) -> None:
         ("desired_state", node_pb2.DesiredState(target_version="v1")),
     ):
         proposal.write(
-            OLD, NODE, aspect, body, principal="user:alice", request_id=f"create-{aspect}"
+            OLD, NODE, ASPECTS[aspect], body, principal="user:alice", request_id=f"create-{aspect}"
         )
 
 

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from federation.events.aspects import ACTUAL_STATE, AUTHORITY
+from federation.events.aspects import ACTUAL_STATE, AUTHORITY, POLICY
 from federation.events.codec import EventDecoder, Write
-from federation.events.identifiers import Dot, Key, StreamId
+from federation.events.identifiers import Aspect, Dot, Key, StreamId
 from federation.state.applied import Applied
 from federation.state.state import State
 from federation.writes.proposal import Proposal
@@ -36,7 +36,7 @@ BODIES: dict[str, Sequence[Any]] = {
 
 class Drafted(NamedTuple):
     subject: str
-    aspect: str
+    aspect: Aspect
     value: int
     request_id: str
     unconfirmed: bool
@@ -135,7 +135,7 @@ def late_observer(root: MemoryController) -> MemoryController:
 
 
 def policy(value: int) -> list[Drafted]:
-    return [Drafted("nodes/n1", "policy", value, "", False, None)]
+    return [Drafted("nodes/n1", POLICY, value, "", False, None)]
 
 
 # A resolution that arrives before one of the values that it resolves is rare in random histories.

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from federation.events.aspects import NODE_SPEC
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.requests import RememberedRequests, RequestOutcome, request_digest
@@ -12,7 +13,7 @@ METHOD = "/souverix.v1.NodeService/UpdateNode"
 
 
 def note(requests: RememberedRequests, request_id: str, sequence: int) -> None:
-    head = (STREAM.origin, sequence, 1, "nodes/n1", "node_spec", (), (1,))
+    head = (STREAM.origin, sequence, 1, "nodes/n1", NODE_SPEC, (), (1,))
     write = Write(*head, request_id, USER, False, (), b"", DIGEST)
     requests.note(STREAM, write, sequence + 10)
 

@@ -9,7 +9,7 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from federation.errors import PeerError
 from federation.events.aspects import POLICY
-from federation.events.codec import BODY_TAGS, stream_to_message
+from federation.events.codec import ASPECTS, BODY_TAGS, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.sync.fork_search import (
     ForkResult,
@@ -119,7 +119,7 @@ def test_events_that_only_a_later_release_can_read_are_written_again(
     end = forget(region, "v1")
     connected(region, root)
     region.set_back(end)
-    key = Key(region.identity.domain, "novelties/n1", "unknown_control")
+    key = Key(region.identity.domain, "novelties/n1", ASPECTS["unknown_control"])
     body = policy_pb2.PolicySpec(version="novel")
     region.submit(lambda p: p.write(*key, body, principal="user:test"))
     region.go_on_after(1)

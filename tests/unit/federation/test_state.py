@@ -8,6 +8,7 @@ from federation.errors import CorruptLog
 from federation.events import aspects
 from federation.events.aspects import AUTHORITY, NODE_SPEC
 from federation.events.clock import stamp_of
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Dot, Identity, Key, Lane, Origin, StreamId
 from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
 from federation.state.state import State
@@ -274,7 +275,7 @@ def test_request_is_remembered_with_what_it_wrote_first(region: MemoryController
             ("desired_state", node_pb2.DesiredState()),
         ):
             proposal.write(
-                "region-a", "nodes/n1", aspect, body, principal="user:a", request_id="r1"
+                "region-a", "nodes/n1", ASPECTS[aspect], body, principal="user:a", request_id="r1"
             )
 
     region.submit(decide)

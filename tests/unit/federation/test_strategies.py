@@ -173,9 +173,10 @@ def test_a_late_write_in_the_old_domain_is_demoted(fleet: Fleet) -> None:
 
 def test_authority_records_and_reports_are_not_marked(fleet: Fleet) -> None:
     fleet.transfer(ZONE)
-    key, report = DESIRED._replace(aspect=ACTUAL_STATE), node_pb2.ActualState()
+    key, report = Key(*DESIRED[:2], ACTUAL_STATE), node_pb2.ActualState()
     fleet.region.submit(lambda p: p.write(*key, report, principal="node:n1"))
-    for unmarked in (key, authority_key(ZONE)):
+    keys: list[Key] = [key, authority_key(ZONE)]
+    for unmarked in keys:
         [write] = fleet.region.state.siblings(unmarked)
         assert not write.event().last_write_wins
 

@@ -7,7 +7,7 @@ import pytest
 from federation.errors import CorruptStore
 from federation.events.aspects import LIFECYCLE, NODE_SPEC, POLICY
 from federation.events.codec import Write
-from federation.events.identifiers import Key, Origin
+from federation.events.identifiers import Aspect, Key, Origin
 from federation.state.scan import Scan
 from federation.state.table import Aspects, Table
 from tests.federation_fixture import MemoryController, root_controller
@@ -17,7 +17,7 @@ NODE = "nodes/n1"
 SPEC = Key(ZONE, NODE, NODE_SPEC)
 
 
-def write(number: int, aspect: str = "node_spec") -> Write:
+def write(number: int, aspect: Aspect = NODE_SPEC) -> Write:
     origin = Origin("edge-a1-control", 1)
     return Write(origin, number, number, NODE, aspect, (), (1,), "", "user:a", False, (), b"")
 
@@ -62,7 +62,7 @@ def store(table: Table, shelf: Shelf) -> None:
 
 def test_key_that_was_never_written_has_no_siblings(table: Table) -> None:
     assert table.siblings(SPEC) == ()
-    put(table, write(1, "lifecycle"))
+    put(table, write(1, LIFECYCLE))
     assert table.siblings(SPEC) == ()
     assert table.peek(ZONE, "nodes/n2") == {}
 
@@ -70,7 +70,7 @@ def test_key_that_was_never_written_has_no_siblings(table: Table) -> None:
 def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
     table: Table, shelf: Shelf
 ) -> None:
-    put(table, write(1), write(2, "lifecycle"))
+    put(table, write(1), write(2, LIFECYCLE))
     store(table, shelf)
     assert table.mark(ZONE, NODE) is None
     assert table.cool(ZONE, NODE, mark=5)
@@ -78,7 +78,7 @@ def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
     assert table.mark(ZONE, NODE) == 5
 
     assert table.siblings(SPEC) == (write(1),)
-    assert table.siblings(SPEC._replace(aspect=LIFECYCLE)) == (write(2, "lifecycle"),)
+    assert table.siblings(Key(*SPEC[:2], LIFECYCLE)) == (write(2, LIFECYCLE),)
     assert shelf.loads == 1
 
 
@@ -100,7 +100,7 @@ def test_glances_and_scans_leave_a_cold_subject_cold(table: Table, shelf: Shelf)
 
 
 def test_contested_subject_stays_hot(table: Table, shelf: Shelf) -> None:
-    table.aspects_to_change(ZONE, NODE)["node_spec"] = (write(1), write(2))
+    table.aspects_to_change(ZONE, NODE)[NODE_SPEC] = (write(1), write(2))
     store(table, shelf)
     assert not table.cool(ZONE, NODE)
     assert table.siblings(SPEC) == (write(1), write(2))
@@ -127,7 +127,7 @@ def test_subjects_taken_in_by_name_are_indexed_like_written_ones(
     table.put_cold(ZONE, NODE)
     table.put_cold("region-a", NODE)
     table.put_cold("region-a", "policies/p1")
-    shelf.held[ZONE, NODE] = {"node_spec": (write(3),)}
+    shelf.held[ZONE, NODE] = {NODE_SPEC: (write(3),)}
     assert table.subjects == {
         (ZONE, "nodes"): [NODE],
         ("region-a", "nodes"): [NODE],
@@ -160,7 +160,7 @@ def test_scan_reads_cold_subjects_once_each_and_hot_ones_as_they_are() -> None:
         assert winner is not None
         assert winner.body().version == "v1"
     assert scan.siblings(key) == (winner,)
-    assert scan.winner(key._replace(aspect=NODE_SPEC)) is None
+    assert scan.winner(Key(*key[:2], NODE_SPEC)) is None
     hot = scan.winner(key._replace(subject="policies/p2"))
     assert hot is not None
     assert hot.body().version == "v2"

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import itertools
 
+from federation.events.aspects import NODE_SPEC
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin
 from federation.state.timestamp_caps import TimestampCaps
@@ -11,7 +12,7 @@ ORIGIN = Origin("edge-a1-control", 1)
 
 
 def write(sequence: int, stamp: int, origin: Origin = ORIGIN) -> Write:
-    return Write(origin, sequence, stamp, "nodes/n1", "node_spec", (), (), "", "", False, (), b"")
+    return Write(origin, sequence, stamp, "nodes/n1", NODE_SPEC, (), (), "", "", False, (), b"")
 
 
 def cap(first: int, last: int, stamp: int) -> facts_pb2.Admission:

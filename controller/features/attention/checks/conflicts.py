@@ -27,7 +27,7 @@ from federation.events.aspects import (
     POLICY,
 )
 from federation.events.clock import wall_ms_of
-from federation.events.codec import Write
+from federation.events.codec import Write, aspect_named
 from federation.events.identifiers import Key
 from federation.state.state import Applied, AuditItem
 from souverix.v1 import attention_pb2, audit_pb2
@@ -116,7 +116,8 @@ class OpenConflicts(Tracker):
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """See `Tracker.evaluate`."""
-        key = Key(*source.split("\0"))
+        domain, subject, aspect = source.split("\0")
+        key = Key(domain, subject, aspect_named(aspect))
         if key in conflicts_in(self.facts).open_keys:
             self._shown.add(key)
         else:

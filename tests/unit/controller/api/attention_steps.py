@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from controller.fleet.facts import timestamp
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from souverix.v1 import (
     attention_pb2,
@@ -28,7 +29,7 @@ async def create(root: Served, *nodes: str, domain: str = ROOT) -> None:
 
 
 async def report(root: Served, node: str, aspect: str, body: Any, domain: str = ROOT) -> None:
-    key = Key(domain, f"nodes/{node}", aspect)
+    key = Key(domain, f"nodes/{node}", ASPECTS[aspect])
     await root.replica.journal().submit(lambda p: p.write(*key, body, principal="controller:x"))
 
 

@@ -37,7 +37,7 @@ class CutOffZone:
 
     async def declare(self, key: Key, body: Any) -> None:
         """Creates a resource at the root, and lets the zone know."""
-        await self.top.write(key._replace(aspect=EXISTENCE), EXISTS)
+        await self.top.write(Key(*key[:2], EXISTENCE), EXISTS)
         await self.top.write(key, body)
         await self.here.receive_from(self.top)
 

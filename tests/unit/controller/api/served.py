@@ -71,7 +71,8 @@ from controller.rpc.services import Part, Services
 from controller.scheduling.tasks import end
 from controller.sync.links import PeerView
 from controller.sync.payload_rights import PayloadRights
-from federation.events.aspects import GENESIS
+from federation.events.aspects import ACTUAL_STATE, GENESIS
+from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
@@ -313,7 +314,7 @@ async def refusal(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorIn
     return caught.value.code(), info, status.message
 
 
-async def report(root: Served, body: Any, aspect: str = "actual_state") -> None:
+async def report(root: Served, body: Any, aspect: Aspect = ACTUAL_STATE) -> None:
     """Writes what the node n1 reports."""
     await root.replica.journal().submit(
         lambda p: p.write(ROOT, "nodes/n1", aspect, body, principal="node:n1")

@@ -18,6 +18,8 @@ from controller.fleet.attestation.baseline import Baseline
 from controller.fleet.attestation.policy import Verdict, appraise
 from controller.fleet.attestation.record import next_record
 from controller.fleet.attestation.states import Evidence
+from federation.events.aspects import AGENT_KEY, ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
+from federation.events.identifiers import Aspect
 from souverix.v1 import (
     access_pb2,
     artifact_pb2,
@@ -69,7 +71,7 @@ async def set_policy(controller: Served, spec: Spec, **fields: Any) -> Any:
     )
 
 
-async def write(controller: Served, aspect: str, body: Any, node: str = "n1") -> None:
+async def write(controller: Served, aspect: Aspect, body: Any, node: str = "n1") -> None:
     await controller.replica.journal().submit(
         lambda proposal: proposal.write(
             ROOT, f"nodes/{node}", aspect, body, principal="controller:global-control"
@@ -91,7 +93,7 @@ async def record(
     assert made is not None
     if max_age_ms:
         made.expire_time.FromMilliseconds(now_ms + max_age_ms)
-    await write(controller, "attestation", made, node)
+    await write(controller, ATTESTATION, made, node)
     return made
 
 
@@ -309,7 +311,7 @@ async def quarantine(controller: Served) -> None:
         phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED, requires_attestation=True
     )
     held.last_transition_time.GetCurrentTime()
-    await write(controller, "lifecycle", held)
+    await write(controller, LIFECYCLE, held)
 
 
 async def test_release_asks_for_a_verification_since(controller: Served) -> None:
@@ -356,10 +358,10 @@ async def test_release_may_be_forced_with_a_reason(controller: Served) -> None:
 
 
 async def test_whoever_gives_an_agents_key_up_gives_up_its_attesters(controller: Served) -> None:
-    await write(controller, "agent_key", reconnect_pb2.AgentKey(public_key=KEY))
+    await write(controller, AGENT_KEY, reconnect_pb2.AgentKey(public_key=KEY))
     baseline = attestation_pb2.AttestationBaseline(public_key=KEY)
     baseline.registers.add(register="r", value=value(1))
-    await write(controller, "attestation_baseline", baseline)
+    await write(controller, ATTESTATION_BASELINE, baseline)
     await controller.stub.ResetAgentKey(
         node_pb2.ResetAgentKeyRequest(name="nodes/n1", reason="disk lost")
     )
@@ -373,7 +375,7 @@ async def test_silence_of_a_node_is_told(controller: Served) -> None:
         None, Verdict(Evidence.SILENT), expected("r"), time.time_ns() // 1_000_000, "c", None
     )
     assert made is not None
-    await write(controller, "attestation", made)
+    await write(controller, ATTESTATION, made)
     assert await listed(controller, "attestation = UNKNOWN") == ["n1"]
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from controller.fleet.facts import timestamp
 from controller.rpc.past import PastReader
+from federation.events.aspects import LINK_STATE
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, refusal, report, root_served
@@ -33,7 +34,7 @@ async def went(root: Served, mode: Any, hour: float, previous: Any = 0) -> None:
     """The mode of n1 changes, so many hours after the start of the period."""
     since = timestamp(START_MS + int(hour * HOUR_MS))
     body = connectivity_pb2.LinkState(mode=mode, previous_mode=previous, since=since)
-    await report(root, body, "link_state")
+    await report(root, body, LINK_STATE)
 
 
 async def reported(

@@ -11,6 +11,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
+from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, lifecycle_pb2, node_pb2
 from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.live_controllers import as_caller
@@ -34,7 +36,7 @@ async def register(root: Served, domain: str, ids: Sequence[str]) -> None:
     assert all(result.status.code == 0 for result in reply.results)
 
 
-async def report(root: Served, domain: str, node: str, aspect: str, body: Any) -> None:
+async def report(root: Served, domain: str, node: str, aspect: Aspect, body: Any) -> None:
     await root.replica.journal().submit(
         lambda p: p.write(domain, f"nodes/{node}", aspect, body, principal=f"node:{node}")
     )
@@ -51,9 +53,9 @@ async def test_overviews_count_a_domain_and_those_below_it(root: Served) -> None
     for node, version in (("a", "1.4.7"), ("b", "1.3.0")):
         actual = node_pb2.ActualState(reported_version=version)
         actual.runtime.health = node_pb2.RUNTIME_HEALTH_OK
-        await report(root, "region-a", node, "actual_state", actual)
+        await report(root, "region-a", node, ACTUAL_STATE, actual)
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
-    await report(root, "region-a", "a", "link_state", live)
+    await report(root, "region-a", "a", LINK_STATE, live)
 
     reply = await root.stub.ListDomains(domain_pb2.ListDomainsRequest(view=SUMMARY))
 
@@ -83,7 +85,7 @@ async def test_distributions_show_the_most_frequent_values_and_count_the_rest(ro
     await register(root, "global", [f"n{number}" for number in range(40)])
     for number in range(40):
         actual = node_pb2.ActualState(reported_version=f"1.0.{max(0, number - 3)}")
-        await report(root, "global", f"n{number}", "actual_state", actual)
+        await report(root, "global", f"n{number}", ACTUAL_STATE, actual)
 
     request = domain_pb2.GetDomainRequest(name="domains/global", view=SUMMARY)
     versions = (await root.stub.GetDomain(request)).domain.summary.versions
@@ -112,14 +114,14 @@ async def test_overviews_of_a_past_time_count_what_was(root: Served) -> None:
     await region(root)
     await register(root, "region-a", ["a", "b"])
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
-    await report(root, "region-a", "a", "link_state", live)
+    await report(root, "region-a", "a", LINK_STATE, live)
     await asyncio.sleep(0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
     await asyncio.sleep(0.01)
     await register(root, "region-a", ["c"])
     gone = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
-    await report(root, "region-a", "a", "link_state", gone)
+    await report(root, "region-a", "a", LINK_STATE, gone)
 
     request = domain_pb2.ListDomainsRequest(as_of_time=then, view=SUMMARY)
     found = (await root.stub.ListDomains(request)).domains
@@ -182,7 +184,7 @@ async def test_summaries_shown_again_are_those_of_now(root: Served) -> None:
     await region(root)
     await register(root, "region-a", ["a", "b"])
     assert await shown() == [("global", 0, 2, {}), ("region-a", 2, 2, {})]
-    await report(root, "region-a", "a", "actual_state", node_pb2.ActualState(reported_version="1"))
+    await report(root, "region-a", "a", ACTUAL_STATE, node_pb2.ActualState(reported_version="1"))
     assert await shown() == [("global", 0, 2, {"1": 1}), ("region-a", 2, 2, {"1": 1})]
     assert await shown() == [("global", 0, 2, {"1": 1}), ("region-a", 2, 2, {"1": 1})]
     await register(root, "global", ["g"])

@@ -20,12 +20,13 @@ from federation.events.aspects import (
     EXISTENCE,
     LIFECYCLE,
     PLACEMENT,
+    POLICY,
     RELATIONSHIP,
     ROLE_BINDING,
     SUPPLY_POLICY,
 )
 from federation.events.codec import ASPECTS
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     artifact_pb2,
@@ -125,9 +126,9 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
 }
 
 
-@pytest.mark.parametrize("aspect", OF_ADMINS)
+@pytest.mark.parametrize("aspect", [ASPECTS[name] for name in OF_ADMINS])
 async def test_an_operator_does_not_restore_what_only_admins_write(
-    zone: CutOffZone, aspect: str
+    zone: CutOffZone, aspect: Aspect
 ) -> None:
     subject, loser, winner = OF_ADMINS[aspect]
     key = Key(ZONE, subject, aspect)
@@ -155,11 +156,11 @@ async def test_a_deleted_binding_comes_back_only_by_somebody_who_may_give_it(
 ) -> None:
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
     await zone.declare(key, binding(Role.DOMAIN_ADMIN, OPERATOR.principal))
-    request = await zone.lose(key._replace(aspect=EXISTENCE), EXISTS, GONE)
+    request = await zone.lose(Key(*key[:2], EXISTENCE), EXISTS, GONE)
     with pytest.raises(AccessDenied, match="domain-admin"):
         await restore(zone, request, OPERATOR)
     await restore(zone, request, ADMIN)
-    assert zone.value(key._replace(aspect=EXISTENCE)).exists
+    assert zone.value(Key(*key[:2], EXISTENCE)).exists
 
 
 async def test_nobody_restores_a_fleet_admin_below_the_root(zone: CutOffZone) -> None:
@@ -202,10 +203,10 @@ async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
 @pytest.mark.parametrize(
     ("subject", "aspect", "loser", "winner"),
     [
-        (NODE, "desired_state", node_pb2.DesiredState(target_version="6"), node_pb2.DesiredState()),
+        (NODE, DESIRED_STATE, node_pb2.DesiredState(target_version="6"), node_pb2.DesiredState()),
         (
             "policies/p",
-            "policy",
+            POLICY,
             policy_pb2.PolicySpec(target_version="6"),
             policy_pb2.PolicySpec(),
         ),
@@ -213,7 +214,7 @@ async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
     ids=["node", "policy"],
 )
 async def test_a_restored_version_passes_the_supply_gate(
-    zone: CutOffZone, subject: str, aspect: str, loser: Any, winner: Any
+    zone: CutOffZone, subject: str, aspect: Aspect, loser: Any, winner: Any
 ) -> None:
     request = await zone.lose(Key(ZONE, subject, aspect), loser, winner)
     closed = artifact_pb2.SupplyPolicySpec(enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)

@@ -12,6 +12,7 @@ import pytest
 
 from controller.fleet.facts import timestamp
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
+from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, graph_pb2, lifecycle_pb2, node_pb2
@@ -310,7 +311,7 @@ async def test_what_lies_beyond_a_broken_link_is_unreachable_since(tmp_path: Pat
                 ("placement", facts_pb2.Placement(domain=ROOT, epoch=1)),
                 ("node_spec", node_pb2.NodeSpec()),
             ):
-                p.write(ROOT, "nodes/far", aspect, body, principal="user:a")
+                p.write(ROOT, "nodes/far", ASPECTS[aspect], body, principal="user:a")
             live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
             p.write(ROOT, "nodes/far", LINK_STATE, live, principal="user:a")
 

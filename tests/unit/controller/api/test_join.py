@@ -12,9 +12,9 @@ from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import ENROLLMENT
 
 from controller.features.enrollment.attempts import Attempts
+from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
 from souverix.node.errors import JoinRefused
@@ -90,7 +90,7 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
     authority = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
     ahead = authority.issue(key.public_key(), Kind.NODE, "edge-7", now + timedelta(days=6))
     at = Key(DOMAIN, "enrollments/edge-7", ENROLLMENT)
-    record = at.read(zone.replica.state)
+    record = at.require(zone.replica.state)
     record.certificate = to_der(ahead)
     await zone.replica.journal().submit(lambda p: p.write(*at, record, principal="user:test"))
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import NODE_SPEC
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.state.state import State
 from federation.writes.domains import DomainDeclaration, declare_domain
@@ -53,7 +54,7 @@ async def test_late_write_of_a_cut_off_zone_is_carried_over_once_and_audited(
         zone = await declare_zone(root)
         zone.submit(
             lambda p: [
-                p.write("edge-a1", NODE, aspect, body, principal="user:alice")
+                p.write("edge-a1", NODE, ASPECTS[aspect], body, principal="user:alice")
                 for aspect, body in (
                     ("existence", facts_pb2.Existence(exists=True)),
                     ("placement", facts_pb2.Placement(domain="edge-a1", epoch=1)),

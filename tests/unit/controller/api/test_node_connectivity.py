@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from federation.events.aspects import LINK_STATE
+from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, node_pb2
@@ -23,7 +24,7 @@ def write_node(proposal: Proposal, domain: str) -> None:
         ("placement", facts_pb2.Placement(domain=domain, epoch=1)),
         ("node_spec", node_pb2.NodeSpec()),
     ):
-        proposal.write(domain, "nodes/n1", aspect, body, principal="user:a")
+        proposal.write(domain, "nodes/n1", ASPECTS[aspect], body, principal="user:a")
 
 
 def write_link(proposal: Proposal, domain: str, mode: int, reason: str = "") -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 import pytest
 
-from federation.events.aspects import DESIRED_STATE
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.cli.commands.fleet.drift import field_rows
 from souverix.v1 import (
@@ -101,7 +101,7 @@ async def test_every_field_that_drifts_is_explained_by_the_name_that_drift_has_f
     await upgraded.stub.CreatePolicy(policy)
     actual = node_pb2.ActualState(reported_version="1.0.0", policy="other", policy_version="p1")
     actual.components.add(name="agent", version="1.4")
-    await report(upgraded, actual, "actual_state")
+    await report(upgraded, actual, ACTUAL_STATE)
     node = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     shown = [str(row[0]) for row in field_rows(node.drift)]
     assert set(shown) == {
@@ -164,7 +164,7 @@ async def test_of_a_losing_value_the_one_reason_is_told(
 async def test_modes_and_phases_are_explained_by_their_transitions(upgraded: Served) -> None:
     for mode, reason in ((1, "first_contact"), (4, "connection_lost")):
         link = connectivity_pb2.LinkState(mode=mode, reason=reason, evidence="seen so")  # type: ignore[arg-type]
-        await report(upgraded, link, "link_state")
+        await report(upgraded, link, LINK_STATE)
     reply = await explain(upgraded, "mode")
 
     assert reply.value.string_value == "CONNECTIVITY_MODE_AUTONOMOUS"

@@ -16,6 +16,8 @@ from controller.fleet.twin.freshness import Freshness
 from controller.rpc import past as node_past
 from federation.errors import NotFound
 from federation.events import codec
+from federation.events.aspects import INVENTORY, LOCAL_EVENT
+from federation.events.codec import ASPECTS
 from souverix.v1 import (
     domain_pb2,
     history_pb2,
@@ -63,7 +65,7 @@ async def test_an_event_of_a_later_release_is_listed_as_unknown(
     upgraded: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(codec.BODY_TAGS, "unknown_state", b"\xfa\x3f")  # field 1023
-    await report(upgraded, node_pb2.ActualState(), "unknown_state")
+    await report(upgraded, node_pb2.ActualState(), ASPECTS["unknown_state"])
     newest = (await events(upgraded))[0]
     assert (newest.aspect, newest.resource) == ("unknown_state", NODE)
     assert newest.principal == "node:n1"
@@ -132,7 +134,7 @@ async def test_events_of_the_node_are_history_only(upgraded: Served) -> None:
     before = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     for severity in (INFO, ERROR, INFO):
         told = observation_pb2.LocalEvent(program="backup", type="ran", severity=severity)
-        await report(upgraded, told, "local_event")
+        await report(upgraded, told, LOCAL_EVENT)
 
     assert upgraded.replica.nodes.freshness().pending == 0
     now = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
@@ -333,7 +335,7 @@ async def test_updates_are_shown_from_the_delivery_on(root: Served) -> None:
 
     async def tell(program: str, event_type: str, **values: str) -> None:
         event = observation_pb2.LocalEvent(program=program, type=event_type, values=values)
-        await report(root, event, "local_event")
+        await report(root, event, LOCAL_EVENT)
 
     gateway = {"component": "gateway", "previous_version": "1.9"}
     await tell("souverix-node", "component_updated", version="2.0", state="SUCCEEDED", **gateway)
@@ -341,7 +343,7 @@ async def test_updates_are_shown_from_the_delivery_on(root: Served) -> None:
     await tell("souverix-node", "component_updated", version="1.9", state="SUCCEEDED", **gateway)
     await tell("cron", "firmware_updated", version="6.6")
     await tell("souverix-node", "firmware_updated", version="1.1", previous_version="1.0")
-    await report(root, observation_pb2.Inventory(firmware_version="1.2"), "inventory")
+    await report(root, observation_pb2.Inventory(firmware_version="1.2"), INVENTORY)
     reply = await root.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))
     history = reply.node.supply_chain.update_history
     assert [(each.component, each.previous_version, each.version) for each in history] == [

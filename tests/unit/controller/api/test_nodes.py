@@ -5,6 +5,8 @@ import hashlib
 import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, INVENTORY, LINK_STATE
+from federation.events.identifiers import Aspect
 from souverix.v1 import (
     connectivity_pb2,
     domain_pb2,
@@ -21,7 +23,7 @@ async def create_nodes(root: Served, *creations: node_pb2.CreateNodeRequest) -> 
     assert all(result.status.code == 0 for result in reply.results)
 
 
-async def report(root: Served, node: str, aspect: str, body: object) -> None:
+async def report(root: Served, node: str, aspect: Aspect, body: object) -> None:
     """What the node link writes of a node."""
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", aspect, body, principal=f"node:{node}")
@@ -71,7 +73,7 @@ async def test_filters_hold_together(root: Served) -> None:
         node_pb2.CreateNodeRequest(node_id="c", desired_state=node_pb2.DesiredState(policy="p1")),
     )
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
-    await report(root, "b", "link_state", live)
+    await report(root, "b", LINK_STATE, live)
 
     for condition, fitting in (
         ("tags:x", ["a", "b"]),
@@ -125,8 +127,8 @@ async def test_negative_page_size_and_unknown_domain_are_refused(root: Served) -
 
 async def test_reports_are_in_the_twin_and_listed_newest_first(root: Served) -> None:
     await create_nodes(root, node_pb2.CreateNodeRequest(node_id="n1"))
-    await report(root, "n1", "inventory", observation_pb2.Inventory(hostname="h1"))
-    await report(root, "n1", "actual_state", node_pb2.ActualState(reported_version="v1"))
+    await report(root, "n1", INVENTORY, observation_pb2.Inventory(hostname="h1"))
+    await report(root, "n1", ACTUAL_STATE, node_pb2.ActualState(reported_version="v1"))
 
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
     seen = node_pb2.ListNodeEventsRequest(name="nodes/n1", aspects=["inventory", "actual_state"])
@@ -151,7 +153,7 @@ async def test_blob_is_read_chunk_by_chunk_and_from_an_offset(root: Served) -> N
     reference = inventory.blobs.add(name="packages", digest=whole, size_bytes=1500)
     for digest, chunk in zip(digests, chunks, strict=True):
         reference.chunks.add(digest=digest, size_bytes=len(chunk))
-    await report(root, "n1", "inventory", inventory)
+    await report(root, "n1", INVENTORY, inventory)
 
     async def download(offset: int) -> list[tuple[int, bytes, int]]:
         request = node_pb2.DownloadBlobRequest(digest=whole, offset=offset)
@@ -188,7 +190,7 @@ async def test_lists_leave_out_the_certificates_of_keys(root: Served) -> None:
     await create_nodes(root, node_pb2.CreateNodeRequest(node_id="n1"))
     key = reconnect_pb2.AgentKey()
     key.encryption_key.public_key, key.encryption_key.certificates[:] = b"k", [b"leaf"]
-    await report(root, "n1", "agent_key", key)
+    await report(root, "n1", AGENT_KEY, key)
 
     whole = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
     [listed] = (await root.stub.ListNodes(node_pb2.ListNodesRequest())).nodes

@@ -32,7 +32,7 @@ from federation.events.aspects import (
     ROLE_BINDING,
     SUPPLY_POLICY,
 )
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
@@ -170,11 +170,11 @@ async def test_a_batch_refuses_only_the_item_that_leaves(zone: CutOffZone) -> No
 
 @pytest.mark.parametrize(
     ("aspect", "loser", "winner"),
-    [("node_spec", node_pb2.NodeSpec(), node_pb2.NodeSpec(**PINNED)), ("existence", GONE, EXISTS)],
+    [(NODE_SPEC, node_pb2.NodeSpec(), node_pb2.NodeSpec(**PINNED)), (EXISTENCE, GONE, EXISTS)],
     ids=["tags", "deletion"],
 )
 async def test_a_restored_value_is_no_way_out(
-    zone: CutOffZone, aspect: str, loser: Any, winner: Any
+    zone: CutOffZone, aspect: Aspect, loser: Any, winner: Any
 ) -> None:
     request = await zone.lose(Key(ZONE, NODE, aspect), loser, winner)
     with pytest.raises(AccessDenied, match=LEAVING):
@@ -217,7 +217,7 @@ async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there
             policy_pb2.PolicySpec(enforced=True, constraints={}),
         ),
     ):
-        await zone.here.write(key._replace(aspect=EXISTENCE), EXISTS)
+        await zone.here.write(Key(*key[:2], EXISTENCE), EXISTS)
         await zone.here.write(key, body)
     with pytest.raises(AccessDenied, match="enforced domains/hall/policies/pin"):
         await move(zone, mover, "yard")

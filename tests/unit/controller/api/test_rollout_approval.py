@@ -19,6 +19,7 @@ from controller.fleet.rollout.demands import declaration_of
 from controller.fleet.rollout.orders import approved, declared, next_revision
 from federation.errors import WrongState
 from federation.events.aspects import EXISTENCE, ROLLOUT, ROLLOUT_ORDER
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -47,7 +48,7 @@ from tests.unit.controller.api.two_people import (
 from tools.lab.waiting import until
 
 SPEC = Key("zone", "rollouts/r1", ROLLOUT)
-ORDER = SPEC._replace(aspect=ROLLOUT_ORDER)
+ORDER = Key(*SPEC[:2], ROLLOUT_ORDER)
 DENIED, REFUSED = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.FAILED_PRECONDITION
 
 
@@ -170,7 +171,7 @@ async def test_an_approval_of_an_earlier_release_holds_until_the_next_edit(serve
     def draft(proposal: Proposal) -> None:
         there = facts_pb2.Existence(exists=True)
         for aspect, body in (("existence", there), ("rollout", spec), ("rollout_order", order)):
-            proposal.write(*SPEC[:2], aspect, body, principal="user:alice")
+            proposal.write(*SPEC[:2], ASPECTS[aspect], body, principal="user:alice")
 
     await served.replica.journal().submit(draft)
     await until(lambda: version_of(served, "n1") == "2.0")
@@ -186,7 +187,7 @@ async def test_an_upgrade_stops_no_rollout_that_got_the_need_after_its_start(
 ) -> None:
     spec = rollout_pb2.RolloutSpec(target=V2, node_filter="id = n1")
     await write(served, SPEC, spec)
-    await write(served, SPEC._replace(aspect=EXISTENCE), facts_pb2.Existence(exists=True))
+    await write(served, Key(*SPEC[:2], EXISTENCE), facts_pb2.Existence(exists=True))
     await write(served, ORDER, facts_pb2.RolloutOrder(target_principal="user:alice"))
     await until(lambda: version_of(served, "n1") == "2.0")
     await write(served, SPEC, rollout_pb2.RolloutSpec(target=V2, needs_approval=True))

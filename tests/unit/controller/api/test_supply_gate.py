@@ -14,7 +14,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from controller.fleet.supply.trust import effective_policy, trust_digest
-from federation.events.aspects import ACTUAL_STATE, INVENTORY
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    ARTIFACT,
+    ARTIFACT_VERDICT,
+    EXISTENCE,
+    INVENTORY,
+    SUPPLY_POLICY,
+)
+from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
     artifact_pb2,
@@ -229,12 +237,12 @@ async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
             "sha256:" + hashlib.sha256(declared.SerializeToString(deterministic=True)).hexdigest()
         )
 
-        def write(aspect: str, subject: str, body: Any) -> None:
+        def write(aspect: Aspect, subject: str, body: Any) -> None:
             parent.submit(lambda p: p.write("global", subject, aspect, body, principal="user:t"))
 
-        write("supply_policy", "domains/global", believed)
-        write("existence", "artifacts/r", facts_pb2.Existence(exists=True))
-        write("artifact", "artifacts/r", declared)
+        write(SUPPLY_POLICY, "domains/global", believed)
+        write(EXISTENCE, "artifacts/r", facts_pb2.Existence(exists=True))
+        write(ARTIFACT, "artifacts/r", declared)
         await hand_over(parent, zone)
         request = node_pb2.CreateNodeRequest(
             domain="edge-a1", node_id="n1", spec=node_pb2.NodeSpec()
@@ -249,7 +257,7 @@ async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
             spec_digest=digest,
             trust_digest=trust_digest(effective_policy(parent.state, "global")),
         )
-        write("artifact_verdict", "artifacts/r", verdict)
+        write(ARTIFACT_VERDICT, "artifacts/r", verdict)
         await hand_over(parent, zone)
         await zone.stub.CreateNode(request)
 

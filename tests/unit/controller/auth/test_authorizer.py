@@ -15,6 +15,7 @@ from controller.auth.scope import ScopeRule, updated
 from controller.errors.exceptions import AccessDenied
 from controller.fleet.facts import timestamp
 from federation.events.aspects import EXISTENCE, PLACEMENT, ROLE_BINDING
+from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -38,7 +39,7 @@ class Federation:
         self.write(ZONE, "nodes/n1", PLACEMENT, facts_pb2.Placement(domain=ZONE, epoch=1))
         self.authorizer = Authorizer(self.root.state, ROOT, ["user:configured"], enforced=True)
 
-    def write(self, domain: str, subject: str, aspect: str, body: Any) -> None:
+    def write(self, domain: str, subject: str, aspect: Aspect, body: Any) -> None:
         self.root.submit(lambda p: p.write(domain, subject, aspect, body, principal="user:test"))
 
     def bind(self, member: str, role: Role, domain: str, *, exists: bool = True) -> None:

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from controller.fleet.pending_audit import MAX_FACTS, RUN_QUARANTINED, PendingAudit
+from federation.events.aspects import AUDIT
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.state import Applied, AuditItem
@@ -16,7 +17,7 @@ def stream_of(number: int) -> StreamId:
 def audit_item(controller: str, record: audit_pb2.AuditRecord) -> AuditItem:
     origin = Origin(controller, 1)
     raw = event_pb2.Event(audit=record).SerializeToString()
-    write = Write(origin, 1, 0, "audit/x", "audit", (), (), "", "", False, (), raw)
+    write = Write(origin, 1, 0, "audit/x", AUDIT, (), (), "", "", False, (), raw)
     return AuditItem(StreamId("global", origin, Lane.AUDIT), write.sequence, write.raw)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import ATTESTATION
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import Attester, extended, statement_message
 from souverix.v1 import attestation_pb2, supply_chain_pb2
@@ -66,7 +67,7 @@ def said_by(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.A
 
 
 def recorded(controller: Served, node: str = "n1") -> Any:
-    return controller.body(ROOT, f"nodes/{node}", "attestation")
+    return controller.body(ROOT, f"nodes/{node}", ATTESTATION)
 
 
 def state_of(controller: Served, node: str = "n1") -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from federation.events.codec import ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, policy_pb2
@@ -32,6 +33,6 @@ async def declare_version(controller: Served, version: str, **configuration: Any
 async def write(controller: Served, subject: str, domain: str = ROOT, **aspects: Any) -> None:
     def decide(proposal: Proposal) -> None:
         for aspect, body in aspects.items():
-            proposal.write(domain, subject, aspect, body, principal="user:test")
+            proposal.write(domain, subject, ASPECTS[aspect], body, principal="user:test")
 
     await controller.submit(decide)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from federation.events.codec import ASPECTS
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.served_links import Served
 from tests.unit.node.made_up import NODE
@@ -12,7 +13,7 @@ from tools.lab.waiting import until
 
 
 def fact(controller: Served, aspect: str) -> Any:
-    return controller.body(ROOT, f"nodes/{NODE}", aspect)
+    return controller.body(ROOT, f"nodes/{NODE}", ASPECTS[aspect])
 
 
 async def give_way(first: Served, second: Served) -> None:

@@ -34,8 +34,9 @@ from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.rpc.calls import CallInterceptor, RefusalAudit
 from controller.rpc.services import Services
-from federation.events.aspects import CERTIFICATE_AUTHORITY, GENESIS
-from federation.events.identifiers import Key
+from federation.events.aspects import CERTIFICATE_AUTHORITY, GENESIS, LINK_STATE
+from federation.events.codec import ASPECTS
+from federation.events.identifiers import Aspect, Key
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc
@@ -103,7 +104,9 @@ class Served:
                 ("placement", facts_pb2.Placement(domain=domain, epoch=epoch)),
                 ("node_spec", node_pb2.NodeSpec()),
             ):
-                proposal.write(domain, f"nodes/{node}", aspect, body, principal="user:test")
+                proposal.write(
+                    domain, f"nodes/{node}", ASPECTS[aspect], body, principal="user:test"
+                )
 
         await self.submit(decide)
 
@@ -136,7 +139,7 @@ class Served:
             )
         )
 
-    def body(self, domain: str, subject: str, aspect: str) -> Any:
+    def body(self, domain: str, subject: str, aspect: Aspect) -> Any:
         winner = self.replica.state.winner(Key(domain, subject, aspect))
         return winner.body() if winner is not None else None
 
@@ -262,7 +265,7 @@ class Directory:
 
 
 def link_state(controller: Served, node: str) -> Any:
-    return controller.body(ROOT, f"nodes/{node}", "link_state")
+    return controller.body(ROOT, f"nodes/{node}", LINK_STATE)
 
 
 async def recorded_of(controller: Served, node: str) -> Any:

@@ -13,7 +13,8 @@ from google.protobuf.duration_pb2 import Duration
 from controller.fleet.attestation.challenges import Challenges
 from controller.nodelink import attestation
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import ATTESTATION
+from federation.events.aspects import ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
+from federation.events.codec import ASPECTS
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
@@ -65,7 +66,7 @@ async def test_a_node_is_challenged_when_it_comes_and_its_first_values_are_belie
     entry = recorded(served)
     assert (entry.state, entry.reason, entry.run) == (VERIFIED, "AS_EXPECTED", agent.run)
     assert entry.expire_time.seconds - entry.last_verified_time.seconds == 3 * 3600
-    baseline = served.body(ROOT, "nodes/n1", "attestation_baseline")
+    baseline = served.body(ROOT, "nodes/n1", ASPECTS[ATTESTATION_BASELINE])
     assert baseline.public_key == ATTESTER.public_key
     assert [each.register for each in baseline.registers] == ["program"]
 
@@ -116,7 +117,7 @@ async def test_a_changed_register_fails_and_quarantines_with_evidence(served: Se
     )
     assert finding.parts[0].name == "main.py"
     assert finding.parts[0].digest == f"sha256:{CHANGED.hex()}"
-    lived = served.body(ROOT, "nodes/n1", "lifecycle")
+    lived = served.body(ROOT, "nodes/n1", ASPECTS[LIFECYCLE])
     assert (lived.phase, lived.requires_attestation) == (QUARANTINED, True)
     assert lived.reason == "attestation failed: program NOT_AS_PINNED"
     assert "; the node is quarantined" in refusals(served)[-1].message

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controller.nodelink import report_events
-from federation.events.aspects import ACTUAL_STATE
+from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.placement import move_node
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
@@ -42,7 +42,7 @@ def events(count: int, first: int = 1, text: str = "x" * 500) -> list[Report]:
 
 
 def counts(served: Served) -> Any:
-    return served.body(ROOT, "nodes/n1", "dropped_reports")
+    return served.body(ROOT, "nodes/n1", DROPPED_REPORTS)
 
 
 async def live(served: Served, reports: list[Report], source: str = "s1") -> None:
@@ -220,7 +220,7 @@ async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path
             for version in "123"
         ]
         await replayed(served, [Report(sequence=1, actual_state=each) for each in states])
-        assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "3"
+        assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "3"
         assert counts(served).over_budget == 1
 
 
@@ -260,7 +260,7 @@ async def test_absurd_numbers_in_a_hello_and_a_heartbeat_break_nothing(served: S
     assert await agent.hear("heartbeat_ack")
     await leave(served, agent)
     await until(
-        lambda: (state := served.body(ROOT, "nodes/n1", "link_state")) and "lost" in state.reason
+        lambda: (state := served.body(ROOT, "nodes/n1", LINK_STATE)) and "lost" in state.reason
     )
     reply = await served.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
     assert reply.node.connectivity.quality.rtt.seconds <= 3600

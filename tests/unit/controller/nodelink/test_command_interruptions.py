@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 
 from controller.eventlog.errors import LogUnavailable
+from federation.events.aspects import DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT
@@ -59,7 +60,7 @@ async def test_what_waits_survives_a_change_of_master(directory: Directory) -> N
     async with directory.served() as first:
         await first.create_node("n1")
         command = await issue(first, "n1", semantics=AT_MOST_ONCE)
-        await until(lambda: first.body(ROOT, f"commands/{command.id}/n1", "delivery") is not None)
+        await until(lambda: first.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
     async with directory.served() as second:
         agent = ScriptedAgent(second)
         await agent.greet()
@@ -85,7 +86,7 @@ async def known_key(served: Served) -> None:
 async def test_nothing_leaves_before_its_commit_stands(served: Served) -> None:
     await known_key(served)
     command = await issue(served, "n1", semantics=AT_MOST_ONCE)
-    await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", "delivery") is not None)
+    await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
     log, durable, append = served.replica.log, asyncio.Event(), served.replica.log.append
 
     async def held_append(*given: Any) -> Any:
@@ -100,11 +101,11 @@ async def test_nothing_leaves_before_its_commit_stands(served: Served) -> None:
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
         assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
         await asyncio.sleep(0.02)
-    assert served.body(ROOT, f"commands/{command.id}/n1", "delivery").state == PENDING
+    assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
     durable.set()
     kinds = {(await agent.hear()).WhichOneof("kind") for _ in range(2)}
     assert kinds == {"command", "report_ack"}
-    assert served.body(ROOT, f"commands/{command.id}/n1", "delivery").state == DISPATCHED
+    assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
 
 
 async def test_a_log_that_is_away_delays_reports_and_commands_and_loses_none(

@@ -10,7 +10,7 @@ from controller.fleet.command import deliverer
 from controller.fleet.command.decommission_steps import command_for
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import COMMAND, DOMAIN_SPEC
+from federation.events.aspects import COMMAND, DELIVERY, DOMAIN_SPEC
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
@@ -53,7 +53,7 @@ async def test_each_action_that_changes_a_node_waits_for_a_freeze(
     ping = await issue(served, "n1")
     assert (await agent.hear("command")).command.command_id == ping.id
     for command_id in (waiting.id, "local"):
-        delivery = served.body(ROOT, f"commands/{command_id}/n1", "delivery")
+        delivery = served.body(ROOT, f"commands/{command_id}/n1", DELIVERY)
         assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
 
 
@@ -71,7 +71,7 @@ async def test_a_restart_waits_for_no_window(served: Served) -> None:
     apply = await issue(served, "n1", action=command_pb2.Action(apply_desired_state={}))
     restart = await issue(served, "n1", action=command_pb2.Action(restart={}))
     assert (await agent.hear("command")).command.command_id == restart.id
-    assert served.body(ROOT, f"commands/{apply.id}/n1", "delivery").state == PENDING
+    assert served.body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
 
 
 async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
@@ -88,6 +88,6 @@ async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
     await served.submit(lambda p: p.write(ROOT, subject, COMMAND, step, principal="user:alice"))
     ping = await issue(served, "n1")
     assert (await agent.hear("command")).command.command_id == ping.id
-    assert served.body(ROOT, f"{subject}/n1", "delivery").reason == "NODE_MUST_NOT_CHANGE"
+    assert served.body(ROOT, f"{subject}/n1", DELIVERY).reason == "NODE_MUST_NOT_CHANGE"
     await set_root(served, constraints=closed)
     assert (await agent.hear("command")).command.command_id == step.command_id

@@ -13,7 +13,14 @@ from controller.fleet.command.delivery import Target
 from controller.fleet.command.issuing import MAX_ACTION_BYTES
 from controller.fleet.command.messages import NOT_HEARD_OF, delivery_key
 from controller.fleet.facts import timestamp
-from federation.events.aspects import DOMAIN_SPEC, LIFECYCLE, SUPPLY_POLICY
+from federation.events.aspects import (
+    COMMAND,
+    DELIVERY,
+    DOMAIN_SPEC,
+    LIFECYCLE,
+    LINK_STATE,
+    SUPPLY_POLICY,
+)
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2
@@ -64,7 +71,7 @@ async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Serv
     assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
     assert frame.command.action == command.action
     assert frame.fence.fencing_token == served.replica.journal().fencing_token
-    recorded = served.body(ROOT, f"commands/{command.id}/n1", "delivery")
+    recorded = served.body(ROOT, f"commands/{command.id}/n1", DELIVERY)
     assert recorded.state == DISPATCHED
     await agent.say(result=result(command.id, pong="hello"))
     assert (await agent.hear("result_ack")).result_ack.command_id == command.id
@@ -79,7 +86,7 @@ async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Serv
 async def test_a_command_waits_for_its_node(served: Served) -> None:
     command = await issue(served, "n1")
     delivery = await reached(served, command.name, PENDING)
-    await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", "delivery") is not None)
+    await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
     delivery = (await deliveries(served, command.name))[0]
     assert delivery.reason == "NODE_NOT_LINKED"
     agent = ScriptedAgent(served)
@@ -100,7 +107,7 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(serv
     apply = command_pb2.ApplyConfig(document=Struct())
     action = command_pb2.Action(apply_config=apply)
     waiting = await issue(served, "n1", action=action)
-    await until(lambda: served.body(ROOT, f"commands/{waiting.id}/n1", "delivery") is not None)
+    await until(lambda: served.body(ROOT, f"commands/{waiting.id}/n1", DELIVERY) is not None)
     [delivery] = await deliveries(served, waiting.name)
     assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
     urgent = await issue(served, "n1", action=action, override_constraints="CVE-2026-1")
@@ -254,7 +261,7 @@ async def test_a_domains_command_becomes_one_fact_a_domain_and_waits_for_the_oth
     assert view.deliveries == command_pb2.DeliveryCounts(succeeded=1, pending=2)
     assert (view.finished_target_count, view.done) == (1, False)
     for domain in ("edge-a1", "cluster-1"):
-        fact = served.body(domain, f"commands/{command.id}", "command")
+        fact = served.body(domain, f"commands/{command.id}", COMMAND)
         assert (len(fact.nodes), fact.target_count) == (1, 3)
     alone = await issue(served, targets=command_pb2.Targets(domain=ROOT))
     assert alone.target_count == 1
@@ -377,7 +384,7 @@ async def test_a_node_cannot_answer_for_another(served: Served) -> None:
     await other.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert (await other.hear()).WhichOneof("kind") == "heartbeat_ack"
     assert (await deliveries(served, command.name))[0].state == DISPATCHED
-    assert served.body(ROOT, f"commands/{command.id}/n2", "delivery") is None
+    assert served.body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None
 
 
 async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Served) -> None:
@@ -429,7 +436,7 @@ async def test_a_dry_run_tells_which_nodes_of_a_filter_would_get_the_command(
             proposal.write(ROOT, f"nodes/{node}", LIFECYCLE, body, principal="user:test")
 
     await served.submit(decide)
-    await until(lambda: served.body(ROOT, "nodes/n1", "link_state") is not None)
+    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE) is not None)
     request = asking(
         targets=command_pb2.Targets(filter="id:n*"),
         action=command_pb2.Action(run_script=command_pb2.RunScript(script="clean")),

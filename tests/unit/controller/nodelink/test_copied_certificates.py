@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation.events.aspects import LINK_STATE
 
 from controller.nodelink import duplicate_agents
 from controller.nodelink.duplicate_agents import DuplicateAgents
+from federation.events.aspects import LINK_STATE, RETURN_INCIDENT
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import fingerprint
@@ -46,7 +46,7 @@ async def relay(served: Served) -> ScriptedRelay:
 
 
 def incident(served: Served, domain: str = ROOT) -> Any:
-    return served.body(domain, "nodes/n1", "return_incident")
+    return served.body(domain, "nodes/n1", RETURN_INCIDENT)
 
 
 async def test_another_key_by_the_same_certificate_is_raised_while_the_first_is_linked(

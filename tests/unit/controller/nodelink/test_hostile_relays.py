@@ -11,6 +11,7 @@ from typing import Any, Literal
 import grpc.aio
 import pytest
 
+from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, NODE_SPEC, RETURN_INCIDENT
 from federation.writes.placement import move_node
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.node.link import link
@@ -109,7 +110,7 @@ def carrying(served: Served, change: Callable[[Request], list[Request]]) -> Serv
 
 
 async def answers_its_controller(served: Served) -> None:
-    await until(lambda: fact(served, "actual_state") is not None)
+    await until(lambda: fact(served, ACTUAL_STATE) is not None)
     await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
 
 
@@ -220,8 +221,8 @@ async def test_a_relay_cannot_get_a_node_quarantined_by_damaging_its_backlog(
         thief(served, carrying(served, damaged)) as relay,
         node(served, tmp_path, relay, linked=linked.append),
     ):
-        await until(lambda: served.address in linked or fact(served, "return_incident"))
-        assert fact(served, "return_incident") is None
+        await until(lambda: served.address in linked or fact(served, RETURN_INCIDENT))
+        assert fact(served, RETURN_INCIDENT) is None
         await answers_its_controller(served)
     assert linked[0] == relay
 
@@ -235,7 +236,7 @@ async def test_a_relay_cannot_change_the_description_with_which_a_node_enrolls(
         return [request]
 
     async with thief(served, carrying(served, tagged)) as relay, node(served, tmp_path, relay):
-        assert (await until(lambda: fact(served, "node_spec"))).tags == ["lab"]
+        assert (await until(lambda: fact(served, NODE_SPEC))).tags == ["lab"]
 
 
 @pytest.mark.parametrize("part", ["encryption_key", "voucher"])
@@ -256,8 +257,8 @@ async def test_a_relay_cannot_spoil_a_part_of_the_proof(
         node(served, tmp_path, relay, **more),
     ):
         await until(lambda: len(linked) == 2)
-        assert fact(served, "agent_key").encryption_key == key
-        assert fact(served, "return_incident") is None
+        assert fact(served, AGENT_KEY).encryption_key == key
+        assert fact(served, RETURN_INCIDENT) is None
 
 
 @pytest.mark.parametrize("confirmation_interval_s", [0.0, 240.0])

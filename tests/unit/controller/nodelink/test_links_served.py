@@ -11,7 +11,7 @@ import pytest
 from controller.eventlog.sqlite_log import SqliteMastershipLease
 from controller.nodelink.connectivity import COMMITS_BURST, COMMITS_PER_S
 from controller.nodelink.link import MAX_OUTBOX_FRAMES
-from federation.events.aspects import EXISTENCE, PLACEMENT
+from federation.events.aspects import EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
 from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
@@ -30,7 +30,7 @@ REPLAYING = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
 
 
 def mode_of(controller: Served, node: str = "n1") -> int:
-    body = controller.body(ROOT, f"nodes/{node}", "link_state")
+    body = controller.body(ROOT, f"nodes/{node}", LINK_STATE)
     return int(body.mode) if body is not None else 0
 
 
@@ -74,12 +74,12 @@ async def test_coming_and_going_are_recorded_with_their_reasons(served: Served) 
     agent = ScriptedAgent(served)
     await agent.greet(backlog_reports=2)
     await until(lambda: mode_of(served) == LIVE)
-    live = served.body(ROOT, "nodes/n1", "link_state")
+    live = served.body(ROOT, "nodes/n1", LINK_STATE)
     assert (live.reason, live.backlog_messages) == ("first_contact", 2)
     assert live.evidence == "a link opened; 2 reports wait at the node"
     await agent.say(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
     await until(lambda: mode_of(served) == DISCONNECTED)
-    gone = served.body(ROOT, "nodes/n1", "link_state")
+    gone = served.body(ROOT, "nodes/n1", LINK_STATE)
     assert (gone.reason, gone.evidence) == ("agent_stopped", "the agent stops")
     assert gone.previous_mode == LIVE
 
@@ -89,11 +89,11 @@ async def test_a_broken_stream_frees_the_nodes_place_at_once(served: Served) -> 
     await agent.greet()
     agent.vanish()
     await until(lambda: mode_of(served) == AUTONOMOUS)
-    assert served.body(ROOT, "nodes/n1", "link_state").reason == "connection_lost"
+    assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_lost"
     again = await ScriptedAgent(served).greet()
     assert again.WhichOneof("kind") == "welcome"
     await until(lambda: mode_of(served) == LIVE)
-    assert served.body(ROOT, "nodes/n1", "link_state").previous_mode == AUTONOMOUS
+    assert served.body(ROOT, "nodes/n1", LINK_STATE).previous_mode == AUTONOMOUS
 
 
 async def test_reports_whose_acknowledgement_was_lost_are_no_backlog(served: Served) -> None:
@@ -107,7 +107,7 @@ async def test_reports_whose_acknowledgement_was_lost_are_no_backlog(served: Ser
     await until(lambda: mode_of(served) == AUTONOMOUS)
     await ScriptedAgent(served).greet(backlog_reports=6, oldest_report=1)
     await until(lambda: mode_of(served) == LIVE)
-    assert served.body(ROOT, "nodes/n1", "link_state").reason == "connection_detected"
+    assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_detected"
 
 
 async def test_a_silent_agent_is_left(tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ async def test_a_silent_agent_is_left(tmp_path: Path) -> None:
         end = await agent.hear("goodbye")
         assert "no heartbeat" in end.goodbye.message
         await until(lambda: mode_of(served) == AUTONOMOUS)
-        assert served.body(ROOT, "nodes/n1", "link_state").reason == "heartbeats_missed"
+        assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
 
 
 async def test_a_second_agent_of_a_node_is_refused_while_the_first_lives(served: Served) -> None:
@@ -135,7 +135,7 @@ async def test_an_unknown_node_is_sent_away_with_the_next_step(served: Served) -
     refused = await ScriptedAgent(served, "stranger").greet(spec=node_pb2.NodeSpec())
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert "enrollment is not open" in refused.goodbye.message
-    assert served.body(ROOT, "nodes/stranger", "existence") is None
+    assert served.body(ROOT, "nodes/stranger", EXISTENCE) is None
 
 
 async def test_open_enrollment_creates_the_node_from_its_description(tmp_path: Path) -> None:
@@ -144,9 +144,9 @@ async def test_open_enrollment_creates_the_node_from_its_description(tmp_path: P
         spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE, tags=["lab"])
         welcome = await ScriptedAgent(served, "newcomer").greet(spec=spec)
         assert welcome.welcome.domain == ROOT
-        assert served.body(ROOT, "nodes/newcomer", "existence").exists
-        assert served.body(ROOT, "nodes/newcomer", "placement").epoch == 1
-        assert served.body(ROOT, "nodes/newcomer", "node_spec") == spec
+        assert served.body(ROOT, "nodes/newcomer", EXISTENCE).exists
+        assert served.body(ROOT, "nodes/newcomer", PLACEMENT).epoch == 1
+        assert served.body(ROOT, "nodes/newcomer", NODE_SPEC) == spec
         audit = served.replica.state.audits[-1].write.body()
         assert (audit.action, audit.principal) == ("node.enrolled", "node:newcomer")
 
@@ -258,7 +258,7 @@ async def test_an_agent_that_does_not_read_is_dropped_and_its_place_freed(served
     assert sent <= MAX_OUTBOX_FRAMES
     await until(lambda: served.service.links.get("n1") is None)
     await until(lambda: mode_of(served) == AUTONOMOUS)
-    assert served.body(ROOT, "nodes/n1", "link_state").reason == "too_slow"
+    assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "too_slow"
 
 
 async def test_the_process_takes_leave_and_no_transition_is_recorded(served: Served) -> None:
@@ -326,4 +326,4 @@ async def test_transitions_of_many_nodes_share_commits(served: Served) -> None:
     took_s = time.monotonic() - began_s
     assert len(commits) <= COMMITS_BURST + 1 + COMMITS_PER_S * took_s
     for node in nodes:
-        assert served.body(ROOT, f"nodes/{node}", "link_state").mode == LIVE
+        assert served.body(ROOT, f"nodes/{node}", LINK_STATE).mode == LIVE

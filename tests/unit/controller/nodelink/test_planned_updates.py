@@ -7,6 +7,7 @@ from typing import Any
 from google.protobuf.struct_pb2 import Struct
 
 from controller.fleet.twin.configuration_drift import configuration_hash
+from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.agent_proofs import extended
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2
@@ -44,7 +45,7 @@ async def declare_artifact(
 
 
 def baseline(controller: Served) -> attestation_pb2.AttestationBaseline:
-    held: Any = controller.body(ROOT, "nodes/n1", "attestation_baseline")
+    held: Any = controller.body(ROOT, "nodes/n1", ATTESTATION_BASELINE)
     return held or attestation_pb2.AttestationBaseline()
 
 
@@ -70,7 +71,7 @@ async def test_an_update_is_noted_before_it_is_sent_and_its_changes_are_accepted
     await attest(served, agent, CHANGED)
     assert (state_of(served), recorded(served).reason) == (VERIFIED, "AS_EXPECTED")
     await agent.say(report=report(1, "2.0"))
-    await until(lambda: served.body(ROOT, "nodes/n1", "actual_state") is not None)
+    await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE) is not None)
     await attest(served, agent, CHANGED)
     assert (state_of(served), recorded(served).reason) == (VERIFIED, "UPDATED")
     (message,) = [

@@ -11,6 +11,7 @@ import grpc
 import pytest
 
 from controller.nodelink.relay.stream import MAX_ANSWERS
+from federation.events.aspects import ACTUAL_STATE, RETURN_INCIDENT
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
@@ -50,11 +51,11 @@ async def test_a_deposit_is_durable_without_its_node(served: Served, relay: Scri
     for _ in range(2):
         ack = await answered(relay, deposit(report(1, "v1"), report(2, "v2")))
         assert (ack.node, ack.source, ack.sequence, ack.problem) == ("n1", "s-n1", 2, "")
-    assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "v2"
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v2"
     assert len(served.service.links) == 0
     ack = await answered(relay, deposit(report(2, "v2"), report(3, "v3")))
     assert (ack.sequence, ack.problem) == (3, "")
-    assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "v3"
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v3"
     assert (await relay.bring(0, "n1")).welcome.reports_acknowledged == 3
 
 
@@ -79,7 +80,7 @@ async def test_a_deposit_that_cannot_be_taken_is_told_why(
     ack = await answered(relay, deposit(*reports, node=node, source="s"))
     assert problem in ack.problem
     assert ack.sequence == 0
-    assert served.body(ROOT, "nodes/n1", "return_incident") is None
+    assert served.body(ROOT, "nodes/n1", RETURN_INCIDENT) is None
 
 
 def flip(said: relay_pb2.Deposit) -> None:
@@ -153,8 +154,8 @@ async def test_a_relay_cannot_forge_a_deposit(
     ack = await answered(relay, said)
     assert ack.sequence == 0
     assert ack.problem.startswith(reason)
-    assert served.body(ROOT, "nodes/n1", "actual_state") is None
-    found = served.body(ROOT, "nodes/n1", "return_incident")
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
+    found = served.body(ROOT, "nodes/n1", RETURN_INCIDENT)
     assert (found.kind, found.reason, found.relay) == (
         reconnect_pb2.INCIDENT_KIND_DEPOSIT_REFUSED,
         reason,
@@ -193,7 +194,7 @@ async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_on
         command = nodelink_pb2.CommandFrame(command_id="x" * FRAME_BYTES)
         assert link.send(nodelink_pb2.ConnectResponse(command=command))
     await relay.say(deposit=deposit(report(1, "v1")))
-    await until(lambda: served.body(ROOT, "nodes/n1", "actual_state"))
+    await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE))
     said = 0
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from federation.events.aspects import NODE_SPEC
 
 from controller.nodelink.relay.stream import (
     MAX_ANSWERS,
@@ -13,6 +12,7 @@ from controller.nodelink.relay.stream import (
     MAX_NODES_PER_RELAY,
     RelayStream,
 )
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
@@ -82,7 +82,7 @@ async def test_reports_through_a_relay_are_durable_once(
     acknowledged = 0
     while acknowledged < 3:
         acknowledged = (await relay.hear_node(0)).response.report_ack.sequence
-    assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "v3"
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v3"
     await relay.close(0)
     assert (await relay.hear_node(0)).HasField("closed")
     again = await relay.bring(0, "n1")

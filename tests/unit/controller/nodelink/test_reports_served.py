@@ -17,7 +17,7 @@ from controller.nodelink.reports import (
     chunks_of,
 )
 from controller.replica.blobs import StoreFull
-from federation.events.aspects import INVENTORY
+from federation.events.aspects import ACTUAL_STATE, INVENTORY, LOCAL_EVENT
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
@@ -32,7 +32,7 @@ CHUNKS = (b"debian packages", b"python packages")
 
 
 def version_of(controller: Served) -> str:
-    body = controller.body(ROOT, "nodes/n1", "actual_state")
+    body = controller.body(ROOT, "nodes/n1", ACTUAL_STATE)
     return str(body.reported_version) if body is not None else ""
 
 
@@ -48,10 +48,10 @@ async def test_reports_become_events_and_are_acknowledged_then(served: Served) -
     acknowledged = 0
     while acknowledged < 2:
         acknowledged = (await agent.hear("report_ack")).report_ack.sequence
-    state = served.body(ROOT, "nodes/n1", "actual_state")
+    state = served.body(ROOT, "nodes/n1", ACTUAL_STATE)
     assert state.reported_version == "1.0"
     assert state.runtime.HasField("last_heartbeat_time")
-    assert served.body(ROOT, "nodes/n1", "inventory").hostname == "edge-7"
+    assert served.body(ROOT, "nodes/n1", INVENTORY).hostname == "edge-7"
     assert highest_report(served.replica.state, ROOT, "n1", "s1") == 2
 
 
@@ -64,7 +64,7 @@ async def test_each_event_of_a_node_is_written_once(served: Served) -> None:
     while (await agent.hear("report_ack")).report_ack.sequence < 3:
         pass
     assert reports_written(served) == before + 3
-    assert served.body(ROOT, "nodes/n1", "local_event").text == "3"
+    assert served.body(ROOT, "nodes/n1", LOCAL_EVENT).text == "3"
     agent.vanish()
     await until(lambda: len(served.service.links) == 0)
     _, welcome = await linked(served)
@@ -192,7 +192,7 @@ async def test_an_inventory_waits_for_its_chunks_and_everything_behind_it_waits_
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0]))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
-    assert served.body(ROOT, "nodes/n1", "inventory") is None
+    assert served.body(ROOT, "nodes/n1", INVENTORY) is None
     assert version_of(served) == ""
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[1]), data=CHUNKS[1]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 2

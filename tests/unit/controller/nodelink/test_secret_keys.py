@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from federation.events.aspects import AGENT_KEY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials
@@ -25,7 +26,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
 
 
 def pinned(served: Served) -> Any:
-    return served.body(ROOT, "nodes/n1", "agent_key")
+    return served.body(ROOT, "nodes/n1", AGENT_KEY)
 
 
 class AgentWithSecrets(ScriptedAgent):

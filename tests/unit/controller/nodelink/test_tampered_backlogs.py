@@ -15,8 +15,9 @@ from cryptography import x509
 
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import Asked, transit
-from federation.events.aspects import LIFECYCLE
+from federation.events.aspects import ACTUAL_STATE, INVENTORY, LIFECYCLE, RETURN_INCIDENT
 from federation.events.chain import key_id_of
+from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import chain_next, chain_start
@@ -45,7 +46,7 @@ async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIter
         yield controller
 
 
-def fact(served: Served, aspect: str) -> Any:
+def fact(served: Served, aspect: Aspect) -> Any:
     return served.body(ROOT, "nodes/n1", aspect)
 
 
@@ -172,11 +173,11 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     await agent.say(replay_chunk=chunk)
     assert (await agent.hear("isolated")).isolated.reason == reason
 
-    assert fact(served, "actual_state") is None
-    assert fact(served, "inventory") is None
-    assert fact(served, "lifecycle").phase == QUARANTINED
-    assert fact(served, "lifecycle").exit_condition
-    found = fact(served, "return_incident")
+    assert fact(served, ACTUAL_STATE) is None
+    assert fact(served, INVENTORY) is None
+    assert fact(served, LIFECYCLE).phase == QUARANTINED
+    assert fact(served, LIFECYCLE).exit_condition
+    found = fact(served, RETURN_INCIDENT)
     assert (found.kind, found.reason) == (reconnect_pb2.INCIDENT_KIND_BACKLOG_REFUSED, reason)
     assert found.source.startswith("ipv4:127.0.0.1:")
     assert found.certificate == fingerprint(shown_by(agent))
@@ -209,8 +210,8 @@ async def test_what_was_in_order_before_a_violation_has_no_effect_either(served:
         )
     )
     assert (await agent.hear("isolated")).isolated.reason == "CHAIN_BROKEN"
-    assert fact(served, "actual_state") is None
-    seen = fact(served, "return_incident").backlog
+    assert fact(served, ACTUAL_STATE) is None
+    seen = fact(served, RETURN_INCIDENT).backlog
     assert (seen.reports_staged, seen.chunk, seen.chunk_first_report) == (2, 2, 3)
     assert seen.chain_computed == whole.chain_hash
 
@@ -258,17 +259,16 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
 
     await served.submit(release)
     assert (await again.hear("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_RELEASED
-    assert fact(served, "actual_state") is None
+    assert fact(served, ACTUAL_STATE) is None
     await until(lambda: not len(served.service.links))
 
     true = await returning(served)
     await true.say(replay_chunk=true.chunk(1, *backlog()))
     assert await true.hear("lock_released")
-    assert fact(served, "actual_state").reported_version == f"v{REPORTS}"
+    assert fact(served, ACTUAL_STATE).reported_version == f"v{REPORTS}"
     resolved = await until(
         lambda: (
-            fact(served, "return_incident").HasField("resolve_time")
-            and fact(served, "return_incident")
+            fact(served, RETURN_INCIDENT).HasField("resolve_time") and fact(served, RETURN_INCIDENT)
         )
     )
     assert resolved.backlog.chunk_digest

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from federation.events.aspects import TRUST_CHAIN
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
@@ -55,7 +56,7 @@ async def test_a_validated_chain_and_each_rotation_are_events_of_the_node(served
 async def test_the_node_shows_its_chain_from_the_leaf_to_the_root(served: Served) -> None:
     own = served.leaf(Kind.NODE, "n1")
     await greet(served, own)
-    chain = served.body(ROOT, "nodes/n1", "trust_chain").certificates
+    chain = served.body(ROOT, "nodes/n1", TRUST_CHAIN).certificates
 
     assert chain[0].valid_until_time.ToDatetime() == own.leaf.not_valid_after_utc.replace(
         tzinfo=None

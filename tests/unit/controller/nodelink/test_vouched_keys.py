@@ -11,7 +11,13 @@ import pytest
 
 from controller.auth.active_calls import ClientRefused
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import AGENT_KEY, REVOCATION
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    AGENT_KEY,
+    LINK_STATE,
+    RETURN_INCIDENT,
+    REVOCATION,
+)
 from federation.events.chain import key_id_of
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.certificates import fingerprint
@@ -49,7 +55,7 @@ async def relay(served: Served) -> ScriptedRelay:
 
 
 def pinned(served: Served, node: str = "n1") -> Any:
-    return served.body(ROOT, f"nodes/{node}", "agent_key")
+    return served.body(ROOT, f"nodes/{node}", AGENT_KEY)
 
 
 def audited(served: Served, action: str) -> list[Any]:
@@ -58,7 +64,7 @@ def audited(served: Served, action: str) -> list[Any]:
 
 
 def incident(served: Served, node: str = "n1") -> Any:
-    return served.body(ROOT, f"nodes/{node}", "return_incident")
+    return served.body(ROOT, f"nodes/{node}", RETURN_INCIDENT)
 
 
 async def refused(served: Served, answer: Any, word: str, of: str = "n1") -> Any:
@@ -204,7 +210,7 @@ async def test_a_renewed_certificate_vouches_for_the_same_key(
     report = nodelink_pb2.Report(actual_state=node_pb2.ActualState(reported_version="v1"))
     await renewed.replay(1, report)
     assert (await renewed.hear("lock_released")) is not None
-    assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "v1"
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v1"
     assert pinned(served) == before
 
 
@@ -225,7 +231,7 @@ async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
     )
     await renewed.replay(1, *reports)
     assert (await renewed.hear("lock_released")) is not None
-    assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "v2"
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v2"
     assert incident(served).HasField("resolve_time") or await until(
         lambda: incident(served).HasField("resolve_time")
     )
@@ -241,7 +247,7 @@ async def test_what_a_relay_kept_is_taken_when_a_vouched_key_has_signed_it(
     served: Served, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
-    await until(lambda: served.body(ROOT, "nodes/n1", "link_state"))
+    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
     await relay.say(deposit=deposit("v1"))
     ack = await relay.hear_kind("deposit")
@@ -259,7 +265,7 @@ async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_re
     served: Served, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
-    await until(lambda: served.body(ROOT, "nodes/n1", "link_state"))
+    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
     spec = revocation_pb2.RevocationSpec(reason="stolen")
     spec.certificates.identity.principal = "node:n1"
@@ -272,7 +278,7 @@ async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_re
     await relay.say(deposit=deposit("v1"))
     ack = await relay.hear_kind("deposit")
     assert (ack.sequence, "was revoked" in ack.problem) == (0, True)
-    assert served.body(ROOT, "nodes/n1", "actual_state") is None
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
     later = served.leaf(Kind.NODE, "n1", at=datetime.now(UTC) + timedelta(seconds=10))
     assert (await relay.bring(1, "n1", vouching=later)).HasField("welcome")
     assert pinned(served).certificate == fingerprint(later.leaf)
@@ -298,7 +304,7 @@ async def test_what_a_relay_kept_is_held_to_all_certificates_that_its_node_has_h
 
     later = served.leaf(Kind.NODE, "n1", renewed_from=own.leaf)
     assert (await relay.bring(0, "n1", vouching=later)).HasField("welcome")
-    await until(lambda: served.body(ROOT, "nodes/n1", "link_state"))
+    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
     await revoke(own)
     assert "was revoked" in await problem()
@@ -313,7 +319,7 @@ async def test_what_a_relay_kept_is_held_to_all_certificates_that_its_node_has_h
     assert (await relay.bring(2, "n1", vouching=other)).HasField("welcome")
     await relay.close(2)
     assert await problem() == ""
-    assert served.body(ROOT, "nodes/n1", "actual_state").reported_version == "v1"
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v1"
 
 
 async def test_a_key_that_was_pinned_in_clear_is_vouched_for_once_there_is_tls(

@@ -13,7 +13,18 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.effective import effective_state
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node
-from federation.events.aspects import EXISTENCE, POLICY
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    EXISTENCE,
+    LIFECYCLE,
+    LINK_STATE,
+    NODE_SPEC,
+    PLACEMENT,
+    POLICY,
+)
+from federation.events.identifiers import Aspect
 from federation.state.state import State
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2, policy_pb2
@@ -65,12 +76,12 @@ class RandomFleet:
         elif kind == "move":
             self._move(subject)
         elif kind == "delete":
-            self._write(subject, "existence", facts_pb2.Existence(exists=False))
+            self._write(subject, EXISTENCE, facts_pb2.Existence(exists=False))
         else:
             aspect, body = getattr(self, f"_{kind}")()
             self._write(subject, aspect, body)
 
-    def _write(self, subject: str, aspect: str, body: Any, **claims: Any) -> None:
+    def _write(self, subject: str, aspect: Aspect, body: Any, **claims: Any) -> None:
         domain = self.homes[subject]
         claims.setdefault("unconfirmed", self.chance.random() < 0.1)
         self.controller.submit(
@@ -80,9 +91,9 @@ class RandomFleet:
     def _create(self, subject: str) -> None:
         domain = self.homes[subject] = self.chance.choice(DOMAINS)
         time = timestamp(self.controller.now_ms)
-        self._write(subject, "existence", facts_pb2.Existence(exists=True, time=time))
+        self._write(subject, EXISTENCE, facts_pb2.Existence(exists=True, time=time))
         placement = facts_pb2.Placement(domain=domain, epoch=1)
-        self._write(subject, "placement", placement)
+        self._write(subject, PLACEMENT, placement)
         self._write(subject, *self._spec())
 
     def _move(self, subject: str) -> None:
@@ -94,35 +105,35 @@ class RandomFleet:
         )
         late = self._late_placements.pop(subject, None)
         if late is not None and late.moved_from_domain != old:
-            key = (late.moved_from_domain, subject, "placement")
+            key = (late.moved_from_domain, subject, PLACEMENT)
             self.controller.submit(lambda p: p.write(*key, late, principal="user:a"))
         if self.chance.random() < 0.5:
-            self._write(subject, "placement", placement)
+            self._write(subject, PLACEMENT, placement)
         else:
             self._late_placements[subject] = placement
         self.homes[subject] = placement.domain
-        self._write(subject, "placement", placement)
-        self._write(subject, "existence", facts_pb2.Existence(exists=True, time=time))
+        self._write(subject, PLACEMENT, placement)
+        self._write(subject, EXISTENCE, facts_pb2.Existence(exists=True, time=time))
 
-    def _spec(self) -> tuple[str, Any]:
+    def _spec(self) -> tuple[Aspect, Any]:
         chance = self.chance
         tags = [tag for tag in TAGS if chance.random() < 0.4]
         labels = {"site": chance.choice(["s1", "s2"])} if chance.random() < 0.5 else {}
         kind: Any = chance.randrange(6)
-        return "node_spec", node_pb2.NodeSpec(
+        return NODE_SPEC, node_pb2.NodeSpec(
             kind=kind, region=chance.choice(REGIONS), tags=tags, labels=labels
         )
 
-    def _desired(self) -> tuple[str, Any]:
+    def _desired(self) -> tuple[Aspect, Any]:
         body = node_pb2.DesiredState(
             target_version=self.chance.choice(VERSIONS),
             policy=self.chance.choice(["", "base", "none-such"]),
         )
         if self.chance.random() < 0.3:
             body.components["agent"].target_version = self.chance.choice(VERSIONS[1:])
-        return "desired_state", body
+        return DESIRED_STATE, body
 
-    def _report(self) -> tuple[str, Any]:
+    def _report(self) -> tuple[Aspect, Any]:
         health: Any = self.chance.randrange(5)
         body = node_pb2.ActualState(
             reported_version=self.chance.choice(VERSIONS),
@@ -139,27 +150,27 @@ class RandomFleet:
             body.components.add(name="gateway", values=values)
         if self.chance.random() < 0.7:
             body.components.add(name="agent", version=self.chance.choice(VERSIONS))
-        return "actual_state", body
+        return ACTUAL_STATE, body
 
-    def _link(self) -> tuple[str, Any]:
+    def _link(self) -> tuple[Aspect, Any]:
         mode: Any = self.chance.randrange(1, 8)
         since = timestamp(self.controller.now_ms)
         link = connectivity_pb2.LinkState(mode=mode, since=since)
         if self.controller.now_ms % 3:
             link.last_seen_time.CopyFrom(timestamp(self.controller.now_ms // 100_000 * 100_000))
             link.backlog_messages = self.controller.now_ms % 2
-        return "link_state", link
+        return LINK_STATE, link
 
-    def _lifecycle(self) -> tuple[str, Any]:
+    def _lifecycle(self) -> tuple[Aspect, Any]:
         phase: Any = self.chance.randrange(9)
         state = self.chance.choice(["", "LIVE_OK", "UPDATING_APPLYING"])
-        return "lifecycle", lifecycle_pb2.LifecycleState(phase=phase, state=state)
+        return LIFECYCLE, lifecycle_pb2.LifecycleState(phase=phase, state=state)
 
-    def _waiver(self) -> tuple[str, Any]:
+    def _waiver(self) -> tuple[Aspect, Any]:
         waiver = drift_pb2.DriftWaiver(field="target_version", any_value=True, reason="known")
         end_ms = self.controller.now_ms + self.chance.randrange(1, 2_000_000)
         waiver.expire_time.CopyFrom(timestamp(end_ms))
-        return "drift_waiver", facts_pb2.DriftWaivers(waivers=[waiver])
+        return DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=[waiver])
 
     def change_policy(self) -> None:
         chance = self.chance

@@ -8,6 +8,7 @@ from typing import Any
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
 from controller.fleet.lifecycle.transitions import Asked, transit
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -36,7 +37,7 @@ def create(proposal: Proposal, node: str) -> None:
         ("placement", facts_pb2.Placement(domain=ROOT, epoch=1)),
         ("lifecycle", provisioning),
     ):
-        proposal.write(ROOT, f"nodes/{node}", aspect, body, principal="user:test")
+        proposal.write(ROOT, f"nodes/{node}", ASPECTS[aspect], body, principal="user:test")
 
 
 def link(proposal: Proposal, node: str, mode: Any = LIVE) -> None:

@@ -41,7 +41,7 @@ from federation.events.aspects import (
     LINK_STATE,
     RETURN_INCIDENT,
 )
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from federation.writes.domains import DomainDeclaration, declare_domain
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import (
@@ -81,7 +81,7 @@ async def fed(root: Served) -> AsyncIterator[AttentionFeed]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def write(root: Served, subject: str, aspect: str, body: Any) -> None:
+async def write(root: Served, subject: str, aspect: Aspect, body: Any) -> None:
     key = Key(ROOT, subject, aspect)
     await root.replica.journal().submit(lambda p: p.write(*key, body, principal="controller:x"))
 

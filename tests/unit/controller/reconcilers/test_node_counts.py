@@ -14,6 +14,7 @@ from controller.features.domains.api import DomainMethods
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import DAY_HOURS, NodeCountRecorder, NodeCounts
 from controller.features.domains.point_history import PointHistory
+from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.served import Served, root_served
@@ -56,7 +57,7 @@ async def test_absent_and_drifting_nodes_are_counted(
         await controller.stub.CreateNode(request)
     away = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED)
     old = node_pb2.ActualState(reported_version="1.0.0")
-    for aspect, body in (("link_state", away), ("actual_state", old)):
+    for aspect, body in ((LINK_STATE, away), (ACTUAL_STATE, old)):
         await controller.replica.journal().submit(
             lambda p, a=aspect, b=body: p.write(ROOT, "nodes/away", a, b, principal="node:away")  # type: ignore[misc]
         )

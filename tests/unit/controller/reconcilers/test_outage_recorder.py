@@ -14,6 +14,7 @@ from controller.features.domains.outage_recorder import MIN_OUTAGE_MS, OutageRec
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import end
+from federation.events.aspects import LINK_STATE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
@@ -47,7 +48,7 @@ async def test_an_outage_is_recorded_and_a_change_of_masters_is_not(root: Served
     await begin_after(root, MIN_OUTAGE_MS - 1_000)
     assert KEY.read(root.replica.state) is None
     await begin_after(root, 2 * MIN_OUTAGE_MS)
-    outage = KEY.read(root.replica.state)
+    outage = KEY.require(root.replica.state)
     lasted_ms = outage.end_time.ToMilliseconds() - outage.start_time.ToMilliseconds()
     assert lasted_ms == 2 * MIN_OUTAGE_MS
 
@@ -58,7 +59,7 @@ async def test_nobody_knows_how_nodes_were_during_outages(root: Served) -> None:
         mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE,
         since=timestamp(wall_clock_ms() - 10 * HOUR_MS),
     )
-    await report(root, live, "link_state")
+    await report(root, live, LINK_STATE)
     for hours in (3, 1):
         end_ms = wall_clock_ms() - hours * HOUR_MS
         outage = facts_pb2.ControllerOutage(

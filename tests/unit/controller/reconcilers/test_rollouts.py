@@ -194,7 +194,7 @@ async def test_of_several_rollouts_a_late_node_gets_only_the_newest_target(
     events = controller.replica.state.winner(Key(ROOT, "nodes/late", DESIRED_STATE))
     assert events is not None
     assert events.principal == f"domains/{ROOT}/rollouts/r2"
-    held = attempt_key(ROOT, "nodes/late").read(controller.replica.state)
+    held = attempt_key(ROOT, "nodes/late").require(controller.replica.state)
     assert held.before == node_pb2.DesiredState(), "it should not have got the older target first"
 
 
@@ -315,7 +315,7 @@ async def test_a_policy_that_decides_otherwise_makes_the_update_fail(controller:
     await controller.stub.CreatePolicy(request)
     await start(controller, target=V2)
     await until(lambda: attempt(controller, "n1") is State.FAILED)
-    held = attempt_key(ROOT, "nodes/n1").read(controller.replica.state)
+    held = attempt_key(ROOT, "nodes/n1").require(controller.replica.state)
     assert held.reason == f"domains/{ROOT}/policies/held decides target_version"
 
 

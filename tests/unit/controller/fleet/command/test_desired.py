@@ -8,6 +8,7 @@ from controller.fleet.command.desired_state import DesiredStates, Kept, action_f
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S
+from federation.events.codec import ASPECTS
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -22,7 +23,7 @@ DESIRED = command_pb2.Action(apply_desired_state=command_pb2.ApplyDesiredState()
 def write(controller: MemoryController, subject: str, **aspects: Any) -> None:
     def decide(proposal: Any) -> None:
         for aspect, body in aspects.items():
-            proposal.write(ROOT, subject, aspect, body, principal="user:test")
+            proposal.write(ROOT, subject, ASPECTS[aspect], body, principal="user:test")
 
     controller.submit(decide)
 

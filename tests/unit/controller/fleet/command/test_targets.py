@@ -13,6 +13,7 @@ from controller.fleet.command.targets import (
     resolve,
 )
 from federation.errors import InvalidWrite, NotFound, OutOfReach
+from federation.events.aspects import EXISTENCE, PLACEMENT
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import (
@@ -28,8 +29,8 @@ def create(controller: MemoryController, domain: str, *nodes: str, exists: bool 
     def decide(proposal: object) -> None:
         for node in nodes:
             for aspect, body in (
-                ("existence", facts_pb2.Existence(exists=exists)),
-                ("placement", facts_pb2.Placement(domain=domain, epoch=1)),
+                (EXISTENCE, facts_pb2.Existence(exists=exists)),
+                (PLACEMENT, facts_pb2.Placement(domain=domain, epoch=1)),
             ):
                 proposal.write(domain, f"nodes/{node}", aspect, body, principal="user:test")  # type: ignore[attr-defined]
 

@@ -20,7 +20,8 @@ from controller.fleet.enrollment.errors import EnrollmentRefused, QueueFull
 from controller.fleet.enrollment.stages import TRANSITIONS, Stage, Step
 from controller.fleet.facts import timestamp
 from federation.errors import WrongState
-from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
+from federation.events.aspects import ACTUAL_STATE, ENROLLMENT, EXISTENCE, JOIN_TOKEN, PLACEMENT
+from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import enrollment_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -40,7 +41,7 @@ class Zone:
         self.waiting = Waiting(self.state)
         self.issued: list[Any] = []
 
-    def write(self, subject: str, aspect: str, body: Any) -> None:
+    def write(self, subject: str, aspect: Aspect, body: Any) -> None:
         self.controller.submit(
             lambda p: p.write(ROOT, subject, aspect, body, principal="user:test")
         )
@@ -130,8 +131,8 @@ def test_what_is_no_token_is_none(text: str) -> None:
         tokens.read(text)
 
 
-@pytest.mark.parametrize("aspect", ["actual_state", "existence", "enrollment"])
-def test_a_token_for_any_node_admits_new_ones_only(zone: Zone, aspect: str) -> None:
+@pytest.mark.parametrize("aspect", [ACTUAL_STATE, EXISTENCE, ENROLLMENT])
+def test_a_token_for_any_node_admits_new_ones_only(zone: Zone, aspect: Aspect) -> None:
     if aspect == "actual_state":
         zone.write("nodes/n1", aspect, node_pb2.ActualState())
     elif aspect == "existence":  # It is declared, and has not connected yet.
@@ -146,7 +147,7 @@ def test_a_token_for_any_node_does_not_name_one_of_a_domain_below(zone: Zone) ->
     region = controller_below(zone.controller, "region-a-control", "region-a")
     home = facts_pb2.Placement(domain="region-a", epoch=1)
     seen = node_pb2.ActualState()
-    for aspect, body in (("placement", home), ("actual_state", seen)):
+    for aspect, body in ((PLACEMENT, home), (ACTUAL_STATE, seen)):
         region.submit(
             lambda p, a=aspect, b=body: p.write("region-a", "nodes/n1", a, b, principal="node:n1")  # type: ignore[misc]
         )

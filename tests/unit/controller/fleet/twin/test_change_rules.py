@@ -17,6 +17,7 @@ from controller.fleet.twin.change_rules import (
     usual_update_s,
 )
 from controller.fleet.twin.effective import effective_state
+from federation.events.codec import ASPECTS
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
 
@@ -69,7 +70,7 @@ def test_all_levels_must_allow_the_whole_change(
 def write(controller: MemoryController, subject: str, **aspects: Any) -> None:
     def decide(proposal: Any) -> None:
         for aspect, body in aspects.items():
-            proposal.write(ROOT, subject, aspect, body, principal="user:test")
+            proposal.write(ROOT, subject, ASPECTS[aspect], body, principal="user:test")
 
     controller.submit(decide)
 

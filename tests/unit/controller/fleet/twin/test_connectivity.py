@@ -8,14 +8,15 @@ from google.protobuf.message import Message
 from controller.fleet.twin.connectivity import fill_present_link, fill_recorded_link
 from controller.fleet.twin.freshness import Freshness
 from federation.events.aspects import LINK_STATE
-from federation.events.identifiers import Key
+from federation.events.codec import Write
+from federation.events.identifiers import Aspect, Key
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import START_MS, MemoryController, root_controller
 
 NODE = "nodes/n1"
 
 
-def report(controller: MemoryController, aspect: str, body: Message) -> None:
+def report(controller: MemoryController, aspect: Aspect, body: Message) -> None:
     controller.submit(lambda p: p.write("global", NODE, aspect, body, principal="user:a"))
 
 
@@ -25,12 +26,13 @@ def backlog(
     actual: node_pb2.ActualState | None,
 ) -> connectivity_pb2.SyncBacklog:
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
-    report(controller, "link_state", link)
+    report(controller, LINK_STATE, link)
     state = controller.state
     written = state.winner(Key("global", NODE, LINK_STATE))
     assert written is not None
     node = node_pb2.Node(id="n1", domain="global", desired_state=desired, actual_state=actual)
-    fill_recorded_link(node, {"link_state": written})
+    winners: dict[Aspect, Write] = {LINK_STATE: written}
+    fill_recorded_link(node, winners)
     fill_present_link(node, Freshness(state, "global", START_MS))
     assert node.HasField("connectivity")
     return node.connectivity.sync_debt.backlog

@@ -10,9 +10,17 @@ from hypothesis import strategies as st
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.drift import MAX_DETAILS, DriftAnalyzer, NodeDrift
 from controller.fleet.twin.node import find_node
-from federation.events.aspects import ACTUAL_STATE, EXISTENCE, POLICY
+from federation.events.aspects import (
+    ACTUAL_STATE,
+    DESIRED_STATE,
+    DRIFT_WAIVER,
+    EXISTENCE,
+    NODE_SPEC,
+    PLACEMENT,
+    POLICY,
+)
 from federation.events.clock import wall_ms_of
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -36,14 +44,14 @@ def tree() -> MemoryController:
     return root
 
 
-def put(tree: MemoryController, aspect: str, body: Any, subject: str = NODE) -> None:
+def put(tree: MemoryController, aspect: Aspect, body: Any, subject: str = NODE) -> None:
     tree.submit(lambda p: p.write(ZONE, subject, aspect, body, principal="user:a"))
 
 
 def add_node(tree: MemoryController, subject: str, **spec: Any) -> None:
-    put(tree, "existence", facts_pb2.Existence(exists=True), subject)
-    put(tree, "placement", facts_pb2.Placement(domain=ZONE, epoch=1), subject)
-    put(tree, "node_spec", node_pb2.NodeSpec(**spec), subject)
+    put(tree, EXISTENCE, facts_pb2.Existence(exists=True), subject)
+    put(tree, PLACEMENT, facts_pb2.Placement(domain=ZONE, epoch=1), subject)
+    put(tree, NODE_SPEC, node_pb2.NodeSpec(**spec), subject)
 
 
 def desire(tree: MemoryController, config: dict[str, Any] | None = None, **fields: Any) -> None:
@@ -52,7 +60,7 @@ def desire(tree: MemoryController, config: dict[str, Any] | None = None, **field
         body.configuration.SetInParent()
         body.configuration.update(config)
         body.config_hash = configuration_hash(body.configuration)
-    put(tree, "desired_state", body)
+    put(tree, DESIRED_STATE, body)
 
 
 def report(
@@ -66,7 +74,7 @@ def report(
         body.configuration.SetInParent()
         body.configuration.update(config)
         body.config_hash = configuration_hash(body.configuration)
-    put(tree, "actual_state", body, subject)
+    put(tree, ACTUAL_STATE, body, subject)
 
 
 def put_policy(
@@ -89,7 +97,7 @@ def put_policy(
 
 
 def waive(tree: MemoryController, *waivers: drift_pb2.DriftWaiver) -> None:
-    put(tree, "drift_waiver", facts_pb2.DriftWaivers(waivers=waivers))
+    put(tree, DRIFT_WAIVER, facts_pb2.DriftWaivers(waivers=waivers))
 
 
 def waiver(tree: MemoryController, field: str, **fields: Any) -> drift_pb2.DriftWaiver:
@@ -135,7 +143,7 @@ def test_a_version_that_is_not_reported_is_unknown(tree: MemoryController) -> No
 
 
 def test_version_drift_names_component_severity_and_impact(tree: MemoryController) -> None:
-    put(tree, "node_spec", node_pb2.NodeSpec(component_type="souverix-rempart"))
+    put(tree, NODE_SPEC, node_pb2.NodeSpec(component_type="souverix-rempart"))
     desire(tree, target_version="1.4.7")
     report(tree, reported_version="1.4.6")
     found = shown(tree)

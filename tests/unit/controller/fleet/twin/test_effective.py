@@ -4,7 +4,7 @@ import pytest
 
 from controller.fleet.twin.configuration_drift import configuration_hash
 from controller.fleet.twin.effective import EffectiveState, effective_state, policy_to_follow
-from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_SPEC
+from federation.events.aspects import DESIRED_STATE, EXISTENCE, NODE_SPEC, POLICY
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import drift_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -26,8 +26,8 @@ def put_policy(
 ) -> None:
     def decide(p: object) -> None:
         for aspect, body in (
-            ("existence", facts_pb2.Existence(exists=True)),
-            ("policy", policy_pb2.PolicySpec(**spec)),  # type: ignore[arg-type]
+            (EXISTENCE, facts_pb2.Existence(exists=True)),
+            (POLICY, policy_pb2.PolicySpec(**spec)),  # type: ignore[arg-type]
         ):
             p.write(domain, f"policies/{policy_id}", aspect, body, principal="user:a")  # type: ignore[attr-defined]
 

@@ -9,6 +9,7 @@ from controller.fleet.twin.connectivity import reported_until_ms
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.node import compose_node, find_node, node_etag
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, NODE_SPEC, PLACEMENT
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
@@ -26,7 +27,7 @@ def create(controller: MemoryController, domain: str) -> None:
             ("placement", facts_pb2.Placement(domain=domain, epoch=1)),
             ("node_spec", node_pb2.NodeSpec(region="north")),
         ):
-            p.write(domain, NODE, aspect, body, principal="user:a")
+            p.write(domain, NODE, ASPECTS[aspect], body, principal="user:a")
 
     controller.submit(decide)
 

@@ -7,6 +7,7 @@ import pytest
 from controller.fleet.command.targets import resolve
 from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.node_flags import LIVES_HERE, NAMES_VALUES, may_be
+from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import State
 from federation.state.table import Aspects
 from federation.storage.stored_writes import pack_aspects, unpack_aspects
@@ -46,8 +47,8 @@ def shelf() -> Shelf:
     def create(proposal: object) -> None:
         for number in range(10):
             for aspect, body in (
-                ("placement", facts_pb2.Placement(domain=ROOT, epoch=1)),
-                ("existence", facts_pb2.Existence(exists=number % 2 == 0)),
+                (PLACEMENT, facts_pb2.Placement(domain=ROOT, epoch=1)),
+                (EXISTENCE, facts_pb2.Existence(exists=number % 2 == 0)),
             ):
                 proposal.write(ROOT, f"nodes/n{number}", aspect, body, principal="a")  # type: ignore[attr-defined]
 

@@ -7,6 +7,8 @@ from pathlib import Path
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.store import Store
+from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT
+from federation.events.identifiers import Aspect
 from federation.state.state import State
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
@@ -32,7 +34,7 @@ class Log:
     async def hash_before(self, offset: int) -> bytes:
         return self.hashes[offset]
 
-    def write(self, subject: str, aspect: str, body: object, request_id: str = "") -> None:
+    def write(self, subject: str, aspect: Aspect, body: object, request_id: str = "") -> None:
         self.controller.submit(
             lambda p: p.write(ROOT, subject, aspect, body, principal="a", request_id=request_id)
         )
@@ -42,9 +44,9 @@ class Log:
         for number in range(count):
             subject = f"nodes/n{number}"
             placement = facts_pb2.Placement(domain=ROOT, epoch=1)
-            self.write(subject, "placement", placement, request_id=f"r{number}")
-            self.write(subject, "existence", facts_pb2.Existence(exists=True))
-            self.write(subject, "node_spec", node_pb2.NodeSpec(display_name=f"node {number}"))
+            self.write(subject, PLACEMENT, placement, request_id=f"r{number}")
+            self.write(subject, EXISTENCE, facts_pb2.Existence(exists=True))
+            self.write(subject, NODE_SPEC, node_pb2.NodeSpec(display_name=f"node {number}"))
 
 
 class Opened:

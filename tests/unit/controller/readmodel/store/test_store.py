@@ -153,7 +153,7 @@ async def test_file_that_cannot_be_read_any_more_ends_the_process_and_is_made_an
     connection.close()
     with pytest.raises(StoreDamaged, match="made anew from the log"):
         one.state.winner(Key(ROOT, "nodes/n1", NODE_SPEC))
-    log.write("nodes/n99", "node_spec", node_pb2.NodeSpec())
+    log.write("nodes/n99", NODE_SPEC, node_pb2.NodeSpec())
     with pytest.raises(StoreDamaged):
         one.follow()
     await one.store.close()

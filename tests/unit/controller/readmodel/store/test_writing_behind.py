@@ -13,7 +13,7 @@ import pytest
 import controller.readmodel.store.store as under_test
 from controller.fleet.twin.history import MAX_TRANSITIONS
 from controller.fleet.twin.node_flags import EXPIRES, HAS_LINK, LIVES_HERE, MAY_MOVE, NAMES_VALUES
-from federation.events.aspects import LIFECYCLE, LINK_STATE, NODE_SPEC
+from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2, observation_pb2
@@ -30,7 +30,7 @@ async def test_every_image_that_a_crash_may_leave_is_used_correctly_or_discarded
     one = Opened(path, log, max_hot_subjects=3)
     await one.open()
     for number in range(12):
-        log.write("nodes/n1", "node_spec", node_pb2.NodeSpec(display_name=f"v{number}"))
+        log.write("nodes/n1", NODE_SPEC, node_pb2.NodeSpec(display_name=f"v{number}"))
         log.add_nodes(number)
         one.follow()
         await asyncio.sleep(0.001 * number)
@@ -95,14 +95,14 @@ async def test_marks_say_what_passes_over_all_nodes_look_for(path: Path, log: Lo
     log.add_nodes(3)
     ends = lifecycle_pb2.LifecycleState()
     ends.expire_time.seconds = 1
-    log.write("nodes/n0", "lifecycle", ends)
+    log.write("nodes/n0", LIFECYCLE, ends)
     large = observation_pb2.Inventory()
     large.blobs.add(digest="d")
-    log.write("nodes/n1", "inventory", large)
+    log.write("nodes/n1", INVENTORY, large)
     active = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE)
-    log.write("nodes/n1", "lifecycle", active)
-    log.write("nodes/n2", "existence", facts_pb2.Existence(exists=False))
-    log.write("nodes/n2", "link_state", connectivity_pb2.LinkState())
+    log.write("nodes/n1", LIFECYCLE, active)
+    log.write("nodes/n2", EXISTENCE, facts_pb2.Existence(exists=False))
+    log.write("nodes/n2", LINK_STATE, connectivity_pb2.LinkState())
     await stored(path, log)
     again = Opened(path, log)
     await again.open()
@@ -168,7 +168,7 @@ async def test_summary_goes_with_the_facts_it_was_made_from(path: Path, log: Log
     await until(lambda: not made.left, "the writing of all summaries")
     await until(lambda: one.store.durable_to == one.state.next_offset, "a level store")
     for number in range(2):
-        log.write(f"nodes/n{number}", "node_spec", node_pb2.NodeSpec(display_name="new"))
+        log.write(f"nodes/n{number}", NODE_SPEC, node_pb2.NodeSpec(display_name="new"))
     made.left = {"nodes/n1": b"new"}
     one.follow()
     await one.store.close()
@@ -192,7 +192,7 @@ async def test_summaries_of_another_form_are_dropped(path: Path, log: Log) -> No
 
 async def test_links_are_read_apart_from_the_rest(path: Path, log: Log) -> None:
     log.add_nodes(2)
-    log.write("nodes/n1", "link_state", connectivity_pb2.LinkState(reason="linked"))
+    log.write("nodes/n1", LINK_STATE, connectivity_pb2.LinkState(reason="linked"))
     await stored(path, log)
     again = Opened(path, log)
     await again.open()
@@ -209,11 +209,11 @@ async def test_links_are_read_apart_from_the_rest(path: Path, log: Log) -> None:
 async def test_transitions_outlast_a_restart_within_their_bound(path: Path, log: Log) -> None:
     log.add_nodes(1)
     for number in range(MAX_TRANSITIONS + 10):
-        log.write("nodes/n0", "link_state", connectivity_pb2.LinkState(reason=f"t{number}"))
+        log.write("nodes/n0", LINK_STATE, connectivity_pb2.LinkState(reason=f"t{number}"))
     await stored(path, log)
     again = Opened(path, log)
     await again.open()
-    log.write("nodes/n0", "link_state", connectivity_pb2.LinkState(reason="last"))
+    log.write("nodes/n0", LINK_STATE, connectivity_pb2.LinkState(reason="last"))
     again.follow()
     held = [w.body().reason for w in again.histories.of("nodes/n0", LINK_STATE)]
     assert held == [*(f"t{n}" for n in range(11, MAX_TRANSITIONS + 10)), "last"]

@@ -9,6 +9,7 @@ import pytest
 
 from controller.sync.bundle.payloads import choose, needed_in
 from federation.errors import NotFound
+from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.payloads.files import PayloadStore
@@ -27,7 +28,7 @@ def digest(number: int) -> str:
 
 async def write(controller: LiveController, domain: str, subject: str, **aspects: Any) -> None:
     for aspect, body in {"existence": EXISTS, **aspects}.items():
-        await controller.write(Key(domain, subject, aspect), body)
+        await controller.write(Key(domain, subject, ASPECTS[aspect]), body)
 
 
 async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_path: Path) -> None:
