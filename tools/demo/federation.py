@@ -50,8 +50,8 @@ HOST_NODE, HOST_ZONE = "edge-7", "edge-zone-a1"
 
 NODES = sum(count for count, _, _ in SIMULATED.values()) + 1
 
-#: A laptop may pause a process for seconds. Its controller must not lose its lease by that.
-LEASE_TTL_S = 10.0
+#: A laptop may pause a process for seconds. A controller must not lose its lease by that, nor a node its link.
+LEASE_TTL_S, HEARTBEAT_INTERVAL_S = 10.0, 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +73,9 @@ def running_demo(directory: Path) -> Iterator[Demo]:
     """
     uses_etcd = _has_etcd()
     plans = [replace(plan, log="etcd" if uses_etcd else "sqlite") for plan in TREE]
+    # Roles are off: the simulator reads its nodes' desired versions with a relay's certificate, which has no role.
     federation = LocalFederation(
-        directory, plans, LEASE_TTL_S, secured=True, admins=[f"user:{USER}"]
+        directory, plans, LEASE_TTL_S, secured=True, heartbeat_interval_s=HEARTBEAT_INTERVAL_S
     )
     with contextlib.ExitStack() as stack:
         links = {}
@@ -122,7 +123,9 @@ def _start_console(federation: LocalFederation, tls: str) -> str:
 
 
 def _count_nodes(client: Client) -> int:
-    domains = client.call(domain_pb2.ListDomainsRequest()).domains
+    domains = client.call(
+        domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
+    ).domains
     return sum(domain.summary.node_count for domain in domains)
 
 

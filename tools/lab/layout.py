@@ -59,6 +59,7 @@ class LocalLayout:
     parent_addresses: dict[str, list[str]] = field(default_factory=dict)
     #: Domain -> addresses of an etcd that others run for it. Overrides the process of its own.
     etcd_addresses: dict[str, list[str]] = field(default_factory=dict)
+    heartbeat_interval_s: float = 1.0
     _ports: dict[str, int] = field(default_factory=dict)
     _keys: dict[str, Ed25519Signer] = field(default_factory=dict)
     _root: Ed25519Signer = field(default_factory=Ed25519Signer.generate)
@@ -189,7 +190,11 @@ class LocalLayout:
         else:
             lines.insert(-1, f"genesis = {json.dumps(str(self.directory / 'genesis.bin'))}")
             lines[-1:-1] = self._authority(plan)
-        lines += ["[agents]", 'enrollment = "open"', "heartbeat_interval_s = 1.0"]
+        lines += [
+            "[agents]",
+            'enrollment = "open"',
+            f"heartbeat_interval_s = {self.heartbeat_interval_s}",
+        ]
         for child in self.plans:
             if child.parent == plan.domain:
                 lines += self._child(child)
