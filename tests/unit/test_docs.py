@@ -147,7 +147,10 @@ def named_tests() -> Iterator[tuple[Path, str]]:
 
 def test_modules_that_are_named_exist() -> None:
     folders = ("controller", "federation", "souverix", "tests", "tools")
-    paths = [*ROOT.glob("*.py"), *(path for name in folders for path in (ROOT / name).rglob("*.py"))]
+    paths = [
+        *ROOT.glob("*.py"),
+        *(path for name in folders for path in (ROOT / name).rglob("*.py")),
+    ]
     existing = "".join(f"{path}\n" for path in paths)
     named = {name for page in GUIDES for name in re.findall(r"`([\w/]+\.py)`", page.read_text())}
     assert not {name for name in named if f"/{name}\n" not in existing}
