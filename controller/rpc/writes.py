@@ -33,7 +33,7 @@ async def write(
     """Makes a write, here or at the master-of-record of `domain`, and returns the response to the request.
 
     `decide` drafts the events, and raises a core error to refuse the write. Then they must pass the rules of
-    their kinds (`fact_rules.py`).
+    their kinds (`facts/rules.py`).
 
     `show` fills the response from the facts
     after the write. With `validate_only`, nothing is written: `show` gets the facts as they would be, and the response

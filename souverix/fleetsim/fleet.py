@@ -119,7 +119,7 @@ class SimulatedNode:
 
 
 async def run_fleet(settings: FleetSettings) -> None:
-    """Run the agents of a simulated fleet until SIGTERM or SIGINT. Raises OperatorMustAct, StateUnavailable."""
+    """Run the agents of a simulated fleet until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable."""
     _allow_many_files()
     with tempfile.TemporaryDirectory(prefix="souverix-fleet-") as scratch:
         directory = settings.state_dir or Path(scratch)

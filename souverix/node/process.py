@@ -48,7 +48,7 @@ class Stop(asyncio.Event):
 
 
 async def run_node(settings: Settings, settings_file: Path | None = None) -> None:
-    """Run the agent of this host until SIGTERM or SIGINT. Raises OperatorMustAct, StateUnavailable.
+    """Run the agent of this host until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable.
 
     If the settings name no node, it is the one to which the state directory already belongs. Components are declared in
     `settings_file`. If the node must wipe itself, it does only that.

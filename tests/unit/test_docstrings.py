@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import ast
+import builtins
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parents[2]
 SHIPPED = ("controller", "federation", "souverix")
@@ -71,14 +74,31 @@ def unnamed_errors(module: ast.Module, bases: Mapping[str, str]) -> Iterator[tup
                 yield function, name
 
 
-def test_public_functions_name_the_errors_that_they_raise() -> None:
-    sources = {
-        path.relative_to(ROOT): path.read_text()
-        for folder in SHIPPED
-        for path in sorted((ROOT / folder).rglob("*.py"))
-        if "_pb2" not in path.name
-    }
-    assert len(sources) > 100
+@pytest.fixture(scope="module")
+def sources() -> dict[Path, str]:
+    """The shipped modules, without the generated ones."""
+    paths = [path for folder in SHIPPED for path in sorted((ROOT / folder).rglob("*.py"))]
+    assert len(paths) > 100
+    return {path.relative_to(ROOT): path.read_text() for path in paths if "_pb2" not in path.name}
+
+
+def test_errors_that_docstrings_name_exist(sources: dict[Path, str]) -> None:
+    """A renamed error must be renamed in docstrings, too."""
+    declarations = re.findall(
+        r"^ *(?:class|except|from|import|raise) .*", "\n".join(sources.values()), re.MULTILINE
+    )
+    known = {*dir(builtins), *re.findall(r"\w+", " ".join(declarations))}
+    unknown = [
+        f"{path}: {name}"
+        for path, source in sources.items()
+        for sentence in re.findall(r"\bRaises\s[^.]*", source)
+        for name in re.findall(r"\b(?:[A-Z][a-z]+){2,}\b", sentence)
+        if name not in known
+    ]
+    assert not unknown, "\n".join(unknown)
+
+
+def test_public_functions_name_the_errors_that_they_raise(sources: dict[Path, str]) -> None:
     bases = dict(re.findall(r"^class (\w+)\((\w+)", "\n".join(sources.values()), re.MULTILINE))
     unnamed = [
         f"{path}:{function.lineno}: {function.name} raises {name}"

@@ -1,5 +1,5 @@
-"""Reads of nodes: one node, lists with filters, and watches. Writes are in `node_writes`, `node_batches`,
-`node_lifecycle` and `drift_waivers`; the past of a node is in `node_history`.
+"""Reads of nodes: one node, lists with filters, and watches. Writes are in `writes`, `batches`,
+`lifecycle` and `drift_waivers`; the past of a node is in `history`.
 """
 
 from __future__ import annotations

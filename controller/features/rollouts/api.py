@@ -1,4 +1,4 @@
-"""RolloutService: declares rollouts, and lets people steer them. `rollout_reports.py` plans and explains them.
+"""RolloutService: declares rollouts, and lets people steer them. `reports.py` plans and explains them.
 
 `controller/features/rollouts/reconciler.py` carries them out.
 """

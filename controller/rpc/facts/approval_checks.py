@@ -1,4 +1,4 @@
-"""Checks of `fact_rules.py` for domains that demand approval: only an approved rollout changes their software.
+"""Checks of `rules.py` for domains that demand approval: only an approved rollout changes their software.
 
 So these checks refuse each other write that would. Rollouts wait by themselves: `controller/fleet/rollout/demands.py`.
 A demand refuses no write above its domain: one zone could otherwise stop the updates of its siblings.

@@ -1,4 +1,4 @@
-"""One change of a fact by a client, as the checks of `fact_rules.py` see it."""
+"""One change of a fact by a client, as the checks of `rules.py` see it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checks of `fact_rules.py` that belong to one kind of fact. Each raises a core error to refuse a change."""
+"""The checks of `rules.py` that belong to one kind of fact. Each raises a core error to refuse a change."""
 
 from __future__ import annotations
 

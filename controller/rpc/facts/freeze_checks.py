@@ -1,4 +1,4 @@
-"""Checks of `fact_rules.py` for freezes: who overrides one, or takes a node out of one, needs a role in its domain.
+"""Checks of `rules.py` for freezes: who overrides one, or takes a node out of one, needs a role in its domain.
 
 Whether a change waits for a freeze is decided when it is sent: `controller/fleet/twin/change_rules.py`.
 """

@@ -1,4 +1,4 @@
-"""Keeps nodes under the policies of the domains above them: checks of `fact_rules.py`. Each raises `AccessDenied`.
+"""Keeps nodes under the policies of the domains above them: checks of `rules.py`. Each raises `AccessDenied`.
 
 - To take a node out of an enforced policy, the caller must be an operator of the policy's domain.
 - To bring a node under a policy with tags, the caller must be a viewer of the policy's domain, since the node shows the

@@ -1,4 +1,4 @@
-"""Checks of `fact_rules.py` for rollouts: each edit is a new revision, which only another person approves."""
+"""Checks of `rules.py` for rollouts: each edit is a new revision, which only another person approves."""
 
 from __future__ import annotations
 

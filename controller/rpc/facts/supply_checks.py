@@ -1,4 +1,4 @@
-"""The supply gate for writes: the checks of `fact_rules.py` for facts that name a version. Each raises `NotVerified`.
+"""The supply gate for writes: the checks of `rules.py` for facts that name a version. Each raises `NotVerified`.
 
 `controller/fleet/supply/admission_policy.py` decides what is verified.
 """

@@ -105,7 +105,7 @@ DIAL_INSECURE = new_dialler(None)
 class Connection:
     """One node's connection to its controller, kept open until it is told to stop.
 
-    `apply` carries out an effect of the link; it raises StateUnavailable, NumberingBegunAnew, ReplayRefused. `fetch`
+    `apply` carries out an effect of the link; it raises StateUnavailable, SequenceReset, ReplayRefused. `fetch`
     returns the frame for a permission, or None if there is nothing to send; it raises StateUnavailable. `signed` signs
     a frame if the link requires it. `opened` returns what an incoming frame may tell the node; it raises NotAuthentic.
     `refused` is called if the controller does not accept the node's identity.

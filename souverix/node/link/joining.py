@@ -76,7 +76,7 @@ class Pinned:
     fingerprint: str = ""
 
     def of(self, offered: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
-        """The trusted roots among those that the server sent. Raises JoiningRefused."""
+        """The trusted roots among those that the server sent. Raises JoinRefused."""
         if self.roots:
             return self.roots
         found = tuple(root for root in offered if fingerprint(root) == self.fingerprint)
@@ -120,7 +120,7 @@ async def verify_controller(
     pinned: Pinned,
     now: Callable[[], datetime] = lambda: datetime.now(UTC),
 ) -> VerifiedController:
-    """Checks that a server is a domain's controller. Sends no secrets. Raises JoiningRefused, JoiningUnavailable."""
+    """Checks that a server is a domain's controller. Sends no secrets. Raises JoinRefused, JoinUnavailable."""
     try:
         presented = await asyncio.to_thread(served_certificate, address)
         # Accept only this certificate first, because gRPC knows no root yet. Its chain is fetched and verified below.
@@ -158,7 +158,7 @@ async def _own_controller(address: str, own: files.Credentials) -> VerifiedContr
 async def enroll(
     address: str, pinned: Pinned, token: str, node: str, key: TlsKey
 ) -> Issued | PendingApproval:
-    """Requests a certificate with a token; may be repeated. Raises JoiningRefused, JoiningUnavailable."""
+    """Requests a certificate with a token; may be repeated. Raises JoinRefused, JoinUnavailable."""
     domain = token.partition(".")[0]
     verified = await verify_controller(address, domain, pinned)
     request = join_pb2.EnrollRequest(token=token, node=node, request=new_request(key))
@@ -172,7 +172,7 @@ async def enroll(
 
 
 async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
-    """Has an expired certificate issued again, for a new key. Raises JoiningRefused, JoiningUnavailable."""
+    """Has an expired certificate issued again, for a new key. Raises JoinRefused, JoinUnavailable."""
     identity = old.identity
     verified = await _own_controller(address, old)
     async with _stub(address, verified.tls) as stub:
@@ -191,8 +191,8 @@ async def recover(address: str, old: files.Credentials, key: TlsKey) -> Issued:
 
 
 async def wipe_order(address: str, old: files.Credentials) -> str:
-    """Returns the id of the order by which this node must wipe itself. Raises JoiningRefused, also if there is none,
-    and JoiningUnavailable.
+    """Returns the id of the order by which this node must wipe itself. Raises JoinRefused, also if there is none,
+    and JoinUnavailable.
     """
     verified = await _own_controller(address, old)
     async with _stub(address, verified.tls) as stub:
@@ -207,7 +207,7 @@ async def confirm_wipe(
     roots: tuple[x509.Certificate, ...],
     confirmation: join_pb2.ConfirmWipeRequest,
 ) -> None:
-    """Tells the domain's controller that this node is wiped. Raises JoiningRefused, JoiningUnavailable."""
+    """Tells the domain's controller that this node is wiped. Raises JoinRefused, JoinUnavailable."""
 
     async def confirm(address: str) -> None:
         verified = await verify_controller(address, domain, Pinned(roots=roots))
@@ -225,7 +225,7 @@ def check_issued(
     path: tuple[str, ...],
     name: str,
 ) -> Issued:
-    """Returns the issued certificate if it matches the request, and the path of its domain. Raises JoiningRefused."""
+    """Returns the issued certificate if it matches the request, and the path of its domain. Raises JoinRefused."""
     try:
         certificates = tuple(parse_der(c) for c in issued.certificates)
         chain = verify_chain(certificates, roots, datetime.now(UTC))
@@ -248,7 +248,7 @@ async def _stub(address: str, tls: ClientTls) -> Any:
 
 
 async def _call(address: str, method: Any, request: Message) -> Any:
-    """The answer to a call. Raises JoiningRefused, JoiningUnavailable."""
+    """The answer to a call. Raises JoinRefused, JoinUnavailable."""
     try:
         return await method(request, timeout=CALL_TIMEOUT_S)
     except grpc.aio.AioRpcError as error:
@@ -304,7 +304,7 @@ async def enroll_into(
 ) -> None:
     """Enrolls the machine. Afterwards the directory has `identity.pem` and `roots.pem`.
 
-    Waits for approval for up to `timeout_s`. Raises SettingsInvalid, JoiningRefused, JoiningUnavailable, TrustError.
+    Waits for approval for up to `timeout_s`. Raises SettingsInvalid, JoinRefused, JoinUnavailable, TrustError.
     """
     if token.count(".") != 2:
         raise SettingsInvalid(
@@ -340,7 +340,7 @@ async def enroll_into(
 
 
 async def recover_in(directory: Path, addresses: Sequence[str], timeout_s: float) -> None:
-    """Has the certificate in a directory issued again. Raises JoiningRefused, JoiningUnavailable, TrustError."""
+    """Has the certificate in a directory issued again. Raises JoinRefused, JoinUnavailable, TrustError."""
     old = files.TrustFiles.in_directory(directory).read()
     key, deadline_s = new_tls_key(), time.monotonic() + timeout_s
     issued = await _first_answer(addresses, deadline_s, lambda address: recover(address, old, key))
@@ -354,7 +354,7 @@ async def recover_in(directory: Path, addresses: Sequence[str], timeout_s: float
 async def _first_answer(
     addresses: Sequence[str], deadline_s: float, call: Callable[[str], Awaitable[T]]
 ) -> T:
-    """The first answer from any of the addresses. Raises JoiningRefused, JoiningUnavailable."""
+    """The first answer from any of the addresses. Raises JoinRefused, JoinUnavailable."""
     while True:
         for address in addresses:
             try:

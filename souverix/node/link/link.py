@@ -361,7 +361,7 @@ class Link:
         return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._lease_ttl_s)
 
     def fence_stored(self, fence: nodelink_pb2.Fence) -> None:
-        """Tells the link that the fence is durable. Until then, each frame with it causes another KeepFence."""
+        """Tells the link that the fence is durable. Until then, each frame with it causes another StoreFence."""
         self._fence = fence
 
     def leave(

@@ -49,7 +49,7 @@ MAX_STREAMS_PER_CONNECTION = 20_000
 
 
 async def run_relay(settings: Settings) -> None:
-    """Run a relay until SIGTERM or SIGINT. Raises OperatorMustAct, StateUnavailable."""
+    """Run a relay until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable."""
 
     async def run(state: StateDir, stop: Stop) -> None:
         state.claim(settings.node)

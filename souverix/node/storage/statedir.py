@@ -137,7 +137,7 @@ with the file.
 
 
 class Database:
-    """One SQLite connection. Raises DiskRefuses if the file cannot be read or written now."""
+    """One SQLite connection. Raises DiskUnwritable if the file cannot be read or written now."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -240,7 +240,7 @@ class StateDir:
 
     @classmethod
     def open(cls, path: Path) -> StateDir:
-        """Open `path`, and create it if it is missing. Raises StateDirUnusable, DiskRefuses."""
+        """Open `path`, and create it if it is missing. Raises StateDirUnusable, DiskUnwritable."""
         try:
             make_private_directory(path)
             lock_fd = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -297,7 +297,7 @@ async def open_when_writable(open_function: Callable[[], T], stop: asyncio.Event
 
 
 def raise_if_disk_error(file: Path, error: Exception) -> None:
-    """Raises DiskRefuses if `error` comes from the disk that holds `file`; returns for any other error."""
+    """Raises DiskUnwritable if `error` comes from the disk that holds `file`; returns for any other error."""
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK) & _PRIMARY_CODE
     if code in _SQLITE_DISK_ERRORS or getattr(error, "errno", None) in _DISK_ERRORS:
         raise DiskUnwritable(
@@ -306,7 +306,7 @@ def raise_if_disk_error(file: Path, error: Exception) -> None:
 
 
 def open_database(file: Path, versions: Sequence[str], content: str) -> Database:
-    """Opens a database file, after creating or upgrading it. Raises StateDirUnusable, DiskRefuses.
+    """Opens a database file, after creating or upgrading it. Raises StateDirUnusable, DiskUnwritable.
 
     `versions` has the script for a new file, then those that turn each earlier version into the next. A file of a later
     version is used as it is. `content` is what the file holds, for a person who must decide about it.

@@ -38,7 +38,7 @@ class CollectedLogs:
     def collect(self) -> Blob:
         """Replaces the archive. Blocks on the disk. A log that cannot be read contains the reason instead.
 
-        Raises CommandRefused if the owner named no logs, DiskRefuses.
+        Raises CommandRefused if the owner named no logs, DiskUnwritable.
         """
         if not self._sources:
             raise CommandRefused("the owner of this node named no `logs` in the agent's settings")

@@ -156,7 +156,7 @@ class Components:
                     file.unlink()
 
     def set_target(self, name: str, target: Target) -> None:
-        """Sets what a component should be; durable on return. Raises DiskRefuses."""
+        """Sets what a component should be; durable on return. Raises DiskUnwritable."""
         directory = self._directory / name
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -167,7 +167,7 @@ class Components:
     async def update_to(self, name: str, target: Target) -> Update | None:
         """Sets what a component should be, and waits until that was tried. None: it was so already.
 
-        Raises DiskRefuses, and UpdateFailed if it cannot be tried now. Then it is not tried later either.
+        Raises DiskUnwritable, and UpdateFailed if it cannot be tried now. Then it is not tried later either.
         """
         self.set_target(name, target)
         updated_s = time.monotonic()

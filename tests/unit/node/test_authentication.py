@@ -144,7 +144,7 @@ def test_a_hello_with_an_unusable_key_is_rejected(
     certificate_tree: CertificateTree, key: bytes
 ) -> None:
     hello = nodelink_pb2.AgentHello(exchange_key=key)
-    with pytest.raises(ConnectionRejected, match="no X25519 key"):
+    with pytest.raises(ConnectionRejected, match="not an X25519 key"):
         Sealer(certificate_tree.controller(ZONE).read(), hello, CHALLENGE)
 
 
