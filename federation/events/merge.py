@@ -86,7 +86,7 @@ def merge(siblings: Siblings, write: Write) -> Siblings:
             and (not seen or (len(seen) == 1 and seen[0].sequence < sequence))
         ):
             return (write,)
-    kept = []
+    concurrent = []
     for sibling in siblings:
         number = sibling.sequence
         if sibling.origin == origin and number == sequence:
@@ -94,8 +94,8 @@ def merge(siblings: Siblings, write: Write) -> Siblings:
         if has_seen(sibling.context, origin, sequence):
             return siblings
         if not has_seen(context, sibling.origin, number):
-            kept.append(sibling)
-    return (*kept, write) if kept else (write,)
+            concurrent.append(sibling)
+    return (*concurrent, write) if concurrent else (write,)
 
 
 def context_of(siblings: Siblings) -> Context:

@@ -43,7 +43,7 @@ class ReceivedRun(NamedTuple):
             kinds[kind] = kinds.get(kind, 0) + aspects.count(aspect)
         return kinds
 
-    def kept(self, events: Sequence[bytes], follows: bytes) -> ReceivedRun:
+    def with_events(self, events: Sequence[bytes], follows: bytes) -> ReceivedRun:
         """Returns the run with the data needed to check it again later, also in parts."""
         return self._replace(events=tuple(events), follows=follows)
 

@@ -80,11 +80,11 @@ class Truncations(dict[StreamId, list[Truncation]]):
         runs = [run for run, dropped_by in self.runs(commit) if dropped_by is None]
         if runs == list(commit.runs):
             return commit
-        kept = event_pb2.Commit()
-        kept.CopyFrom(commit)
-        del kept.runs[:]
-        kept.runs.extend(runs)
-        return kept
+        filtered = event_pb2.Commit()
+        filtered.CopyFrom(commit)
+        del filtered.runs[:]
+        filtered.runs.extend(runs)
+        return filtered
 
     def runs(self, commit: event_pb2.Commit) -> Iterator[tuple[event_pb2.Run, int | None]]:
         """Returns the runs of a commit, each with the offset of the commit that dropped it, or None if it counts."""

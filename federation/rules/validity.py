@@ -141,13 +141,13 @@ class Validity:
         before the present event, has seen the dropped one. What was received later may have seen either, if the dropped
         version wrote this key too. Then its write was appended again, and is concurrent with `other`.
         """
-        theirs = own._replace(origin=other.origin)
-        received = self._streams[theirs].index.offset_holding(other.sequence)
+        other_stream = own._replace(origin=other.origin)
+        received = self._streams[other_stream].index.offset_holding(other.sequence)
         replaced = self._streams[own].index.offset_holding(present.sequence)
         # A truncation comes last in its commit.
         came_before = received <= dropped.offset or received < replaced
         # A truncated stream may have come from the peer together with the present event.
-        if theirs not in self.truncations and came_before:
+        if other_stream not in self.truncations and came_before:
             return True
         return any(each.origin.controller == self._controller for each in others)
 

@@ -70,10 +70,10 @@ class DroppedEvents:
     def record(self, domain: str) -> facts_pb2.DroppedEvents:
         """Returns the record of a domain. It names up to `MAX_NAMED` events: declared values first, then new ones."""
         missing = self.missing[domain]
-        named = heapq.nlargest(
+        listed = heapq.nlargest(
             MAX_NAMED, missing, key=lambda each: (each.aspect.contested, each.stamp)
         )
-        return _record(domain, len(missing), named)
+        return _record(domain, len(missing), listed)
 
     def stored(self) -> bytes:
         """Returns all missing events, for a checkpoint."""
@@ -95,6 +95,6 @@ class DroppedEvents:
             )
 
 
-def _record(domain: str, count: int, named: Iterable[EventName]) -> facts_pb2.DroppedEvents:
-    events = [facts_pb2.DroppedEvent(**name._asdict()) for name in named]
+def _record(domain: str, count: int, listed: Iterable[EventName]) -> facts_pb2.DroppedEvents:
+    events = [facts_pb2.DroppedEvent(**name._asdict()) for name in listed]
     return facts_pb2.DroppedEvents(domain=domain, count=count, events=events)

@@ -304,7 +304,7 @@ class State:
         stamp = last.stamp if last is not None else run.removed_stamp
         state.index.add(state.received, offset, commit.time_ms, decoded.kinds(), stamp)
         if self.validity.bounds.concern(stream):
-            decoded = decoded.kept(run.events, follows)
+            decoded = decoded.with_events(run.events, follows)
         state.waiting.append(decoded)
         if stream.origin.controller != self.controller:
             self.timestamp_caps.note_ahead(
@@ -318,7 +318,7 @@ class State:
         merges = Merges(self._merge_plain, self._merge)
         self._progress.advance(stream, state, applied, merges)
         if state.waiting and state.waiting[-1] is decoded:
-            state.waiting[-1] = decoded.kept(run.events, follows)
+            state.waiting[-1] = decoded.with_events(run.events, follows)
         while self._recheck:
             self._recheck = False
             for blocked in sorted(self.blocked, key=lambda s: (s.lane, s)):

@@ -76,9 +76,9 @@ class _Restorer:
         state = self._state
         for part in self._each("authority", snapshot_pb2.Authorities):
             for record in part.records:
-                kept = authority_pb2.AuthorityRecord()
-                kept.CopyFrom(record)
-                state.authority.put(kept)
+                copy = authority_pb2.AuthorityRecord()
+                copy.CopyFrom(record)
+                state.authority.put(copy)
             state.mastery_began.update(part.mastery_began)
             state.authority.highest_terms.update(part.highest_terms)
             state.keys.roots.genesis_hash = part.genesis_hash

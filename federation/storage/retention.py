@@ -112,16 +112,16 @@ def shorten(
         runs: list[event_pb2.Run | None] = []
         for run in commit.runs:
             stream = stream_from_message(run.stream)
-            kept = _without(run, superseded.get(stream, ()))
+            remaining = _without(run, superseded.get(stream, ()))
             before = empty.pop(stream, None)
             if before is not None:
                 earlier, at = before
-                joined = _joined(earlier[at], kept)
+                joined = _joined(earlier[at], remaining)
                 if joined is not None:
-                    earlier[at], kept = None, joined
-            if not any(kept.events):
+                    earlier[at], remaining = None, joined
+            if not any(remaining.events):
                 empty[stream] = runs, len(runs)
-            runs.append(kept)
+            runs.append(remaining)
         left.append((commit, runs))
     return [_with_runs(commit, runs) for commit, runs in left]
 
@@ -129,18 +129,18 @@ def shorten(
 def _without(run: event_pb2.Run, superseded: Collection[int]) -> event_pb2.Run:
     """Returns a run without some of its events."""
     first, events = run.first_sequence, run.events
-    kept = [
+    remaining = [
         REMOVED if number in superseded else event for number, event in enumerate(events, first)
     ]
-    if not superseded or kept == events:
+    if not superseded or remaining == events:
         return run
     removed_stamp = run.removed_stamp
-    if events[-1] and not kept[-1]:
+    if events[-1] and not remaining[-1]:
         removed_stamp = event_pb2.Event.FromString(events[-1]).stamp
     return event_pb2.Run(
         stream=run.stream,
         first_sequence=first,
-        events=kept,
+        events=remaining,
         seal=run.seal,
         removed_stamp=removed_stamp,
     )

@@ -24,8 +24,8 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 
 
 class Selection:
-    """The events of one bundle: all events of the current log in streams selected by `wanted`, without those the peer
-    holds.
+    """The events of one bundle: all events of the current log in streams selected by `is_selected`, without those the
+    peer holds.
 
     The caller executes readings until `next_reading` returns None. The runs come in the order of the log.
     """
@@ -33,10 +33,10 @@ class Selection:
     def __init__(
         self,
         state: State,
-        wanted: Callable[[StreamId], bool],
+        is_selected: Callable[[StreamId], bool],
         peer_positions: Mapping[StreamId, int],
     ) -> None:
-        self._outbox = Outbox(state, wanted, 0, max_deferred_bytes=None)
+        self._outbox = Outbox(state, is_selected, 0, max_deferred_bytes=None)
         for stream, sequence in peer_positions.items():
             self._outbox.peer_holds(stream, min(sequence, state.received(stream)))
         self._outbox.reposition()
@@ -59,8 +59,10 @@ class Selection:
         return self._outbox.ready_runs()
 
 
-def positions(state: State, wanted: Callable[[StreamId], bool]) -> list[sync_pb2.StreamPosition]:
-    """Returns the positions of the streams selected by `wanted`, in a stable order."""
+def positions(
+    state: State, is_selected: Callable[[StreamId], bool]
+) -> list[sync_pb2.StreamPosition]:
+    """Returns the positions of the streams selected by `is_selected`, in a stable order."""
     return [
         sync_pb2.StreamPosition(
             stream=stream_to_message(stream),
@@ -68,7 +70,7 @@ def positions(state: State, wanted: Callable[[StreamId], bool]) -> list[sync_pb2
             chain_hash=stream_state.chain_hash,
         )
         for stream, stream_state in sorted(state.streams.items())
-        if stream_state.received and wanted(stream)
+        if stream_state.received and is_selected(stream)
     ]
 
 

@@ -159,7 +159,7 @@ class Outbox:
     def __init__(
         self,
         state: State,
-        wanted: Callable[[StreamId], bool],
+        is_selected: Callable[[StreamId], bool],
         batch_events: int,
         max_deferred_bytes: int | None,
     ) -> None:
@@ -172,7 +172,7 @@ class Outbox:
         self.interned: list[StreamId] = []
         self._index: dict[StreamId, int] = {}
         self._state = state
-        self._wanted = wanted
+        self._is_selected = is_selected
         self._batch_events = batch_events or DEFAULT_BATCH_EVENTS
         #: Lanes that the peer does not accept now.
         self.held_lanes: frozenset[Lane] = frozenset()
@@ -306,7 +306,7 @@ class Outbox:
 
         Events beyond a stream's limit are invalid, and a peer that knows the limit would refuse them.
         """
-        if stream.lane in self.held_lanes or not self._wanted(stream):
+        if stream.lane in self.held_lanes or not self._is_selected(stream):
             return 0
         limit = self._state.limit(stream)
         return math.inf if limit is None else limit.last

@@ -19,9 +19,9 @@ class PeerClock:
         #: Samples of the peer's clock minus our monotonic clock, in milliseconds.
         self._samples_ms: deque[int] = deque(maxlen=CLOCK_SAMPLES)
 
-    def note(self, theirs: int, now_ms: int) -> None:
+    def note(self, peer_clock: int, now_ms: int) -> None:
         """Adds the hybrid clock of a frame that has just arrived."""
-        sample_ms = wall_ms_of(theirs) - now_ms
+        sample_ms = wall_ms_of(peer_clock) - now_ms
         if self._samples_ms and sample_ms < max(self._samples_ms) - self._longest_ms:
             self._samples_ms.clear()  # No frame takes so long: the peer's clock was set back.
         self._samples_ms.append(sample_ms)

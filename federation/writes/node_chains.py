@@ -103,8 +103,8 @@ def _linked(state: State, placements: dict[str, Write]) -> Iterator[tuple[str, .
     groups: list[set[str]] = []
     for domain, write in placements.items():
         placed = _placed(write.raw)
-        named = {placed.domain, placed.moved_from} - {domain, ""}
-        group = {domain, *(each for each in named if _is_meant(state, write, each))}
+        mentioned = {placed.domain, placed.moved_from} - {domain, ""}
+        group = {domain, *(each for each in mentioned if _is_meant(state, write, each))}
         touched = [other for other in groups if other & group]
         groups = [other for other in groups if not other & group] + [group.union(*touched)]
     for group in groups:
@@ -116,9 +116,11 @@ def _chain(state: State, placements: dict[str, Write], domains: tuple[str, ...])
     claims, best = 0, []
     for domain in domains:
         write = placements[domain]
-        epoch, named, *_ = _placed(write.raw)
-        claims += named == domain
-        best.append((epoch, -write.stamp, named, named == domain or _is_meant(state, write, named)))
+        epoch, target, *_ = _placed(write.raw)
+        claims += target == domain
+        best.append(
+            (epoch, -write.stamp, target, target == domain or _is_meant(state, write, target))
+        )
     epoch, _, home, is_meant = max(best)
     return Chain(home if is_meant else None, epoch, domains, claims)
 

@@ -173,9 +173,11 @@ def _check_other_version(
     if keys.knows(writer, run.seal.key_id):
         is_genuine = keys.is_seal_valid(stream, run.seal)
     else:
-        own, theirs = keys.domains_of(state.controller), keys.domains_of(peer)
+        own, peer_domains = keys.domains_of(state.controller), keys.domains_of(peer)
         is_above = any(
-            state.authority.is_within(domain, t) for domain in own - theirs for t in theirs
+            state.authority.is_within(domain, t)
+            for domain in own - peer_domains
+            for t in peer_domains
         )
         # A controller whose log was set back to the beginning does not know its own domain either.
         is_genuine = not own or is_above or writer in (state.controller, peer)
@@ -188,11 +190,11 @@ def _may_remove(peer: str, stream: StreamId, state: State) -> bool:
     So the peer must have a say there anyway: it is above this controller, or serves the domain or one above it. A new
     controller, and one whose log was set back to the beginning, do not know yet who serves which domain.
     """
-    own, theirs = state.keys.domains_of(state.controller), state.keys.domains_of(peer)
+    own, peer_domains = state.keys.domains_of(state.controller), state.keys.domains_of(peer)
     return not own or any(
         state.authority.is_within(domain, above)
-        for domain in (stream.domain, *(own - theirs))
-        for above in theirs
+        for domain in (stream.domain, *(own - peer_domains))
+        for above in peer_domains
     )
 
 
@@ -203,10 +205,10 @@ def _is_beyond(peer: str, controller: str, writer: Origin, state: State) -> bool
     one, which arrives by the direct way.
     """
     keys, is_within = state.keys, state.authority.is_within
-    own, theirs = keys.domains_of(writer.controller), keys.domains_of(peer)
+    own, peer_domains = keys.domains_of(writer.controller), keys.domains_of(peer)
     served = keys.domains_of(controller)
-    is_below = any(is_within(domain, above) for domain in theirs - own for above in own)
-    return is_below and any(not any(is_within(d, t) for t in theirs) for d in served)
+    is_below = any(is_within(domain, above) for domain in peer_domains - own for above in own)
+    return is_below and any(not any(is_within(d, t) for t in peer_domains) for d in served)
 
 
 def _end_reason(stream: StreamId, run: event_pb2.Run, state: State) -> str:

@@ -136,7 +136,7 @@ class Agent:
             software_version=settings.software_version,
             clock=clock,
             chance=chance,
-            made=self._connection.wake_writer,
+            on_append=self._connection.wake_writer,
             components=self._components,
             max_report_age_s=settings.max_report_age_s,
             describe=describe,

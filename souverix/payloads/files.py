@@ -178,7 +178,7 @@ class PayloadStore:
                 return file
         raise FileNotFoundError(digest)
 
-    def look(self, digest: str) -> StoredPayload | None:
+    def stat(self, digest: str) -> StoredPayload | None:
         """Returns what is here of a payload."""
         for place in PLACES:
             with suppress(FileNotFoundError):

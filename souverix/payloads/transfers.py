@@ -147,9 +147,9 @@ class Payloads:
             for digest, reason in islice(recent, MAX_MISSING)
         ]
 
-    async def look(self, digest: str) -> payload_pb2.Payload:
+    async def stat(self, digest: str) -> payload_pb2.Payload:
         """Returns how much of a payload is here. Raises `OSError`."""
-        stored = await on_disk(self.store.look, digest)
+        stored = await on_disk(self.store.stat, digest)
         transfer = self._transfers.get(digest)
         payload = payload_pb2.Payload(digest=digest, held_bytes=stored.size_bytes if stored else 0)
         if stored is not None and stored.place != ARRIVING:
@@ -283,7 +283,7 @@ class Payloads:
         """Brings a payload here, unless it is here already. `transfer` gets the error, if there is one."""
         error: PayloadError | None = PayloadUnavailable(f"{digest}: the transfer was interrupted")
         try:
-            stored = await on_disk(self.store.look, digest)
+            stored = await on_disk(self.store.stat, digest)
             if stored is None or stored.place == ARRIVING:
                 await self._receive(digest, transfer, source, place)
             else:
@@ -322,7 +322,7 @@ class Payloads:
             del self._remaining_bytes[digest]
 
     def remember(self, digest: str, error: PayloadError | None) -> None:
-        """Notes why somebody did not get a payload, for `missing` and `look`. None: it has arrived."""
+        """Notes why somebody did not get a payload, for `missing` and `stat`. None: it has arrived."""
         self._failures.pop(digest, None)
         if error is not None:
             self._failures[digest] = (str(error), time.monotonic())

@@ -167,7 +167,7 @@ class _Restore:
             set_adopted(store.directory, adopted)
 
     def _put_payload(self, digest: str, member: Member) -> None:
-        held = self._payloads.look(digest)
+        held = self._payloads.stat(digest)
         if held is not None and held.place != ARRIVING:
             return
         self._payloads.delete(digest)

@@ -72,7 +72,7 @@ class PayloadMethods(Part):
 
         await self._payloads.take(first.digest, pieces)
         await give(self._rights.owners, owner, [first.digest])
-        return payload_pb2.UploadPayloadResponse(payload=await self._payloads.look(first.digest))
+        return payload_pb2.UploadPayloadResponse(payload=await self._payloads.stat(first.digest))
 
     async def download_payload(
         self, request: payload_pb2.DownloadPayloadRequest, caller: Caller
@@ -139,14 +139,14 @@ class PayloadMethods(Part):
     ) -> payload_pb2.GetPayloadResponse:
         """Returns how much of a payload is here."""
         check_digest(request.digest, "digest")
-        return payload_pb2.GetPayloadResponse(payload=await self._payloads.look(request.digest))
+        return payload_pb2.GetPayloadResponse(payload=await self._payloads.stat(request.digest))
 
     async def delete_payload(
         self, request: payload_pb2.DeletePayloadRequest, caller: Caller
     ) -> payload_pb2.DeletePayloadResponse:
         """Deletes what is here of a payload. Raises `NotFound` if nothing is here."""
         check_digest(request.digest, "digest")
-        if not (await self._payloads.look(request.digest)).held_bytes:
+        if not (await self._payloads.stat(request.digest)).held_bytes:
             raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)
         await self._payloads.delete(request.digest)
         return payload_pb2.DeletePayloadResponse()

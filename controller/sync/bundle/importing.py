@@ -275,7 +275,7 @@ class Importer:
         """Returns what is here of the payloads in a volume."""
         found = []
         for part in manifest.payloads:
-            payload = await self._payloads.look(part.digest)
+            payload = await self._payloads.stat(part.digest)
             payload.size_bytes = part.size_bytes
             found.append(payload)
         return found
@@ -288,7 +288,7 @@ class Importer:
             try:
                 await self._payloads.take(part.digest, partial(_skip_bytes, pieces))
             except PayloadUnavailable:
-                held = await self._payloads.look(part.digest)
+                held = await self._payloads.stat(part.digest)
                 if not part.offset + part.length <= held.held_bytes < part.size_bytes:
                     raise
                 # The next volume continues it.

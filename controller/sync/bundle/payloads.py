@@ -40,7 +40,7 @@ async def choose(
     """Returns what to export, by digests. Raises `NotFound` if a named payload is not here, and `OSError`."""
     choice = PayloadChoice()
     for digest in sorted({*named, *needed} - set(left_out)):
-        payload = await payloads.look(digest)
+        payload = await payloads.stat(digest)
         if payload.state == payload_pb2.PAYLOAD_STATE_PRESENT and payload.size_bytes:
             choice.included.append(payload)
         elif digest in named:

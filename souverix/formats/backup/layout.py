@@ -41,6 +41,6 @@ class BackupRefused(Exception):
 
 def file_name(backup: Backup) -> str:
     """The name for the file of a backup. Those of one replica sort by time."""
-    made = backup.create_time.ToDatetime().strftime(TIME_FORMAT)
+    created = backup.create_time.ToDatetime().strftime(TIME_FORMAT)
     suffix = ENCRYPTED if backup.HasField("encryption") else PLAIN
-    return f"{backup.controller}-{backup.replica}-{made}{suffix}"
+    return f"{backup.controller}-{backup.replica}-{created}{suffix}"

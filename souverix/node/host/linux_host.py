@@ -248,11 +248,11 @@ class LinuxHost:
 
     def _drm_gpus(self) -> list[observation_pb2.Gpu]:
         """Graphics devices on the PCI bus, without those that the NVIDIA driver lists itself."""
-        named = bool(self._below("proc/driver/nvidia/gpus", "*/information"))
+        has_driver = bool(self._below("proc/driver/nvidia/gpus", "*/information"))
         gpus = []
         for card in self._below("sys/class/drm", "card*"):
             vendor = self._text(f"{card}/device/vendor")
-            is_named = named and vendor == "0x10de"
+            is_named = has_driver and vendor == "0x10de"
             if not _CARD.fullmatch(Path(card).name) or not vendor or is_named:
                 continue
             device = self._text(f"{card}/device/device")

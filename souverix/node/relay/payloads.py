@@ -46,8 +46,8 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         if problem:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, problem)
         try:
-            asked = (request.digest, request.offset, request.piece_bytes)
-            async with aclosing(self._payloads.read(*asked)) as pieces:
+            arguments = (request.digest, request.offset, request.piece_bytes)
+            async with aclosing(self._payloads.read(*arguments)) as pieces:
                 async for piece in pieces:
                     yield payload_pb2.DownloadPayloadResponse(**piece._asdict())
         except PayloadError as error:

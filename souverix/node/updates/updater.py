@@ -112,8 +112,8 @@ def kill_orphans(run: str) -> None:
 
     Otherwise two calls of one updater could write the same files.
     """
-    wanted = f"{RUN_VARIABLE}={run}".encode()
-    while left := [pid for pid in _process_ids() if wanted in _environment_of(pid)]:
+    marker = f"{RUN_VARIABLE}={run}".encode()
+    while left := [pid for pid in _process_ids() if marker in _environment_of(pid)]:
         for pid in left:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

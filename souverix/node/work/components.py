@@ -149,10 +149,10 @@ class Components:
         needed = [next_target, self.target(name), *(update.target for update in islice(good, 2))]
         if record.update is not None:
             needed += [record.update.target, record.update.previous]
-        kept = {target.payload.removeprefix("sha256:") for target in needed}
+        in_use = {target.payload.removeprefix("sha256:") for target in needed}
         with contextlib.suppress(OSError):  # The next time, then.
             for file in self.payloads(name).iterdir():
-                if file.stem not in kept:
+                if file.stem not in in_use:
                     file.unlink()
 
     def set_target(self, name: str, target: Target) -> None:

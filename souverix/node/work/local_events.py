@@ -58,12 +58,14 @@ class _Outage(NamedTuple):
 
 
 class LocalEvents:
-    """The events of one node. `made` is called after each event that was stored."""
+    """The events of one node. `on_append` is called after each event that was stored."""
 
-    def __init__(self, node: str, backlog: Backlog, clock: Clock, made: Callable[[], None]) -> None:
+    def __init__(
+        self, node: str, backlog: Backlog, clock: Clock, on_append: Callable[[], None]
+    ) -> None:
         self._backlog = backlog
         self._clock = clock
-        self._on_stored = made
+        self._on_stored = on_append
         self._log = EventLog(node)
         #: When the events of each program that is in debt will be paid for, in monotonic seconds.
         self._paid_at_s: dict[str, float] = {}

@@ -35,9 +35,9 @@ MAX_STATE_BYTES = 240 * 1024
 class Reporter:
     """Makes one node's reports.
 
-    An unchanged state is reported again after `max_report_age_s`. `made` is called after each report. `describe` adds
-    what else runs on the node to the reported state. `collected_logs` returns the blob of collected logs, or None. It
-    may block on the disk.
+    An unchanged state is reported again after `max_report_age_s`. `on_append` is called after each report. `describe`
+    adds what else runs on the node to the reported state. `collected_logs` returns the blob of collected logs, or None.
+    It may block on the disk.
     """
 
     host: Host
@@ -47,14 +47,14 @@ class Reporter:
     software_version: str
     clock: Clock
     chance: Callable[[], float]
-    made: Callable[[], None]
+    on_append: Callable[[], None]
     components: Components
     max_report_age_s: float
     describe: Callable[[node_pb2.ActualState], None] = lambda state: None
     collected_logs: Callable[[], Blob | None] = lambda: None
 
     def __post_init__(self) -> None:
-        self.events = LocalEvents(self.identity.node, self.backlog, self.clock, self.made)
+        self.events = LocalEvents(self.identity.node, self.backlog, self.clock, self.on_append)
         self._log = EventLog(self.identity.node)
         self._health = (node_pb2.RUNTIME_HEALTH_UNSPECIFIED, "")
         self._requested = asyncio.Event()
@@ -170,4 +170,4 @@ class Reporter:
         dropped = self.backlog.append(report, chunks)
         if dropped:
             self._log.warning("backlog_full", superseded=dropped, waiting=self.backlog.waiting)
-        self.made()
+        self.on_append()

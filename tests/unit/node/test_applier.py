@@ -43,7 +43,7 @@ class Node:
             software_version="",
             clock=SetClock().clock(),
             chance=lambda: 0.5,
-            made=lambda: None,
+            on_append=lambda: None,
             components=self.components,
             max_report_age_s=3600.0,
         )

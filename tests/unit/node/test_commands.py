@@ -60,7 +60,7 @@ class Desk:
             software_version="",
             clock=clock,
             chance=lambda: 0.5,
-            made=lambda: None,
+            on_append=lambda: None,
             components=components,
             max_report_age_s=3600.0,
             collected_logs=logs.kept,

@@ -72,7 +72,7 @@ class Reporting:
             software_version="",
             clock=self.clock.clock(),
             chance=lambda: 0.5,
-            made=lambda: None,
+            on_append=lambda: None,
             components=Components(self.path, {}, ""),
             max_report_age_s=DAY_S,
             describe=lambda state: state.MergeFrom(self.state),

@@ -56,7 +56,7 @@ async def read(payloads: Payloads, digest: str = DIGEST, offset: int = 0) -> byt
         return b"".join([piece.data async for piece in payloads.read(digest, offset)])
     finally:
         arriving = payload_pb2.PAYLOAD_STATE_ARRIVING
-        while (await payloads.look(digest)).state == arriving:  # noqa: ASYNC110 there is no event
+        while (await payloads.stat(digest)).state == arriving:  # noqa: ASYNC110 there is no event
             await asyncio.sleep(0)
 
 
@@ -66,7 +66,7 @@ async def test_many_who_ask_at_once_cause_one_fetch(tmp_path: Path) -> None:
     found = await asyncio.gather(*(read(payloads, offset=offset) for offset in range(20)))
     assert found == [CONTENT[offset:] for offset in range(20)]
     assert parent.sent_bytes == len(CONTENT)
-    state = await payloads.look(DIGEST)
+    state = await payloads.stat(DIGEST)
     assert state.state == payload_pb2.PAYLOAD_STATE_PRESENT
     assert not state.uploaded
 
@@ -79,7 +79,7 @@ async def test_what_has_arrived_is_passed_on_before_the_rest(tmp_path: Path) -> 
     assert (await anext(pieces)).size_bytes == len(CONTENT)
     first = await anext(pieces)
     assert first.data == CONTENT[:PIECE_BYTES]
-    assert (await payloads.look(DIGEST)).state == payload_pb2.PAYLOAD_STATE_ARRIVING
+    assert (await payloads.stat(DIGEST)).state == payload_pb2.PAYLOAD_STATE_ARRIVING
     parent.go_on.set()
     assert first.data + b"".join([piece.data async for piece in pieces]) == CONTENT
 
@@ -92,7 +92,7 @@ async def test_an_interrupted_fetch_goes_on_where_it_stopped_also_after_a_restar
     payloads = payloads_in(tmp_path, parent)
     with pytest.raises(PayloadUnavailable, match="the link is down"):
         await read(payloads)
-    state = await payloads.look(DIGEST)
+    state = await payloads.stat(DIGEST)
     assert state.state == payload_pb2.PAYLOAD_STATE_ABSENT
     assert (state.held_bytes, state.reason) == (2 * PIECE_BYTES, "the link is down")
     parent.stop_at = len(CONTENT)
@@ -116,7 +116,7 @@ async def test_content_with_another_digest_is_refused_and_fetched_again(tmp_path
 async def test_who_comes_too_late_for_damaged_content_is_told_so(tmp_path: Path) -> None:
     class SlowStore(PayloadStore):
         def open(self, digest: str) -> BinaryIO:
-            while self.look(digest) is not None:
+            while self.stat(digest) is not None:
                 time.sleep(0.001)
             return super().open(digest)
 
@@ -147,7 +147,7 @@ async def test_uploads_stay_and_the_least_recently_used_of_the_others_make_room(
     os.utime(tmp_path / "cached" / name_of(digests[1]), (1, 1))
     payloads = payloads_in(tmp_path, new, 3000)
     await read(payloads, digests[3])
-    present = [(await payloads.look(digest)).held_bytes for digest in digests]
+    present = [(await payloads.stat(digest)).held_bytes for digest in digests]
     assert present == [1000, 0, 1000, 1000]
     too_large = Parent(bytes(2001))
     with pytest.raises(NoRoom, match="payloads may take 3000"):
@@ -166,7 +166,7 @@ async def test_a_payload_does_not_take_the_last_space_of_the_disk(
     with pytest.raises(NoRoom, match="reserved for other data"):
         await read(payloads)
     assert parent.sent_bytes == 0
-    assert "reserved" in (await payloads.look(DIGEST)).reason
+    assert "reserved" in (await payloads.stat(DIGEST)).reason
 
 
 async def test_without_a_source_a_payload_must_be_uploaded(tmp_path: Path) -> None:
@@ -175,9 +175,9 @@ async def test_without_a_source_a_payload_must_be_uploaded(tmp_path: Path) -> No
         await read(payloads)
     await payloads.take(DIGEST, Parent().send)
     assert await read(payloads, offset=len(CONTENT) - 3) == CONTENT[-3:]
-    assert (await payloads.look(DIGEST)).uploaded
+    assert (await payloads.stat(DIGEST)).uploaded
     await payloads.delete(DIGEST)
-    assert (await payloads.look(DIGEST)).held_bytes == 0
+    assert (await payloads.stat(DIGEST)).held_bytes == 0
 
 
 async def test_an_empty_payload_is_one_too(tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ async def test_an_upload_continues_a_fetch_that_waits(tmp_path: Path) -> None:
     await anext(asking)
     await payloads.take(DIGEST, uploader.send)
     assert uploader.offsets == [PIECE_BYTES]
-    assert (await payloads.look(DIGEST)).uploaded
+    assert (await payloads.stat(DIGEST)).uploaded
     assert await payloads.complete() == [DIGEST]
     with pytest.raises(PayloadUnavailable, match="interrupted"):
         async for _ in asking:
