@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import ChainMap
+from collections.abc import Callable, Collection
 from enum import StrEnum
 from functools import cache
 from typing import Any
@@ -24,7 +25,7 @@ class Format(StrEnum):
     YAML = "yaml"
 
 
-#: The formats that only commands with `list_format_option` have.
+#: The formats that only commands with `format_option` have.
 LIST_FORMATS = (Format.NAME, Format.CSV)
 
 
@@ -52,15 +53,17 @@ def complete_context(context: click.Context, parameter: click.Parameter, typed: 
         return []
 
 
-#: -o for a command that prints rows.
-list_format_option = click.option(
-    "-o",
-    "--output",
-    type=click.Choice([each.value for each in Format]),
-    expose_value=False,
-    callback=_remember,
-    help="Output format. Default: table, which fits the terminal.",
-)
+def format_option(formats: Collection[Format] = LIST_FORMATS) -> Callable[[Any], Any]:
+    """Returns -o for a command that has these of the `LIST_FORMATS`."""
+    choices = [each.value for each in Format if each in formats or each not in LIST_FORMATS]
+    return click.option(
+        "-o",
+        "--output",
+        type=click.Choice(choices),
+        expose_value=False,
+        callback=_remember,
+        help="Output format. Default: table, which fits the terminal.",
+    )
 
 
 # The options that every verb accepts. Those with a value can also be set in the environment, as SOUVERIX_SERVER.

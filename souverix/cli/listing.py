@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, MutableSequence, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
 from typing import Any, TypeVar
 
 import click
 from google.protobuf.message_factory import GetMessageClass
 
 from souverix.cli.errors import BadInput
-from souverix.cli.global_options import list_format_option
+from souverix.cli.global_options import LIST_FORMATS, Format, format_option
 from souverix.cli.options import selector_option, short_name
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Key, key_columns
@@ -28,17 +28,21 @@ MAX_BATCH_ROWS = 1000
 
 
 def options(
-    request_type: Any = None, *, limit: int = 1000, watch: bool = False, rows: bool = True
+    request_type: Any = None,
+    *,
+    limit: int = 1000,
+    watch: bool = False,
+    formats: Collection[Format] = LIST_FORMATS,
 ) -> Decorator:
     """Returns the options of a command that prints rows, for `send_list`.
 
     `request_type` is its List request, if it has one; `limit` is the default of --limit. With `watch`, the command
     has -w even if no Watch method matches the request. Without labels or a watch, -l and -w are refused.
-    Without `rows`, so are `-o name` and `-o csv`.
+    `formats` says which of `-o name` and `-o csv` it has.
     """
     descriptor = request_type.DESCRIPTOR if request_type else None
     fields = descriptor.fields_by_name if descriptor else {}
-    added = [list_format_option] if rows else []
+    added = [format_option(formats)]
     if descriptor and _has_labels(descriptor):
         # `options.filter_option` has -l for requests with a filter.
         added += [] if "filter" in fields else [selector_option()]

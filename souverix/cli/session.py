@@ -113,13 +113,14 @@ class Verb(click.Command):
             "epilog", "Options of every verb, durations and exit codes: souverixctl --help"
         )
         super().__init__(*args, **attributes)
-        self._prints_rows = any(option.name == "output" for option in self.params)
+        own = next((option.type for option in self.params if option.name == "output"), None)
+        self._list_formats = own.choices if isinstance(own, click.Choice) else ()
         for parameter in self.params:
             completion.add_by_metavar(parameter)
         shared = global_options(hidden=True)
         self.params = [
             *self.params,
-            *(option for option in shared if not (self._prints_rows and option.name == "output")),
+            *(option for option in shared if not (own and option.name == "output")),
         ]
 
     def invoke(self, ctx: click.Context) -> None:
@@ -128,10 +129,8 @@ class Verb(click.Command):
         """
         verb: Any = self.callback
         format = settings_of(ctx).get("output")
-        if format in LIST_FORMATS and not self._prints_rows:
-            raise BadInput(
-                f"-o {format} is for lists, and {ctx.command_path} prints none", "use -o json"
-            )
+        if format in LIST_FORMATS and format not in self._list_formats:
+            raise BadInput(f"{ctx.command_path} has no rows for -o {format}", "use -o json")
         with closing(Session(settings_of(ctx), ctx.command_path)) as session:
             try:
                 verb(session, **ctx.params)

@@ -12,7 +12,7 @@ import click
 import tomlkit
 
 from souverix.cli.errors import BadInput
-from souverix.cli.global_options import complete_context, list_format_option
+from souverix.cli.global_options import complete_context, format_option
 from souverix.cli.output.table import Key, Minor, Wide
 from souverix.cli.session import Session, Verbs
 from souverix.client import Context
@@ -39,7 +39,7 @@ _name = click.argument("name", metavar="CONTEXT", shell_complete=complete_contex
 
 
 @group.command("get-contexts")
-@list_format_option
+@format_option()
 def get_contexts(session: Session) -> None:
     """List the contexts. A star marks the one in use.
 

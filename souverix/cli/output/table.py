@@ -1,7 +1,7 @@
-"""Lays out tables. On a terminal a table fits the width, and no value is cut.
+"""Lays out tables. On a terminal a table fits the width; elsewhere each row is one line with whole values.
 
 A column that does not fit moves to a line of its own below each row. The type of a heading changes that: see `Key`,
-`Minor` and `Wide`.
+`Minor`, `Wide` and `Abridged`.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
+
+from rich.cells import set_cell_size
 
 #: What an empty cell shows.
 NOTHING = "-"
@@ -27,6 +29,10 @@ class Minor(str):
 
 class Wide(str):
     """The heading of a column that only `-o wide` and `-o csv` show."""
+
+
+class Abridged(str):
+    """The heading of a column whose values can fill pages. A terminal shows only their first line."""
 
 
 class RenderedCell(NamedTuple):
@@ -116,6 +122,8 @@ class Table:
             return []
         if self._max_width is None or len(label) + cell.width <= self._max_width:
             return [label + cell.text]
+        if isinstance(heading, Abridged):
+            return [f"{set_cell_size(label + cell.plain, self._max_width - 1)}…"]
         return textwrap.wrap(
             label + cell.plain,
             self._max_width,

@@ -139,7 +139,7 @@ async def test_a_watch_shows_what_enters_and_leaves_the_selection(address: str) 
         (("get", "revocations", "-l", "a=b"), "no labels"),
         (("get", "revocations", "-w"), "cannot watch"),
         (("get", "nodes", "-w", "--order-by", "id"), "--order-by and --watch cannot be combined"),
-        (("delete", "node", "edge-7", "-o", "csv"), "-o csv is for lists"),
+        (("delete", "node", "edge-7", "-o", "csv"), "has no rows for -o csv"),
     ],
 )
 async def test_what_a_command_cannot_do_is_refused_before_any_call(
@@ -176,7 +176,12 @@ async def test_completion_is_quick_and_silent_without_an_answer(
 
 def test_every_get_has_the_formats_and_takes_or_explains_l_and_w() -> None:
     downloads = {"blob", "verification-summary"}
+    nameless = {*downloads, "history", "observations", "paths"}
     for kind, command in verbs_of(verbs.get).items():
         flags = {flag: each for each in command.params for flag in each.opts}
         assert {"-l", "-w"} <= flags.keys(), kind
-        assert getattr(flags["-o"], "hidden", None) is (kind in downloads), kind
+        formats = getattr(flags["-o"].type, "choices", ())
+        assert ("csv" in formats, "name" in formats) == (
+            kind not in downloads,
+            kind not in nameless,
+        ), kind

@@ -12,7 +12,7 @@ import pytest
 from souverix.cli import commands
 from souverix.cli.global_options import Format
 from souverix.cli.output.output import Output
-from souverix.cli.output.table import Key, Minor, Wide, key_columns
+from souverix.cli.output.table import Abridged, Key, Minor, Wide, key_columns
 
 WIDTH = 80
 HEADINGS = ("STATE", Key("ID"), Minor("AGE"), "REASON", Wide("LABELS"))
@@ -36,7 +36,7 @@ def terminal(monkeypatch: pytest.MonkeyPatch, format: Format, width: int = WIDTH
     return Output(format, color=False)
 
 
-def test_every_table_fits_80_columns_and_cuts_nothing(
+def test_every_table_fits_80_columns_and_loses_no_column(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tables = dict(declared_tables())
@@ -56,6 +56,7 @@ def test_every_table_fits_80_columns_and_cuts_nothing(
         assert all(row[at] in lines[1] for at in keys), name
         for heading, value in zip(headings, row, strict=True):
             is_shown = value in " ".join(out.split())
+            is_shown |= isinstance(heading, Abridged) and value[:30] in out
             is_announced = isinstance(heading, Minor) and heading in err
             assert is_shown or is_announced or isinstance(heading, Wide), (name, heading)
 
@@ -80,6 +81,16 @@ def test_a_minor_column_gives_way_and_is_named(
     out, err = capsys.readouterr()
     assert out.splitlines()[:2] == ["STATE  ID  REASON", f"OPEN   n1  {REASON}"]
     assert err == "-o wide also shows AGE\n"
+
+
+def test_only_a_terminal_gets_an_abridged_value(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    table = (("ID", Abridged("ANSWER")), [["n1", "x" * 500]], "")
+    Output(Format.TABLE).table(*table)
+    assert "x" * 500 in capsys.readouterr().out
+    terminal(monkeypatch, Format.TABLE).table(*table)
+    assert capsys.readouterr().out.splitlines()[2] == f"    answer: {'x' * 67}…"
 
 
 def test_wide_shows_every_column_in_the_row(

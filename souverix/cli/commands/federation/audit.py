@@ -50,7 +50,7 @@ COLUMNS: Columns = {
     **columns_of("record.resource", "record.outcome"),
     "REASON": _reason,
     Minor("FROM"): "record.source",
-    "DOMAIN": "domain",
+    Minor("DOMAIN"): "domain",
     Key("AT"): lambda entry: f"{entry.controller}:{entry.sequence}",
 }
 #: What a watch shows of an entry.

@@ -336,7 +336,7 @@ def list_unverified(session: Session, **given: Any) -> None:
 @verbs.get.command("verification-summary")
 @ARTIFACTS.argument
 @options.out_option
-@listing.options(rows=False)
+@listing.options(formats=())
 def write_summary(session: Session, name: str, path: str) -> None:
     """Write the signed verification summary of an artifact. It is a SLSA VSA in a DSSE envelope, signed by the
     artifact's controller.

@@ -35,7 +35,7 @@ MAX_BREAKS = 3
 )
 @options.out_option
 @options.replace_option
-@listing.options(rows=False)
+@listing.options(formats=())
 def get_blob(session: Session, source: str, name: str | None, path: str, replace: bool) -> None:
     """Download a blob and verify it. It is named by its digest, or by its name in the inventory of a node.
 

@@ -14,7 +14,7 @@ from souverix.cli.documents import read_configuration, refuse_secret
 from souverix.cli.encryption import for_node
 from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
 from souverix.cli.output.output import as_document
-from souverix.cli.output.table import Minor
+from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time_with_age, parse_duration, seconds_of
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
@@ -51,10 +51,10 @@ def _counts(states: Mapping[str, int]) -> str:
 
 
 def _answer(delivery: command_pb2.Delivery) -> str:
-    """Returns a node's error, or its answer as "key=value" pairs, shortened to one line."""
+    """Returns a node's error, or its answer as "key=value" pairs."""
     answers = sorted(whole_numbers(dict(delivery.output)).items())
     shown = ", ".join(f"{key}={value}" for key, value in answers if value not in ("", None))
-    return delivery.error_message or (shown if len(shown) <= 80 else f"{shown[:79]}…")
+    return delivery.error_message or shown
 
 
 COLUMNS: Columns = {
@@ -73,7 +73,7 @@ DELIVERIES: Columns = {
     "REASON": "reason",
     "SENT": "attempts",
     "AGE": "update_time",
-    "ANSWER": _answer,
+    Abridged("ANSWER"): _answer,
     "MARKS": lambda delivery: "late result" if delivery.late_result else "",
 }
 

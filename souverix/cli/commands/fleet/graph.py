@@ -15,6 +15,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.graph_drawing import dot_lines, draw_tree, health_word, start_of
 from souverix.cli.commands.fleet.graph_watching import watch_graph
 from souverix.cli.errors import BadInput, Refused
+from souverix.cli.global_options import Format
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Key
 from souverix.cli.requests import fill, send
@@ -198,7 +199,7 @@ def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
 @direction_option
 @depth_option(8, "Maximum number of edges in a path.")
 @option("--limit N", "Maximum number of paths.", "max_paths", type=click.IntRange(1, 16), default=3)
-@listing.options()
+@listing.options(formats=[Format.CSV])
 def paths(session: Session, start: str, end: str, **given: Any) -> None:
     """Show the shortest paths between two vertices, with the health of each edge. Names without prefix are nodes.
 

@@ -14,7 +14,9 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.drift import FIELD_COLUMNS, field_rows
 from souverix.cli.commands.fleet.nodes import NODES
+from souverix.cli.global_options import Format
 from souverix.cli.output.output import Cell, as_document
+from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time
 from souverix.cli.requests import fill
 from souverix.cli.results import (
@@ -52,9 +54,6 @@ TIMELINE_ASPECTS = (
 #: The aspects that a node observes itself.
 OBSERVED = ("inventory", "actual_state", "link_state", "local_event")
 
-#: Longest text shown for the content of an event. With -o json, all of it is shown.
-MAX_CONTENT = 60
-
 
 def _standing(event: history_pb2.NodeEvent) -> str:
     standing = enum_field_name(event, "standing").lower()
@@ -79,7 +78,7 @@ def _values(local_event: observation_pb2.LocalEvent) -> str:
 
 
 def _content(event: history_pb2.NodeEvent) -> str:
-    """Returns the content of an event as short text."""
+    """Returns the content of an event as one line."""
     if event.aspect == "local_event":
         local = _local(event)
         return f"{enum_field_name(local, 'severity')} {local.program}: {local.type} {local.text}".strip()
@@ -88,8 +87,7 @@ def _content(event: history_pb2.NodeEvent) -> str:
         if isinstance(value, (dict, list)):
             value = "{...}" if isinstance(value, dict) else f"[{len(value)}]"
         parts.append(f"{name}={value}")
-    text = " ".join(parts)
-    return text if len(text) <= MAX_CONTENT else f"{text[: MAX_CONTENT - 3]}..."
+    return " ".join(parts)
 
 
 def _completed_steps(entered: lifecycle_pb2.LifecycleState) -> str:
@@ -125,16 +123,16 @@ EVENTS: Columns = {
     "ASPECT": "aspect",
     "STANDING": _standing,
     "BY": "principal",
-    "AT": "controller",
-    "CONTENT": _content,
+    Minor("AT"): "controller",
+    Abridged("CONTENT"): _content,
 }
 REASONS: Columns = {
     "ROLE": lambda reason: enum_field_name(reason, "role").lower(),
     "SOURCE": "event.resource",
     "TIME": "event.write_time",
     "BY": "event.principal",
-    "AT": "event.controller",
-    "CONTENT": lambda reason: _content(reason.event),
+    Minor("AT"): "event.controller",
+    Abridged("CONTENT"): lambda reason: _content(reason.event),
     "NOTE": "note",
 }
 #: How the transitions of an aspect are shown: the message, and its columns.
@@ -379,7 +377,7 @@ HISTORY_TYPES = {
     type=click.Choice(["info", "warning", "error"]),
 )
 @options.limit_option
-@listing.options()
+@listing.options(formats=[Format.CSV])
 def get_history(
     session: Session, name: str, types: Sequence[str], severity: str | None, limit: int
 ) -> None:
@@ -404,7 +402,7 @@ def get_history(
     show_default=False,
 )
 @options.limit_option
-@listing.options()
+@listing.options(formats=[Format.CSV])
 def get_observations(session: Session, **given: Any) -> None:
     """List what a node observed, newest first.
 

@@ -81,11 +81,11 @@ NODES = Resource(
     writable=("spec", "desired_state"),
     columns={
         "ID": "id",
-        "DOMAIN": "domain",
+        Minor("DOMAIN"): "domain",
         Minor("KIND"): "spec.kind",
         "MODE": mode,
         "PHASE": "lifecycle.phase",
-        "DESIRED": "effective_desired_state.desired_state.target_version",
+        Minor("DESIRED"): "effective_desired_state.desired_state.target_version",
         "ACTUAL": "actual_state.reported_version",
         Minor("DRIFT"): drift_score,
         Minor("HEALTH"): "actual_state.runtime.health",

@@ -50,7 +50,7 @@ COLUMNS: Columns = {
     "NODES": "summary.subtree_node_count",
     "CONNECTIVITY": lambda domain: _counts(domain.summary.modes, "mode"),
     Minor("PHASES"): lambda domain: _counts(domain.summary.phases, "phase"),
-    "HEALTH": lambda domain: _counts(
+    Minor("HEALTH"): lambda domain: _counts(
         (each for each in domain.summary.healths if each.health), "health"
     ),
     Minor("VERSIONS"): _versions,
