@@ -144,7 +144,7 @@ def _existence_in(raw: bytes) -> bool:
     return event_pb2.Event.FromString(raw).existence.exists
 
 
-def held_of(
+def siblings_by_key(
     facts: Facts, domain: str, subject: str, aspects: Iterable[Aspect]
 ) -> list[tuple[Key, Siblings]]:
     """Returns the concurrent values of each aspect; an empty tuple for an aspect that was never written."""
@@ -161,11 +161,11 @@ def held_of(
     return [(key, siblings(key)) for key in keys]
 
 
-def digest_of(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> str:
+def digest_of(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> str:
     """Returns an etag: a digest of the concurrent values of each aspect, and of which one wins."""
-    (domain, subject, _), _ = held[0]
+    (domain, subject, _), _ = values[0]
     parts = []
-    for key, siblings in held:
+    for key, siblings in values:
         aspect = key.aspect
         if len(siblings) == 1:
             (controller, incarnation), sequence = siblings[0].origin, siblings[0].sequence
@@ -183,12 +183,12 @@ def _number(write: Write) -> str:
     return f"{write.origin.controller}/{write.origin.incarnation}/{write.sequence}"
 
 
-def conflicted(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> list[str]:
+def conflicted(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> list[str]:
     """Returns the aspects that have conflicting values."""
     rank = state_of(facts).rank
     return [
         key.aspect
-        for key, siblings in held
+        for key, siblings in values
         if len(siblings) > 1 and concurrent_writes(key, siblings, rank)
     ]
 
@@ -198,12 +198,12 @@ def is_unconfirmed(facts: Facts, domain: str, write: Write) -> bool:
     return write.unconfirmed and not state_of(facts).confirmations.is_confirmed(domain, write)
 
 
-def winners_of(facts: Facts, held: Sequence[tuple[Key, Siblings]]) -> Winners:
+def winners_of(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> Winners:
     """Returns the winning write of each aspect that was ever written."""
     rank = state_of(facts).rank
     winners: dict[Aspect, Any] = {
         key.aspect: siblings[0] if len(siblings) == 1 else winner_of(key, siblings, rank)
-        for key, siblings in held
+        for key, siblings in values
         if siblings
     }
     return winners
@@ -227,8 +227,8 @@ def stated_ms(facts: Facts, key: Key, write: Write, field: str) -> int:
 
 def arrived_ms(facts: Facts, key: Key, write: Write) -> int | None:
     """Returns when a write was committed here, in milliseconds since the epoch, or None if it is not committed yet."""
-    held = state_of(facts).streams.get(own_stream(key.domain, write.origin, key.aspect))
-    return held.index.time_ms_of(write.sequence) if held is not None else None
+    stream_state = state_of(facts).streams.get(own_stream(key.domain, write.origin, key.aspect))
+    return stream_state.index.time_ms_of(write.sequence) if stream_state is not None else None
 
 
 def updated_ms(facts: Facts, domain: str, subject: str, winners: Winners) -> int:

@@ -18,8 +18,8 @@ from controller.fleet.facts import (
     digest_of,
     effective_time,
     exists,
-    held_of,
     is_unconfirmed,
+    siblings_by_key,
 )
 from controller.fleet.twin.domain import is_known
 from federation.errors import InvalidWrite, NotFound
@@ -77,7 +77,7 @@ class ResourceKind(Generic[M]):
 
     def etag(self, facts: Facts, domain: str, subject: str) -> str:
         """Returns the etag. It changes with each write of the resource."""
-        return digest_of(facts, held_of(facts, domain, subject, self.aspects))
+        return digest_of(facts, siblings_by_key(facts, domain, subject, self.aspects))
 
     def keys(self, domain: str, subject: str) -> list[Key]:
         """Returns the keys that hold a resource."""
@@ -92,13 +92,13 @@ class ResourceKind(Generic[M]):
         """Returns the resource, or None if it does not exist here."""
         if not self.exists(facts, domain, subject):
             return None
-        held = held_of(facts, domain, subject, self.aspects)
+        values = siblings_by_key(facts, domain, subject, self.aspects)
         found: dict[str, Any] = {
             "name": self.name(domain, subject),
             "id": subject.partition("/")[2],
             "domain": domain,
-            "etag": digest_of(facts, held),
-            "conflicted_aspects": conflicted(facts, held),
+            "etag": digest_of(facts, values),
+            "conflicted_aspects": conflicted(facts, values),
         }
         existence = EXISTENCE.read(facts, domain, subject) if self.deletable else None
         if existence is not None and existence.HasField("time"):

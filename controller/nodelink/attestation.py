@@ -17,7 +17,7 @@ import numpy as np
 
 from controller.fleet.attestation.challenges import Challenge, Challenges
 from controller.fleet.attestation.policy import expected_in
-from controller.fleet.attestation.record import Given, decide, open_demand_ms
+from controller.fleet.attestation.record import Submission, decide, open_demand_ms
 from controller.fleet.attestation.statement import (
     StatementRefused,
     read_statement,
@@ -176,7 +176,7 @@ class AttestationScheduler:
     def _challenge(self, link: Link, now_s: float) -> None:
         state = self._replica.state
         demand_ms = open_demand_ms(state, link.domain, f"nodes/{link.node}")
-        if demand_ms is None and not expected_in(state, link.domain).is_anything:
+        if demand_ms is None and not expected_in(state, link.domain).has_expectations:
             return
         nonce = secrets.token_bytes(DIGEST_BYTES)
         controller = self._replica.config.controller.id
@@ -189,7 +189,7 @@ class AttestationScheduler:
     def _challenge_again(self, node: str, domain: str) -> None:
         expected = expected_in(self._replica.state, domain)
         if (
-            expected.is_anything
+            expected.has_expectations
             and self._links.get(node) is not None
             and node not in self._deadlines
         ):
@@ -199,17 +199,17 @@ class AttestationScheduler:
 
     # Evidence.
 
-    def _unanswered(self, now_s: float) -> list[Given]:
+    def _unanswered(self, now_s: float) -> list[Submission]:
         """Returns the nodes that did not answer in time."""
         inputs = []
         for node in self._challenges.unanswered(now_s):
             link = self._links.get(node)
             if link is not None:
                 self._challenge_again(node, link.domain)
-                inputs.append(Given(node, link.domain, Evidence.SILENT))
+                inputs.append(Submission(node, link.domain, Evidence.SILENT))
         return inputs
 
-    def _take_answers(self) -> list[Given]:
+    def _take_answers(self) -> list[Submission]:
         """Reads some of the waiting statements. Refuses those that are invalid."""
         inputs = []
         for _ in range(min(BATCH_SIZE, len(self._answers))):
@@ -221,10 +221,10 @@ class AttestationScheduler:
             except StatementRefused as refused:
                 self._refuse(node, domain, refused, source)
                 continue
-            inputs.append(Given(node, domain, measurements, challenge.demand_ms))
+            inputs.append(Submission(node, domain, measurements, challenge.demand_ms))
         return inputs
 
-    def _expired(self) -> list[Given]:
+    def _expired(self) -> list[Submission]:
         """Returns nodes whose verification has expired, according to the columns of the read model."""
         if not self._replica.steady_clock.has_recovered():
             return []
@@ -242,12 +242,12 @@ class AttestationScheduler:
             node = columns.ids.id_of(row)
             home = home_of(state, f"nodes/{node}")
             if home is not None and home.domain in own_domains:
-                inputs.append(Given(node, home.domain, Evidence.AGED))
+                inputs.append(Submission(node, home.domain, Evidence.AGED))
             if len(inputs) >= BATCH_SIZE:
                 break
         return inputs
 
-    async def _write(self, journal: Journal, inputs: list[Given]) -> None:
+    async def _write(self, journal: Journal, inputs: list[Submission]) -> None:
         """Writes the results that change something. Most statements only confirm what is known."""
         state, now_ms = self._replica.state, self._replica.steady_clock.now_ms()
         controller = self._replica.config.controller.id

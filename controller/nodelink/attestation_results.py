@@ -9,7 +9,7 @@ from typing import Any
 from controller.fleet.attestation.baseline import Baseline, Update
 from controller.fleet.attestation.record import (
     Decision,
-    Given,
+    Submission,
     format_findings,
     quarantine,
     state_in,
@@ -83,7 +83,7 @@ def draft_refusals(proposal: Proposal, refusals: list[Entry]) -> None:
         write_audit(proposal, record, domain=domain)
 
 
-def draft_decision(proposal: Proposal, given: Given, decision: Decision) -> None:
+def draft_decision(proposal: Proposal, given: Submission, decision: Decision) -> None:
     """Writes the decision about one node. Also quarantines the node if its domain's policy demands that."""
     domain, subject = given.domain, given.subject
     principal = f"controller:{proposal.identity.controller}"

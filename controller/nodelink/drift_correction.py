@@ -92,7 +92,7 @@ class DriftCorrector:
                         node_link, after_s = self._links.get(node), None
                         if node_link is not None and node_link.session.state is SessionState.LIVE:
                             now_ms = self._replica.steady_clock.now_ms()
-                            target = self._desired.kept_to(node_link.domain, node, now_ms)
+                            target = self._desired.maintained_state(node_link.domain, node, now_ms)
                             to_send.append((node_link, target.apply))
                             node_link.awaits_component = target.awaits_component
                             if target.until_ms is not None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from controller.fleet.facts import Facts, exists, timestamp
 from controller.fleet.lifecycle.stages import ISOLATED, TRANSITIONS, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import commit
 from controller.replica.writes import write_audit
@@ -222,7 +222,7 @@ def _draft_refusal(
     if (stage_of(recorded), Trigger.QUARANTINE) not in TRANSITIONS:
         return
     principal = f"controller:{proposal.identity.controller}"
-    request = Asked(
+    request = TransitionRequest(
         Trigger.QUARANTINE,
         f"the backlog was refused: {incident.reason}",
         exit_condition=EXIT_CONDITION,

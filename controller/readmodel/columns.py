@@ -61,11 +61,11 @@ class CachedPredicate(Generic[V]):
         self._of: weakref.ref[Interner[V]] | None = None
         self._results = np.empty(0, np.bool_)
 
-    def where(self, held: Interner[V]) -> npt.NDArray[np.bool_]:
+    def where(self, interner: Interner[V]) -> npt.NDArray[np.bool_]:
         """Returns for each code whether its value fulfils the condition. Callers must not change the array."""
-        if self._of is None or self._of() is not held:
-            self._of, self._results = weakref.ref(held), np.empty(0, np.bool_)
-        fresh = held.values[len(self._results) :]
+        if self._of is None or self._of() is not interner:
+            self._of, self._results = weakref.ref(interner), np.empty(0, np.bool_)
+        fresh = interner.values[len(self._results) :]
         if fresh:
             results = np.fromiter(map(self._holds, fresh), np.bool_, len(fresh))
             self._results = np.concatenate([self._results, results])
@@ -207,15 +207,15 @@ class NodeColumns:
         self,
         rows: npt.NDArray[np.int64],
         which: npt.NDArray[np.int64],
-        made: Sequence[Comparison],
+        comparisons: Sequence[Comparison],
         domain_inputs: npt.NDArray[np.int32],
     ) -> npt.NDArray[np.int64]:
-        """Stores new comparisons. `which` gives, for each of `rows`, the index of its comparison in `made`.
+        """Stores new comparisons. `which` gives, for each of `rows`, the index of its comparison in `comparisons`.
         `domain_inputs` gives the code of its grounds. Returns the rows that changed.
         """
         before, after = {}, {}
         changed = np.zeros(len(rows), np.bool_)
-        for name, values in zip(Comparison._fields, zip(*made, strict=True), strict=True):
+        for name, values in zip(Comparison._fields, zip(*comparisons, strict=True), strict=True):
             interner = self.values.get(name)
             coded = values if interner is None else list(map(interner.code, values))
             before[name] = self._columns[name][rows]
@@ -223,10 +223,10 @@ class NodeColumns:
             changed |= before[name] != after[name]
         changed_rows = rows[changed]
         domains = self._columns["domain"][changed_rows]
-        self._count_many(domains, {n: held[changed] for n, held in before.items()}, -1)
-        self._count_many(domains, {n: held[changed] for n, held in after.items()}, 1)
-        for name, held in after.items():
-            self._columns[name][rows] = held
+        self._count_many(domains, {n: array[changed] for n, array in before.items()}, -1)
+        self._count_many(domains, {n: array[changed] for n, array in after.items()}, 1)
+        for name, array in after.items():
+            self._columns[name][rows] = array
         self._columns["domain_inputs"][rows] = domain_inputs
         self._columns["stale"][rows] = 0
         self._columns["unsaved"][rows] = True
@@ -248,16 +248,18 @@ class NodeColumns:
 
     def summaries(self, rows: npt.NDArray[np.int64]) -> list[tuple[NodeSummary | None, Basis]]:
         """Returns the summaries of some rows, and what they were computed from."""
-        held: dict[str, list[Any]] = {n: self._columns[n][rows].tolist() for n in NUMBERS}
+        lists: dict[str, list[Any]] = {n: self._columns[n][rows].tolist() for n in NUMBERS}
         for name, interner in self.values.items():
-            held[name] = [interner.values[code] for code in self._columns[name][rows].tolist()]
-        held["valid_until_ms"] = [self._ends.get(row, sys.maxsize) for row in rows.tolist()]
-        made = map(NodeSummary._make, zip(*(held[n] for n in NodeSummary._fields), strict=True))
+            lists[name] = [interner.values[code] for code in self._columns[name][rows].tolist()]
+        lists["valid_until_ms"] = [self._ends.get(row, sys.maxsize) for row in rows.tolist()]
+        summaries = map(
+            NodeSummary._make, zip(*(lists[n] for n in NodeSummary._fields), strict=True)
+        )
         domain_inputs = self._columns["domain_inputs"][rows].tolist()
         return [
             (summary if present else None, Basis(self.domain_inputs.values[code], inputs))
             for summary, present, code, inputs in zip(
-                made,
+                summaries,
                 self._columns["present"][rows].tolist(),
                 domain_inputs,
                 self._columns["inputs"][rows].tolist(),
@@ -271,8 +273,8 @@ class NodeColumns:
         if not columns["present"][row]:
             return None
         fields: dict[str, Any] = {name: columns[name][row].item() for name in NUMBERS}
-        for name, held in self.values.items():
-            fields[name] = held.values[columns[name][row]]
+        for name, interner in self.values.items():
+            fields[name] = interner.values[columns[name][row]]
         if row in self._ends:
             fields["valid_until_ms"] = self._ends[row]
         return NodeSummary(**fields)
@@ -305,16 +307,16 @@ class NodeColumns:
     def in_domains(self, domains: set[str], rows: Rows = slice(None)) -> npt.NDArray[np.bool_]:
         """Returns a mask of the rows whose node is present and belongs to one of the domains."""
         codes = self.values["domain"].all_known(domains)
-        held = self.column("domain", rows)
+        domain_codes = self.column("domain", rows)
         present = self.column("present", rows)
         if len(codes) == 1:
-            found: npt.NDArray[np.bool_] = (held == codes[0]) & present
+            found: npt.NDArray[np.bool_] = (domain_codes == codes[0]) & present
             return found
         wanted = np.zeros(len(self.values["domain"]), np.bool_)
         wanted[codes] = True
         if len(codes) == len(wanted) - 1:
             return present.copy()
-        return wanted[held] & present
+        return wanted[domain_codes] & present
 
     def rows(self) -> Iterator[int]:
         """Yields the rows in which a node is present."""
@@ -336,8 +338,8 @@ class NodeColumns:
         *,
         whole: bool = False,
     ) -> None:
-        spelled = {name: interner.values for name, interner in self.values.items()}
-        self.totals.count_many(domains, values, spelled, by, whole=whole)
+        interned = {name: interner.values for name, interner in self.values.items()}
+        self.totals.count_many(domains, values, interned, by, whole=whole)
 
     def _count(self, summary: NodeSummary, by: int) -> None:
         self.totals.count(self.values["domain"].code(summary.domain), summary, by)

@@ -73,7 +73,7 @@ class OldestReports:
         changes = self._columns.totals.changes
         is_old = abs(now_ms - self._at_ms) >= OLDEST_AGE_MS
         if changes != self._changes and (is_old or len(self._columns) < MANY_ROWS):
-            self._look()
+            self._recompute()
             self._at_ms, self._changes = now_ms, changes
         known = [code for code in codes if code < len(self._oldest)]
         oldest = int(self._oldest[known].min()) if known else _NONE
@@ -83,7 +83,7 @@ class OldestReports:
                 oldest = min(oldest, since_ms)
         return min(oldest, now_ms) if oldest != _NONE else None
 
-    def _look(self) -> None:
+    def _recompute(self) -> None:
         columns = self._columns
         until, domain = columns.column("unchanged_until_ms"), columns.column("domain")
         has_reported = columns.column("present") & (until != NEVER)
@@ -178,8 +178,8 @@ class DomainSummaries:
         counted = self.columns.totals.counted_in(self.columns.values["domain"].all_known(below))
         # While these stay the same, the totals stay the same too.
         cache_key = (counted, below, tuple(self.freshness.cut_off(below)), conflicts, waiting)
-        held, summary = self.kept.get(domain, (None, None))
-        if summary is None or held != cache_key:
+        cached_key, summary = self.kept.get(domain, (None, None))
+        if summary is None or cached_key != cache_key:
             summary = _summary(self._scope(below))
             summary.node_count = self._scope([domain]).sums.nodes
             summary.subtree_domain_count = len(below) - 1

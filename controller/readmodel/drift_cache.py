@@ -68,11 +68,11 @@ class DomainInputs(NamedTuple):
     timestamp_caps: bytes = b""
     #: An admission policy is enforced. Then the result also depends on the time and on verdicts about artifacts, so no
     #: comparison is shared.
-    is_gated: bool = False
+    has_supply_policy: bool = False
 
     def differs_in_policies(self, other: DomainInputs) -> bool:
         """Returns whether a new comparison is enough after a change from `other`, without reading the node again."""
-        return not self.is_gated and self._replace(policies=other.policies) == other
+        return not self.has_supply_policy and self._replace(policies=other.policies) == other
 
 
 class Basis(NamedTuple):
@@ -122,7 +122,7 @@ def comparison_of(drift: NodeDrift) -> Comparison:
     )
 
 
-class Alike(NamedTuple):
+class DriftCacheKey(NamedTuple):
     """The key of a comparison. Nodes with the same key have the same result."""
 
     policies: bytes
@@ -135,19 +135,19 @@ class Comparisons:
     """Cached comparisons by key."""
 
     def __init__(self) -> None:
-        self._made: dict[Alike, Comparison] = {}
+        self._made: dict[DriftCacheKey, Comparison] = {}
 
-    def get(self, alike: Alike) -> Comparison | None:
+    def get(self, cache_key: DriftCacheKey) -> Comparison | None:
         """Returns the cached comparison, or None."""
-        return self._made.get(alike)
+        return self._made.get(cache_key)
 
-    def put(self, alike: Alike, made: Comparison) -> None:
+    def put(self, cache_key: DriftCacheKey, comparison: Comparison) -> None:
         """Caches a comparison, unless it is valid for one node only."""
-        if alike.inputs == ALONE:
+        if cache_key.inputs == ALONE:
             return
         if len(self._made) >= REMEMBERED:
             self._made.clear()
-        self._made[alike] = made
+        self._made[cache_key] = comparison
 
 
 class DomainInputsCache:
@@ -179,19 +179,21 @@ class DomainInputsCache:
             self._tags[policies] = frozenset().union(*(tags for _, tags in levels))
             if self._timestamp_caps is None:
                 self._timestamp_caps = self._read_timestamp_caps()
-            is_gated = (
+            has_supply_policy = (
                 AdmissionPolicy(self._state, 0).mode(domain)
                 == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
             )
             timestamp_caps = self._timestamp_caps.get(domain, b"")
-            found = self._of[domain] = DomainInputs(policies, timestamp_caps, is_gated)
+            found = self._of[domain] = DomainInputs(policies, timestamp_caps, has_supply_policy)
         return found
 
-    def alike(self, domain_inputs: DomainInputs, inputs: bytes, tags: Sequence[str]) -> Alike:
+    def cache_key(
+        self, domain_inputs: DomainInputs, inputs: bytes, tags: Sequence[str]
+    ) -> DriftCacheKey:
         """Returns the key for a node's comparison, by its domain's grounds and all its tags, sorted."""
         named = self._tags[domain_inputs.policies]
         counting = tuple(tag for tag in tags if tag in named) if named else ()
-        return Alike(domain_inputs.policies, inputs, counting)
+        return DriftCacheKey(domain_inputs.policies, inputs, counting)
 
     def _policies_in(self, domain: str) -> tuple[bytes, frozenset[str]]:
         found = self._policies.get(domain)
@@ -208,9 +210,9 @@ class DomainInputsCache:
     def _read_timestamp_caps(self) -> dict[str, bytes]:
         by_domain: dict[str, list[bytes]] = {}
         for stream, ranges in self._state.timestamp_caps.ranges.items():
-            said = repr((stream.origin, int(stream.lane), sorted(ranges))).encode()
-            by_domain.setdefault(stream.domain, []).append(said)
-        return {domain: _digest(sorted(said)) for domain, said in by_domain.items()}
+            preimage = repr((stream.origin, int(stream.lane), sorted(ranges))).encode()
+            by_domain.setdefault(stream.domain, []).append(preimage)
+        return {domain: _digest(sorted(preimage)) for domain, preimage in by_domain.items()}
 
 
 def _digest(parts: Iterable[bytes]) -> bytes:

@@ -48,10 +48,10 @@ Filter = Callable[[Snapshot, Rows], Mask]
 def all_of(parts: Sequence[Filter]) -> Filter:
     """Matches rows that match all parts. Without parts, matches everything."""
 
-    def holds(at: Snapshot, rows: Rows) -> Mask:
-        found = np.ones(len(at.columns.column("present", rows)), np.bool_)
+    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+        found = np.ones(len(snapshot.columns.column("present", rows)), np.bool_)
         for part in parts:
-            found &= part(at, rows)
+            found &= part(snapshot, rows)
             if not found.any():
                 break
         return found
@@ -62,24 +62,24 @@ def all_of(parts: Sequence[Filter]) -> Filter:
 def any_of(parts: Sequence[Filter]) -> Filter:
     """Matches rows that match at least one part."""
 
-    def holds(at: Snapshot, rows: Rows) -> Mask:
-        return functools.reduce(np.logical_or, (part(at, rows) for part in parts))
+    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+        return functools.reduce(np.logical_or, (part(snapshot, rows) for part in parts))
 
     return holds
 
 
 def none_of(part: Filter) -> Filter:
     """Matches rows that do not match `part`."""
-    return lambda at, rows: ~part(at, rows)
+    return lambda snapshot, rows: ~part(snapshot, rows)
 
 
 def with_text(column: str, text: str) -> Filter:
     """Matches rows with exactly this text."""
 
-    def holds(at: Snapshot, rows: Rows) -> Mask:
-        code = at.columns.values[column].known(text)
+    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+        code = snapshot.columns.values[column].known(text)
         # Codes are never negative, so a text that no node has matches nothing.
-        found: Mask = at.column(column, rows) == (-1 if code is None else code)
+        found: Mask = snapshot.column(column, rows) == (-1 if code is None else code)
         return found
 
     return holds
@@ -92,26 +92,27 @@ _ANY = "*"
 _BEYOND = "\x7f"
 
 
-def condition_of(given: Comparison) -> Filter:
+def condition_of(comparison: Comparison) -> Filter:
     """Returns the condition for a comparison. Raises `InvalidWrite` with position, expectation and fields."""
-    found = field_of(given.path)
+    found = field_of(comparison.path)
     if found is None:
         raise refused(
-            given.position, f"{'.'.join(given.path)[:80]!r} is no field; the fields are {KNOWN}"
+            comparison.position,
+            f"{'.'.join(comparison.path)[:80]!r} is no field; the fields are {KNOWN}",
         )
     field, key = found
-    if given.operator == ":" and given.value == _ANY and not given.quoted:
+    if comparison.operator == ":" and comparison.value == _ANY and not comparison.quoted:
         return _has_value(field, key)
-    if not given.operator:
+    if not comparison.operator:
         if field.type is not FieldType.FLAG:
             raise refused(
-                given.value_position,
-                f'expected =, !=, <, <=, >, >= or ":" after {".".join(given.path)}, which is {field.type.value}',
+                comparison.value_position,
+                f'expected =, !=, <, <=, >, >= or ":" after {".".join(comparison.path)}, which is {field.type.value}',
             )
-        return lambda at, rows: at.column(field.column, rows).copy()
-    if given.operator == "!=":
-        return none_of(_BINDERS[field.type](field, key, given, "="))
-    return _BINDERS[field.type](field, key, given, given.operator)
+        return lambda snapshot, rows: snapshot.column(field.column, rows).copy()
+    if comparison.operator == "!=":
+        return none_of(_BINDERS[field.type](field, key, comparison, "="))
+    return _BINDERS[field.type](field, key, comparison, comparison.operator)
 
 
 def _has_value(field: Field, key: str) -> Filter:
@@ -123,51 +124,51 @@ def _has_value(field: Field, key: str) -> Filter:
     if field.column in INTERNED:
         return _of_values(field, bool)
     missing = NEVER if field.type in (FieldType.TIME, FieldType.DURATION) else field.empty
-    return lambda at, rows: at.column(field.column, rows) != missing
+    return lambda snapshot, rows: snapshot.column(field.column, rows) != missing
 
 
-def _only_equality(given: Comparison, field_type: FieldType, *allowed: str) -> None:
-    if given.operator not in allowed:
+def _only_equality(comparison: Comparison, field_type: FieldType, *allowed: str) -> None:
+    if comparison.operator not in allowed:
         raise refused(
-            given.position,
-            f"{'.'.join(given.path)} is {field_type.value}: "
-            f"it is compared by {', '.join(allowed)}, not by {given.operator}",
+            comparison.position,
+            f"{'.'.join(comparison.path)} is {field_type.value}: "
+            f"it is compared by {', '.join(allowed)}, not by {comparison.operator}",
         )
 
 
-def _wrong_value(given: Comparison, expected: str) -> InvalidWrite:
+def _wrong_value(comparison: Comparison, expected: str) -> InvalidWrite:
     return refused(
-        given.value_position,
-        f"expected {expected} after {given.operator}, not {given.value[:80]!r}",
+        comparison.value_position,
+        f"expected {expected} after {comparison.operator}, not {comparison.value[:80]!r}",
     )
 
 
 # Numeric columns.
 
 
-def _enum(field: Field, _: str, given: Comparison, sign: str) -> Filter:
+def _enum(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
     names = {value.name: value.number for value in field.descriptor.enum_type.values}
     prefix = enum_prefix(field.descriptor.enum_type)
-    word = given.value.upper()
+    word = comparison.value.upper()
     number = names.get(word, names.get(prefix + word))
     if number is None:
         legal = ", ".join(name.removeprefix(prefix) for name in names)
-        raise _wrong_value(given, f"one of {legal}")
+        raise _wrong_value(comparison, f"one of {legal}")
     return _compared(field.column, sign, number)
 
 
-def _hashed(field: Field, _: str, given: Comparison, sign: str) -> Filter:
-    _only_equality(given, field.type, *_EQUALITIES)
-    if "*" in given.value:
-        raise _wrong_value(given, "the whole text, without wildcards")
-    return _compared(field.column, sign, hash_of(given.value))
+def _hashed(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+    _only_equality(comparison, field.type, *_EQUALITIES)
+    if "*" in comparison.value:
+        raise _wrong_value(comparison, "the whole text, without wildcards")
+    return _compared(field.column, sign, hash_of(comparison.value))
 
 
-def _number(field: Field, _: str, given: Comparison, sign: str) -> Filter:
+def _number(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
     try:
-        number = float(given.value)
+        number = float(comparison.value)
     except ValueError as error:
-        raise _wrong_value(given, "a number") from error
+        raise _wrong_value(comparison, "a number") from error
     matches = _compared(field.column, sign, number)
     if not (field.copied and field.descriptor.has_presence):
         return matches
@@ -178,35 +179,35 @@ def _number(field: Field, _: str, given: Comparison, sign: str) -> Filter:
     return all_of([matches, is_set])
 
 
-def _flag(field: Field, _: str, given: Comparison, sign: str) -> Filter:
-    _only_equality(given, field.type, *_EQUALITIES)
-    word = given.value.lower()
+def _flag(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+    _only_equality(comparison, field.type, *_EQUALITIES)
+    word = comparison.value.lower()
     if word not in ("true", "false"):
-        raise _wrong_value(given, "true or false")
+        raise _wrong_value(comparison, "true or false")
     if word == "true":
-        return lambda at, rows: at.column(field.column, rows).copy()
-    return lambda at, rows: ~at.column(field.column, rows)
+        return lambda snapshot, rows: snapshot.column(field.column, rows).copy()
+    return lambda snapshot, rows: ~snapshot.column(field.column, rows)
 
 
 def _compared(column: str, sign: str, number: float) -> Filter:
     compare: Callable[[Any, Any], Mask] = ORDERINGS.get(sign, operator.eq)
-    return lambda at, rows: compare(at.column(column, rows), number)
+    return lambda snapshot, rows: compare(snapshot.column(column, rows), number)
 
 
-def _time(field: Field, _: str, given: Comparison, sign: str) -> Filter:
-    read = time_of(given.value)
+def _time(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+    read = time_of(comparison.value)
     if read is None:
-        raise _wrong_value(given, "a time such as 2026-02-27T03:45:00Z")
+        raise _wrong_value(comparison, "a time such as 2026-02-27T03:45:00Z")
     limit, between = read
     return _of_milliseconds(field.column, sign, limit, between=between)
 
 
-def _duration(field: Field, _: str, given: Comparison, sign: str) -> Filter:
-    milliseconds = duration_of(given.value)
+def _duration(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+    milliseconds = duration_of(comparison.value)
     if milliseconds is None:
-        raise _wrong_value(given, "a duration such as 90s or 1h30m (units ms, s, m, h, d)")
+        raise _wrong_value(comparison, "a duration such as 90s or 1h30m (units ms, s, m, h, d)")
     if milliseconds >= 2**62:
-        raise _wrong_value(given, "a duration of less than a hundred million years")
+        raise _wrong_value(comparison, "a duration of less than a hundred million years")
     limit = int(milliseconds)
     if field.column == "stale_ms":
         return _of_age(sign, limit, between=milliseconds > limit)
@@ -216,20 +217,20 @@ def _duration(field: Field, _: str, given: Comparison, sign: str) -> Filter:
 def _of_milliseconds(column: str, sign: str, limit: int, *, between: bool) -> Filter:
     """Compares whole milliseconds. `between`: the limit is between this millisecond and the next."""
 
-    def holds(at: Snapshot, rows: Rows) -> Mask:
-        held = at.column(column, rows)
+    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+        values = snapshot.column(column, rows)
         match sign:
             case ">":
-                found = held > limit
+                found = values > limit
             case ">=":
-                found = held >= limit + between
+                found = values >= limit + between
             case "<":
-                found = held < limit + between
+                found = values < limit + between
             case "<=":
-                found = held <= limit
+                found = values <= limit
             case _:
-                found = (held == limit) & (not between)
-        known: Mask = found & (held != NEVER)
+                found = (values == limit) & (not between)
+        known: Mask = found & (values != NEVER)
         return known
 
     return holds
@@ -238,13 +239,13 @@ def _of_milliseconds(column: str, sign: str, limit: int, *, between: bool) -> Fi
 def _of_age(sign: str, limit: int, *, between: bool) -> Filter:
     """Like `_of_milliseconds` for the age of reports. It compares the stored times, so no ages are computed."""
 
-    def holds(at: Snapshot, rows: Rows) -> Mask:
-        report = at.column("unchanged_until_ms", rows)
+    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+        report = snapshot.column("unchanged_until_ms", rows)
 
         def is_older(milliseconds: int) -> Mask:
             # Ages are never negative: a time in the future counts as the present.
             older: Mask = (
-                report < at.now_ms - milliseconds if milliseconds >= 0 else report != NEVER
+                report < snapshot.now_ms - milliseconds if milliseconds >= 0 else report != NEVER
             )
             return older
 
@@ -268,31 +269,31 @@ def _of_age(sign: str, limit: int, *, between: bool) -> Filter:
 # Interned columns. The condition is evaluated once for each distinct value, and looked up for each row.
 
 
-def _text(field: Field, _: str, given: Comparison, sign: str) -> Filter:
-    if field.part is None and sign not in ORDERINGS and "*" not in given.value:
-        return with_text(field.column, given.value)
-    return _of_values(field, text_test(given.value, sign))
+def _text(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+    if field.part is None and sign not in ORDERINGS and "*" not in comparison.value:
+        return with_text(field.column, comparison.value)
+    return _of_values(field, text_test(comparison.value, sign))
 
 
-def _version(field: Field, _: str, given: Comparison, sign: str) -> Filter:
-    test = version_test(given.value, sign)
+def _version(field: Field, _: str, comparison: Comparison, sign: str) -> Filter:
+    test = version_test(comparison.value, sign)
     if test is None:
-        raise _wrong_value(given, "a version such as 1.4.7 or souverix-rempart-1.4.7")
+        raise _wrong_value(comparison, "a version such as 1.4.7 or souverix-rempart-1.4.7")
     return _of_values(field, test)
 
 
-def _tags(field: Field, _: str, given: Comparison, __: str) -> Filter:
-    _only_equality(given, field.type, ":")
-    test = text_test(given.value, "=")
+def _tags(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
+    _only_equality(comparison, field.type, ":")
+    test = text_test(comparison.value, "=")
     return _of_values(field, lambda tags: any(map(test, tags)))
 
 
-def _labels(field: Field, key: str, given: Comparison, sign: str) -> Filter:
+def _labels(field: Field, key: str, comparison: Comparison, sign: str) -> Filter:
     if not key:
-        _only_equality(given, field.type, ":")
-        names = text_test(given.value, "=")
+        _only_equality(comparison, field.type, ":")
+        names = text_test(comparison.value, "=")
         return _of_values(field, lambda labels: any(names(name) for name, _ in labels))
-    test = text_test(given.value, sign)
+    test = text_test(comparison.value, sign)
     return _of_values(field, lambda labels: any(n == key and test(v) for n, v in labels))
 
 
@@ -300,9 +301,9 @@ def _of_values(field: Field, test: Test) -> Filter:
     part = field.part
     predicate = CachedPredicate(test if part is None else lambda value: test(value[part]))
 
-    def holds(at: Snapshot, rows: Rows) -> Mask:
-        found: Mask = predicate.where(at.columns.values[field.column])[
-            at.column(field.column, rows)
+    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+        found: Mask = predicate.where(snapshot.columns.values[field.column])[
+            snapshot.column(field.column, rows)
         ]
         return found
 
@@ -312,11 +313,11 @@ def _of_values(field: Field, test: Test) -> Filter:
 # Ids. All of them are distinct.
 
 
-def _id(_: Field, __: str, given: Comparison, sign: str) -> Filter:
-    def holds(at: Snapshot, rows: Rows) -> Mask:
-        ids = at.columns.ids
+def _id(_: Field, __: str, comparison: Comparison, sign: str) -> Filter:
+    def holds(snapshot: Snapshot, rows: Rows) -> Mask:
+        ids = snapshot.columns.ids
         found = np.zeros(len(ids), np.bool_)
-        found[_rows_of_ids(ids, sign, given.value)] = True
+        found[_rows_of_ids(ids, sign, comparison.value)] = True
         return found if isinstance(rows, slice) and rows == ALL_ROWS else found[rows]
 
     return holds
@@ -347,14 +348,14 @@ def _like(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
     begins = pattern.partition("*")[0]
     rows = ids.order()[ids.position_of(begins) : ids.position_of(begins + _BEYOND)]
     if middle or last:
-        held = ids.column(rows.astype(np.int64))
-        fits = np.strings.endswith(held, last)
-        at = np.full(len(held), len(first))
+        candidates = ids.column(rows.astype(np.int64))
+        fits = np.strings.endswith(candidates, last)
+        positions = np.full(len(candidates), len(first))
         for piece in middle:
-            place = np.strings.find(held, piece, at)
+            place = np.strings.find(candidates, piece, positions)
             fits &= place >= 0
-            at = np.maximum(place, 0) + len(piece)
-        rows = rows[fits & (np.strings.str_len(held) - len(last) >= at)]
+            positions = np.maximum(place, 0) + len(piece)
+        rows = rows[fits & (np.strings.str_len(candidates) - len(last) >= positions)]
     return rows
 
 

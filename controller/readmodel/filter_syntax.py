@@ -243,11 +243,11 @@ def time_of(text: str) -> tuple[int, bool] | None:
         return None
     offset = "+00:00" if found[4] in "zZ" else found[4]
     try:
-        whole = datetime.fromisoformat(f"{found[1]}T{found[2]}{offset}").astimezone(UTC)
+        parsed = datetime.fromisoformat(f"{found[1]}T{found[2]}{offset}").astimezone(UTC)
     except (ValueError, OverflowError):
         return None
     nanoseconds = int((found[3] or "").ljust(9, "0"))
-    milliseconds = int(whole.timestamp()) * 1000 + nanoseconds // 1_000_000
+    milliseconds = int(parsed.timestamp()) * 1000 + nanoseconds // 1_000_000
     return milliseconds, nanoseconds % 1_000_000 > 0
 
 
@@ -260,10 +260,10 @@ def text_test(value: str, sign: str) -> Test:
     """Returns a test for texts. `*` matches any text, except with the operators `<`, `<=`, `>` and `>=`."""
     compare = ORDERINGS.get(sign)
     if compare is not None:
-        return lambda held: bool(compare(held, value))
+        return lambda actual: bool(compare(actual, value))
     if "*" in value:
         return _pattern_test(value.split("*"))
-    return lambda held: bool(held == value)
+    return lambda actual: bool(actual == value)
 
 
 def _pattern_test(pieces: list[str]) -> Test:
@@ -272,16 +272,16 @@ def _pattern_test(pieces: list[str]) -> Test:
     """
     first, *middle, last = pieces
 
-    def fits(held: str) -> bool:
-        if not held.startswith(first):
+    def fits(actual: str) -> bool:
+        if not actual.startswith(first):
             return False
-        at = len(first)
+        position = len(first)
         for piece in middle:
-            place = held.find(piece, at)
+            place = actual.find(piece, position)
             if place < 0:
                 return False
-            at = place + len(piece)
-        return held.endswith(last) and at + len(last) <= len(held)
+            position = place + len(piece)
+        return actual.endswith(last) and position + len(last) <= len(actual)
 
     return fits
 
@@ -291,12 +291,12 @@ def version_test(text: str, sign: str) -> Test | None:
     if "*" in text and sign not in ORDERINGS:
         test = text_test(text, "=")
 
-        def fits(held: str) -> bool:
-            read = read_version(held)
-            return test(held) or (
+        def fits(actual: str) -> bool:
+            read = read_version(actual)
+            return test(actual) or (
                 read is not None
                 and bool(read.component)
-                and test(held.strip()[len(read.component) + 1 :])
+                and test(actual.strip()[len(read.component) + 1 :])
             )
 
         return fits
@@ -304,11 +304,11 @@ def version_test(text: str, sign: str) -> Test | None:
     if wanted is None:
         if sign in ORDERINGS:
             return None
-        return lambda held: bool(held == text)
+        return lambda actual: bool(actual == text)
     compare = ORDERINGS.get(sign)
 
-    def holds(held: str) -> bool:
-        found = read_version(held)
+    def holds(actual: str) -> bool:
+        found = read_version(actual)
         if found is None or not _comparable(found, wanted):
             return False
         if compare is not None:

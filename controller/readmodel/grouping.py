@@ -85,14 +85,14 @@ class Grouping:
         self._name = name.strip()
         self._field, self._label = found
 
-    async def sums(self, at: Snapshot, fits: Mask, most: int) -> Sums:
+    async def sums(self, snapshot: Snapshot, fits: Mask, most: int) -> Sums:
         """Counts the fitting nodes. Returns at most `most` groups, the largest first."""
         rows = np.flatnonzero(fits)
-        codes = at.column(self._field.column, rows).astype(np.int64)
+        codes = snapshot.column(self._field.column, rows).astype(np.int64)
         is_counted = (
             np.ones(len(rows), np.bool_),
-            at.column("drift_state", rows) == drift_pb2.DRIFT_STATE_DRIFTING,
-            at.column("mode", rows) != Mode.LIVE,
+            snapshot.column("drift_state", rows) == drift_pb2.DRIFT_STATE_DRIFTING,
+            snapshot.column("mode", rows) != Mode.LIVE,
         )
         by_code = _summed(codes, is_counted)
         # Each value that occurs gets a number. The nodes of a code count for each of its values.
@@ -100,7 +100,7 @@ class Grouping:
         counted: list[int] = []
         places: list[int] = []
         for number, code in enumerate(np.flatnonzero(by_code[0]).tolist(), 1):
-            for value in self._values(at, code):
+            for value in self._values(snapshot, code):
                 counted.append(code)
                 places.append(known.setdefault(value, len(known)))
             if number % VALUES_A_SLICE == 0:
@@ -122,7 +122,7 @@ class Grouping:
             total=Counts(*by_code.sum(axis=1).tolist()),
         )
 
-    def _values(self, at: Snapshot, code: int) -> tuple[str | None, ...]:
+    def _values(self, snapshot: Snapshot, code: int) -> tuple[str | None, ...]:
         """Returns the values that a code stands for. None: there is none. Only tags can be several."""
         field = self._field
         if field.type is FieldType.FLAG:
@@ -130,7 +130,7 @@ class Grouping:
         if field.type is FieldType.ENUM:
             is_known = code and code in field.descriptor.enum_type.values_by_number
             return (enum_name(field.descriptor.enum_type, code) if is_known else None,)
-        value: Any = at.columns.values[field.column].values[code]
+        value: Any = snapshot.columns.values[field.column].values[code]
         if field.type is FieldType.TAGS:
             return value or (None,)
         if field.type is FieldType.LABELS:

@@ -83,9 +83,9 @@ class IdIndex:
         row = self._recent.get(key)
         if row is not None or len(key) > self._ids.itemsize:
             return row
-        at = self._search(key, "left")
-        if at < len(self._order):
-            row = int(self._order[at])
+        position = self._search(key, "left")
+        if position < len(self._order):
+            row = int(self._order[position])
             if self._ids[row] == key:
                 return row
         return None
@@ -134,6 +134,6 @@ class IdIndex:
     def _sort_in(self, rows: _Order) -> None:
         """Adds rows to the order. The rows that are already in it are always the first ones."""
         rows = rows[np.argsort(self._ids[rows], kind="stable")]
-        held = self._ids[: len(self._order)]
-        places = np.searchsorted(held, self._ids[rows], sorter=self._order)
+        sorted_ids = self._ids[: len(self._order)]
+        places = np.searchsorted(sorted_ids, self._ids[rows], sorter=self._order)
         self._order = np.insert(self._order, places, rows)

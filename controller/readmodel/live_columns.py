@@ -28,7 +28,7 @@ from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import COMPARE, READ, NodeColumns
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
-from controller.readmodel.drift_cache import Alike, Basis
+from controller.readmodel.drift_cache import Basis, DriftCacheKey
 from controller.readmodel.node_summary import FORM, Summariser, pack, unpack
 from controller.readmodel.store.connections import StoreDamaged
 from controller.scheduling.time_slices import TimeSlices
@@ -145,8 +145,8 @@ class LiveColumns:
         self.columns.reserve(sum(len(s) for (_, k), s in subjects.items() if k == "nodes"))
         unread: dict[str, None] = {}
         async for page in pages:
-            for at in range(0, len(page), LOADED_AT_ONCE):
-                self._load(page[at : at + LOADED_AT_ONCE], unread)
+            for start in range(0, len(page), LOADED_AT_ONCE):
+                self._load(page[start : start + LOADED_AT_ONCE], unread)
                 await asyncio.sleep(0)
         self._unread = iter(unread)
         self._unread_count = len(unread)
@@ -154,7 +154,7 @@ class LiveColumns:
         self.columns.mark_ended(self._now_ms())
         self._probe(unread)
         _log.info(
-            "rows of nodes are restored",
+            "restored node rows",
             extra={
                 "rows": len(self.columns),
                 "pending": self.freshness().pending,
@@ -196,7 +196,7 @@ class LiveColumns:
         for number, (domain, code) in enumerate(divmod(pair, width) for pair in pairs.tolist()):
             then = columns.domain_inputs.values[code]
             now = self._summariser.domain_inputs.of(columns.values["domain"].values[domain])
-            if then != now or now.is_gated:
+            if then != now or now.has_supply_policy:
                 how[number] = COMPARE if now.differs_in_policies(then) else READ
         for each in (COMPARE, READ):
             columns.mark_stale(how[pair_of] == each, each)
@@ -210,7 +210,9 @@ class LiveColumns:
         probes = fresh[:: max(1, len(fresh) // PROBES)]
         other = self._read(s for s in self.columns.subjects(probes) if s not in unread)
         if other:
-            _log.warning("stored rows are not what the facts say", extra={"subject": other[0]})
+            _log.warning(
+                "stored node rows are outdated; recomputing them", extra={"subject": other[0]}
+            )
             self.columns.mark_stale(self.columns.column("present"), READ)
 
     # The interface `Summaries`, used by the store.
@@ -224,14 +226,14 @@ class LiveColumns:
     def leaving(self, most: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
         """See `Summaries.leaving`. Nodes known in more than one domain are not saved, but read at each start."""
         rows = np.flatnonzero(self.columns.column("unsaved"))[:most]
-        made = zip(self.columns.subjects(rows), self.columns.summaries(rows), strict=True)
+        pairs = zip(self.columns.subjects(rows), self.columns.summaries(rows), strict=True)
         self.columns.saved(rows)
         absent = list(islice(self._absent, most - len(rows)))
         for subject in absent:
             del self._absent[subject]
         domains_of, dirty = self._state.domains_of_subject, self._dirty
         leaving = []
-        for subject, (summary, basis) in chain(made, ((s, (None, Basis())) for s in absent)):
+        for subject, (summary, basis) in chain(pairs, ((s, (None, Basis())) for s in absent)):
             domains = domains_of.get(subject, ())
             if len(domains) == 1 and subject not in dirty:
                 leaving.append((domains[0], subject, summary, basis))
@@ -289,16 +291,16 @@ class LiveColumns:
         to_notify: list[str] = []
         found, members, domain_inputs = [], [], []
         reads = 0
-        for (alike, code), group in self._alike(rows).items():
-            made = comparisons.get(alike)
-            if made is None and reads < most:
+        for (cache_key, code), group in self._group_by_cache_key(rows).items():
+            comparison = comparisons.get(cache_key)
+            if comparison is None and reads < most:
                 reads += 1
                 to_notify += self._read(self.columns.subjects(group[:1]))
-                made = comparisons.get(alike)
-                if made is None:
+                comparison = comparisons.get(cache_key)
+                if comparison is None:
                     self.columns.read_again(group[1:])
-            if made is not None:
-                found.append(made)
+            if comparison is not None:
+                found.append(comparison)
                 members.append(group)
                 domain_inputs.append(code)
         if found:
@@ -315,7 +317,9 @@ class LiveColumns:
         self._compared_at_once = min(max(at_once, SLICE), MAX_COMPARED_AT_ONCE)
         return True
 
-    def _alike(self, rows: npt.NDArray[np.int64]) -> dict[tuple[Alike, int], npt.NDArray[np.int64]]:
+    def _group_by_cache_key(
+        self, rows: npt.NDArray[np.int64]
+    ) -> dict[tuple[DriftCacheKey, int], npt.NDArray[np.int64]]:
         """Groups rows by what their comparison depends on, and by the code of their grounds."""
         columns, of_domains = self.columns, self._summariser.domain_inputs
         domains, tags = columns.values["domain"].values, columns.values["tags"].values
@@ -323,7 +327,7 @@ class LiveColumns:
             code: of_domains.of(domains[code])
             for code in np.unique(columns.column("domain", rows)).tolist()
         }
-        groups: dict[tuple[Alike, int], list[int]] = {}
+        groups: dict[tuple[DriftCacheKey, int], list[int]] = {}
         for row, domain, inputs, code in zip(
             rows.tolist(),
             columns.column("domain", rows).tolist(),
@@ -332,7 +336,7 @@ class LiveColumns:
             strict=True,
         ):
             now = domain_inputs[domain]
-            key = of_domains.alike(now, inputs, tags[code]), columns.domain_inputs.code(now)
+            key = of_domains.cache_key(now, inputs, tags[code]), columns.domain_inputs.code(now)
             groups.setdefault(key, []).append(row)
         return {key: np.array(group) for key, group in groups.items()}
 
@@ -370,14 +374,14 @@ class LiveColumns:
         for subject in subjects:
             node_id = subject.partition("/")[2]
             try:
-                at = find_node(facts, subject)
+                node_at = find_node(facts, subject)
                 summary, basis = (
-                    self._summariser.summarise(facts, analyzer, at)
-                    if at is not None
+                    self._summariser.summarise(facts, analyzer, node_at)
+                    if node_at is not None
                     else (None, Basis())
                 )
             except Exception:  # noqa: BLE001 one node that cannot be read must not hide the others
-                _log.exception("a node cannot be summarised", extra={"subject": subject})
+                _log.exception("failed to summarise a node", extra={"subject": subject})
                 self.columns.leave(node_id)
                 continue
             if self.columns.put(node_id, summary, basis):
@@ -400,11 +404,11 @@ class LiveColumns:
             domains = set(self._state.authority.subtree_of(top)) or {top}
             self.columns.mark_stale(self.columns.in_domains(domains), how)
 
-    def _gates_closed(self) -> bool:
+    def _is_any_supply_policy_enforced(self) -> bool:
         """Returns whether a change of an artifact can change the policies that apply to a node."""
-        gate = AdmissionPolicy(self._state, self._now_ms())
+        supply_policy = AdmissionPolicy(self._state, self._now_ms())
         closed = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
-        return any(gate.mode(domain) == closed for domain in self._state.authority.records)
+        return any(supply_policy.mode(domain) == closed for domain in self._state.authority.records)
 
     def _take_note(self, applied: Applied) -> None:
         if applied.authority_changed:
@@ -425,7 +429,7 @@ class LiveColumns:
                 self._summariser.domain_inputs.forget()
                 self._dirty_domains[key.domain] = READ
             elif subject.startswith("artifacts/"):
-                if self._gates_closed():
+                if self._is_any_supply_policy_enforced():
                     self._dirty_domains[key.domain] = READ
             elif key.aspect == EXISTENCE:
                 self._forget_tree()

@@ -32,7 +32,9 @@ def samples_for(
     """
     outdated = live.outdated()
     if outdated is None:
-        yield from ((domain, at.subject) for domain in domains for at in nodes_in(state, domain))
+        yield from (
+            (domain, node_at.subject) for domain in domains for node_at in nodes_in(state, domain)
+        )
         return
     columns = live.columns
     is_current = columns.in_domains(set(domains))
@@ -48,9 +50,9 @@ def samples_for(
         kinds = kinds * len(columns.values[name]) + columns.column(name, rows)
     facts = Scan(state)
     for subject in (*columns.subjects(rows[np.unique(kinds, return_index=True)[1]]), *outdated):
-        at = find_node(facts, subject)
-        if at is not None and at.home.domain in domains:
-            yield at.home.domain, subject
+        node_at = find_node(facts, subject)
+        if node_at is not None and node_at.home.domain in domains:
+            yield node_at.home.domain, subject
     yield from (node for node in _losers(facts) if node[0] in domains)
 
 

@@ -22,8 +22,8 @@ from controller.fleet.facts import (
     Winners,
     conflicted,
     effective_ms,
-    held_of,
     optional_ms,
+    siblings_by_key,
     updated_ms,
     winners_of,
 )
@@ -187,28 +187,28 @@ def hash_of(text: str) -> int:
 def summarise(
     facts: Facts,
     analyzer: DriftAnalyzer,
-    at: NodeAt,
+    node_at: NodeAt,
     compare: Callable[[Bodies], tuple[Comparison, int]] | None = None,
 ) -> NodeSummary:
     """Returns the summary of an existing node. `compare` may give its comparison from the bodies of its aspects, and
     until when it is valid.
     """
-    domain, subject = at.home.domain, at.subject
-    held = held_of(facts, domain, subject, NODE_ASPECTS)
-    winners = winners_of(facts, held)
+    domain, subject = node_at.home.domain, node_at.subject
+    values = siblings_by_key(facts, domain, subject, NODE_ASPECTS)
+    winners = winners_of(facts, values)
     bodies: Bodies = {
         aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
     }
     if compare is not None:
         compared, valid_until_ms = compare(bodies)
     else:
-        drift = analyzer.drift_of(at)
+        drift = analyzer.drift_of(node_at)
         compared, valid_until_ms = comparison_of(drift), drift.valid_until_ms
     fields = _copied(bodies) | _derived(bodies) | _times(facts, domain, subject, winners, bodies)
     return NodeSummary(
         domain=domain,
         unconfirmed=any_unconfirmed(facts, domain, winners),
-        conflicted=at.home.disputed or bool(conflicted(facts, held)),
+        conflicted=node_at.home.disputed or bool(conflicted(facts, values)),
         valid_until_ms=valid_until_ms,
         main_component=main_component(bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)),
         **fields,
@@ -224,31 +224,31 @@ class Summariser:
         self.comparisons = Comparisons()
 
     def summarise(
-        self, facts: Facts, analyzer: DriftAnalyzer, at: NodeAt
+        self, facts: Facts, analyzer: DriftAnalyzer, node_at: NodeAt
     ) -> tuple[NodeSummary, Basis]:
         """Returns the summary of an existing node, and what it was computed from."""
-        domain_inputs = self.domain_inputs.of(at.home.domain)
+        domain_inputs = self.domain_inputs.of(node_at.home.domain)
         inputs = ALONE
 
         def compare(bodies: Bodies) -> tuple[Comparison, int]:
             nonlocal inputs
-            inputs = ALONE if domain_inputs.is_gated else inputs_of(bodies)
+            inputs = ALONE if domain_inputs.has_supply_policy else inputs_of(bodies)
             spec = bodies.get(NODE_SPEC)
-            alike = self.domain_inputs.alike(
+            cache_key = self.domain_inputs.cache_key(
                 domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()
             )
-            made = self.comparisons.get(alike)
-            if made is not None:
-                return made, sys.maxsize
-            drift = analyzer.drift_of(at)
-            made = comparison_of(drift)
+            comparison = self.comparisons.get(cache_key)
+            if comparison is not None:
+                return comparison, sys.maxsize
+            drift = analyzer.drift_of(node_at)
+            comparison = comparison_of(drift)
             if drift.has_limits:
                 inputs = ALONE
             else:
-                self.comparisons.put(alike, made)
-            return made, drift.valid_until_ms
+                self.comparisons.put(cache_key, comparison)
+            return comparison, drift.valid_until_ms
 
-        summary = summarise(facts, analyzer, at, compare)
+        summary = summarise(facts, analyzer, node_at, compare)
         return summary, Basis(domain_inputs, inputs)
 
 
@@ -390,7 +390,7 @@ def pack(summary: NodeSummary | None, basis: Basis) -> bytes:
         inputs=basis.inputs,
         policies=basis.domain_inputs.policies,
         admissions=basis.domain_inputs.timestamp_caps,
-        gated=basis.domain_inputs.is_gated,
+        gated=basis.domain_inputs.has_supply_policy,
         **fields,
     ).SerializeToString()
 

@@ -30,7 +30,7 @@ MAX_ORDER_BYTES: Final = 512
 CHUNK: Final = 65_536
 
 #: The values that a row is ordered by, followed by its id.
-Place = list[Any]
+Cursor = list[Any]
 
 _Mask = npt.NDArray[np.bool_]
 _Rows = npt.NDArray[np.int64]
@@ -76,48 +76,50 @@ def parse_order(text: str) -> tuple[OrderField, ...]:
 
 
 def next_rows(
-    at: Snapshot, fits: _Mask, order: tuple[OrderField, ...], after: Place | None, most: int
+    snapshot: Snapshot, fits: _Mask, order: tuple[OrderField, ...], after: Cursor | None, most: int
 ) -> _Rows:
     """Returns at most `most` matching rows after a place, in order."""
     descending = bool(order) and order[-1].field.type is FieldType.ID and order[-1].descending
     keys = [each for each in order if each.field.type is not FieldType.ID]
     if not keys:
-        return _by_id(at, fits, after[-1] if after else None, most, descending=descending)
-    columns = [_sort_key(at, each) for each in keys]
+        return _by_id(snapshot, fits, after[-1] if after else None, most, descending=descending)
+    columns = [_sort_key(snapshot, each) for each in keys]
     if after is not None:
-        fits = fits & _beyond(at, columns, keys, after, descending=descending)
-    return _select(at, fits, columns, most, descending=descending)
+        fits = fits & _beyond(snapshot, columns, keys, after, descending=descending)
+    return _select(snapshot, fits, columns, most, descending=descending)
 
 
-def place_of(at: Snapshot, row: int, order: tuple[OrderField, ...]) -> Place:
+def cursor_of(snapshot: Snapshot, row: int, order: tuple[OrderField, ...]) -> Cursor:
     """Returns the place of a row, for a page token."""
     rows = np.array([row])
-    place: Place = []
+    cursor: Cursor = []
     for field, _ in order:
         if field.type is not FieldType.ID:
-            held = at.column(field.column, rows)[0].item()
-            place.append(_value(at, field, held) if field.column in at.columns.values else held)
-    return [*place, at.columns.ids.id_of(row)]
+            value = snapshot.column(field.column, rows)[0].item()
+            cursor.append(
+                _value(snapshot, field, value) if field.column in snapshot.columns.values else value
+            )
+    return [*cursor, snapshot.columns.ids.id_of(row)]
 
 
-def read_place(encoded: str, order: tuple[OrderField, ...]) -> Place:
+def read_cursor(encoded: str, order: tuple[OrderField, ...]) -> Cursor:
     """Parses the place in a page token. Raises `InvalidWrite` if it does not belong to this order."""
     try:
-        place = json.loads(encoded)
+        cursor = json.loads(encoded)
     except ValueError:
-        place = None
+        cursor = None
     keys = [each.field for each in order if each.field.type is not FieldType.ID]
     if (
-        not isinstance(place, list)
-        or len(place) != len(keys) + 1
-        or not isinstance(place[-1], str)
-        or not place[-1].isascii()
-        or not all(map(_is_value, keys, place))
+        not isinstance(cursor, list)
+        or len(cursor) != len(keys) + 1
+        or not isinstance(cursor[-1], str)
+        or not cursor[-1].isascii()
+        or not all(map(_is_value, keys, cursor))
     ):
         raise InvalidWrite(
             "page_token was not issued by this service; begin again without it", field="page_token"
         )
-    return place
+    return cursor
 
 
 def _is_value(field: Field, value: Any) -> bool:
@@ -126,13 +128,15 @@ def _is_value(field: Field, value: Any) -> bool:
     return isinstance(value, int | float) and NEVER <= value < -NEVER
 
 
-def _value(at: Snapshot, field: Field, code: int) -> Any:
-    value = at.columns.values[field.column].values[code]
+def _value(snapshot: Snapshot, field: Field, code: int) -> Any:
+    value = snapshot.columns.values[field.column].values[code]
     return value if field.part is None else value[field.part]
 
 
-def _by_id(at: Snapshot, fits: _Mask, after: str | None, most: int, *, descending: bool) -> _Rows:
-    ids = at.columns.ids
+def _by_id(
+    snapshot: Snapshot, fits: _Mask, after: str | None, most: int, *, descending: bool
+) -> _Rows:
+    ids = snapshot.columns.ids
     order = ids.order()
     if descending:
         left = order[: ids.position_of(after)] if after is not None else order
@@ -151,18 +155,18 @@ def _by_id(at: Snapshot, fits: _Mask, after: str | None, most: int, *, descendin
     return np.concatenate(found).astype(np.int64) if found else np.empty(0, np.int64)
 
 
-def _sort_key(at: Snapshot, by: OrderField) -> npt.NDArray[Any]:
+def _sort_key(snapshot: Snapshot, by: OrderField) -> npt.NDArray[Any]:
     """Returns a number for each row. The smallest number comes first in the order."""
-    held = at.column(by.field.column)
-    if by.field.column in at.columns.values:
-        held = _ranks(at, by.field)[0][held]
-    key: npt.NDArray[Any] = held.astype(np.float64 if held.dtype.kind == "f" else np.int64)
+    values = snapshot.column(by.field.column)
+    if by.field.column in snapshot.columns.values:
+        values = _ranks(snapshot, by.field)[0][values]
+    key: npt.NDArray[Any] = values.astype(np.float64 if values.dtype.kind == "f" else np.int64)
     return -np.maximum(key, NEVER + 1) if by.descending else key
 
 
-def _ranks(at: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], list[Any]]:
+def _ranks(snapshot: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], list[Any]]:
     """Returns the rank of each code among the distinct values, and the sorted keys of the values."""
-    values = at.columns.values[field.column].values
+    values = snapshot.columns.values[field.column].values
     keys = [_value_key(field, v if field.part is None else v[field.part]) for v in values]
     ordered = sorted(set(keys))
     rank = {key: number for number, key in enumerate(ordered)}
@@ -182,15 +186,15 @@ def _value_key(field: Field, value: str) -> Any:
 
 
 def _beyond(
-    at: Snapshot,
+    snapshot: Snapshot,
     columns: list[npt.NDArray[Any]],
     keys: list[OrderField],
-    after: Place,
+    after: Cursor,
     *,
     descending: bool,
 ) -> _Mask:
     """Returns a mask of the rows that come after a place."""
-    ids = at.columns.ids
+    ids = snapshot.columns.ids
     order = ids.order()
     found = np.zeros(len(order), np.bool_)
     rest = (
@@ -202,15 +206,15 @@ def _beyond(
     for column, by, value in zip(
         reversed(columns), reversed(keys), reversed(after[:-1]), strict=True
     ):
-        limit = _limit(at, by, value)
+        limit = _limit(snapshot, by, value)
         found = (column > limit) | ((column == limit) & found)
     return found
 
 
-def _limit(at: Snapshot, by: OrderField, value: Any) -> Any:
+def _limit(snapshot: Snapshot, by: OrderField, value: Any) -> Any:
     """Returns the sort key of a value."""
-    if by.field.column in at.columns.values:
-        _, ordered = _ranks(at, by.field)
+    if by.field.column in snapshot.columns.values:
+        _, ordered = _ranks(snapshot, by.field)
         key = _value_key(by.field, value)
         rank = bisect_left(ordered, key)
         value = 2 * rank - (rank == len(ordered) or ordered[rank] != key)
@@ -218,13 +222,13 @@ def _limit(at: Snapshot, by: OrderField, value: Any) -> Any:
 
 
 def _select(
-    at: Snapshot, fits: _Mask, columns: list[npt.NDArray[Any]], most: int, *, descending: bool
+    snapshot: Snapshot, fits: _Mask, columns: list[npt.NDArray[Any]], most: int, *, descending: bool
 ) -> _Rows:
     """Returns the first rows by several keys. Takes all rows below the key of the last wanted row. From those equal to
     it, takes the first by the remaining keys.
     """
     if not columns:
-        return _by_id(at, fits, None, most, descending=descending)
+        return _by_id(snapshot, fits, None, most, descending=descending)
     rows = np.flatnonzero(fits)
     key = columns[0][rows]
     if len(rows) > most:
@@ -234,16 +238,16 @@ def _select(
         tied[rows[key == limit]] = True
         return np.concatenate(
             [
-                _sorted(at, below, columns, descending=descending),
-                _select(at, tied, columns[1:], most - len(below), descending=descending),
+                _sorted(snapshot, below, columns, descending=descending),
+                _select(snapshot, tied, columns[1:], most - len(below), descending=descending),
             ]
         )
-    return _sorted(at, rows, columns, descending=descending)
+    return _sorted(snapshot, rows, columns, descending=descending)
 
 
 def _sorted(
-    at: Snapshot, rows: _Rows, columns: list[npt.NDArray[Any]], *, descending: bool
+    snapshot: Snapshot, rows: _Rows, columns: list[npt.NDArray[Any]], *, descending: bool
 ) -> _Rows:
-    by_id = np.argsort(at.columns.ids.column(rows), kind="stable")
+    by_id = np.argsort(snapshot.columns.ids.column(rows), kind="stable")
     rows = rows[by_id[::-1] if descending else by_id]
     return rows[np.lexsort([column[rows] for column in reversed(columns)])]

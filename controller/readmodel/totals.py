@@ -113,7 +113,7 @@ class Totals:
         self,
         domains: npt.NDArray[np.int32],
         values: Mapping[str, npt.NDArray[Any]],
-        spelled: Mapping[str, Sequence[Any]],
+        interned: Mapping[str, Sequence[Any]],
         by: int,
         *,
         whole: bool,
@@ -121,7 +121,7 @@ class Totals:
         """Adds (`by` is 1) or removes (-1) some fields of many nodes.
 
         `domains` holds the domain code of each node. `values` holds each node's value by field, or its code if the
-        field is in `spelled`. `whole` means that all fields are given, so that the number of nodes changes too.
+        field is in `interned`. `whole` means that all fields are given, so that the number of nodes changes too.
         """
         if not len(domains):
             return
@@ -131,31 +131,31 @@ class Totals:
         matrix, rows = self._matrix.reshape(-1), domains.astype(np.int64) * _WIDTH
         if whole:
             np.add.at(matrix, rows, by)
-        for name, held in values.items():
+        for name, array in values.items():
             if name in ENUMS:
-                shown = np.where(held < ENUMS[name], held, 0).astype(np.int64)
+                shown = np.where(array < ENUMS[name], array, 0).astype(np.int64)
                 np.add.at(matrix, rows + _STARTS[name] + shown, by)
             if name in SUMMED:
-                np.add.at(matrix, rows + _STARTS[name], by * held.astype(np.float64))
+                np.add.at(matrix, rows + _STARTS[name], by * array.astype(np.float64))
             if name in DISTRIBUTIONS:
-                self._distribute(name, domains, held, spelled.get(name), by)
+                self._distribute(name, domains, array, interned.get(name), by)
 
     def _distribute(
         self,
         name: str,
         domains: npt.NDArray[np.int32],
-        held: npt.NDArray[Any],
-        spelled: Sequence[Any] | None,
+        array: npt.NDArray[Any],
+        interned: Sequence[Any] | None,
         by: int,
     ) -> None:
-        codes = held
-        if spelled is None:
-            numbers, codes = np.unique(held, return_inverse=True)
-            spelled = numbers.tolist()
-        pairs, counts = np.unique(domains * np.int64(len(spelled)) + codes, return_counts=True)
+        codes = array
+        if interned is None:
+            numbers, codes = np.unique(array, return_inverse=True)
+            interned = numbers.tolist()
+        pairs, counts = np.unique(domains * np.int64(len(interned)) + codes, return_counts=True)
         for pair, count in zip(pairs.tolist(), counts.tolist(), strict=True):
-            domain, code = divmod(pair, len(spelled))
-            self._add(domain, name, spelled[code], by * count)
+            domain, code = divmod(pair, len(interned))
+            self._add(domain, name, interned[code], by * count)
 
     def _make_room(self, domain: int) -> None:
         if domain >= len(self._matrix):
@@ -165,10 +165,10 @@ class Totals:
 
     def _add(self, domain: int, name: str, value: Any, by: int) -> None:
         """Counts a value in its domain and in all groups that contain the domain."""
-        held = self._distributions.get(domain)
-        if held is None:
-            held = self._distributions[domain] = _empty()
-        for counters in (held, *self._groups_of.get(domain, ())):
+        distribution = self._distributions.get(domain)
+        if distribution is None:
+            distribution = self._distributions[domain] = _empty()
+        for counters in (distribution, *self._groups_of.get(domain, ())):
             counter = counters[name]
             left = counter[value] + by
             if left:
@@ -181,11 +181,11 @@ class Totals:
         codes = tuple(code for code in domains if code < len(self._matrix))
         if len(codes) < GROUPED_FROM:
             return Sums(self._row_of(codes), self._added_up(codes))
-        held = self._groups.get(codes)
-        if held is None:
-            held = self._make_group(codes)
+        cached = self._groups.get(codes)
+        if cached is None:
+            cached = self._make_group(codes)
         self._groups.move_to_end(codes)
-        return Sums(self._row_of(codes), held)
+        return Sums(self._row_of(codes), cached)
 
     def counted_in(self, domains: Sequence[int]) -> int:
         """Returns the number of changes in some domains. While it stays the same, their totals do too."""
@@ -206,13 +206,15 @@ class Totals:
 
     def _make_group(self, codes: tuple[int, ...]) -> Distributions:
         if len(self._groups) == MAX_GROUPS:
-            left, held = self._groups.popitem(last=False)
+            left, evicted = self._groups.popitem(last=False)
             for code in left:
-                self._groups_of[code] = [each for each in self._groups_of[code] if each is not held]
-        made = self._groups[codes] = self._added_up(codes)
+                self._groups_of[code] = [
+                    each for each in self._groups_of[code] if each is not evicted
+                ]
+        sums = self._groups[codes] = self._added_up(codes)
         for code in codes:
-            self._groups_of.setdefault(code, []).append(made)
-        return made
+            self._groups_of.setdefault(code, []).append(sums)
+        return sums
 
     def _added_up(self, codes: Sequence[int]) -> Distributions:
         added = _empty()

@@ -309,7 +309,7 @@ class Replica:
             for offset, data in commits:
                 self._apply(offset, data)
             await asyncio.sleep(0)
-            await self.store.relieve()
+            await self.store.wait_for_writer()
 
     def _apply(self, offset: int, data: bytes) -> None:
         commit = event_pb2.Commit.FromString(data)
@@ -417,7 +417,7 @@ class Replica:
             async for commits in pages:
                 for offset, data in commits:
                     self._apply(offset, data)
-                await self.store.relieve()
+                await self.store.wait_for_writer()
 
     async def _run_as_master(self, lease: MastershipLease) -> None:
         """Writes until the lease is lost or the journal fails."""

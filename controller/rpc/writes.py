@@ -110,7 +110,7 @@ async def write_as_parent(
     return await write(replica, request, caller, parent, resource, decide_as_master, show)
 
 
-def made_id(caller: Caller, request_id: str, digits: int, *more: object) -> str:
+def generated_id(caller: Caller, request_id: str, digits: int, *more: object) -> str:
     """Returns a hexadecimal id: random, but the same if a request is repeated. `more` tells a request's ids apart."""
     if not request_id:
         return secrets.token_hex(digits // 2)

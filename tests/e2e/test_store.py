@@ -93,7 +93,7 @@ def test_killed_controller_comes_back_with_all_it_acknowledged(
     federation.processes[f"{DOMAIN}/r1"].stop()
     federation.start_controller(DOMAIN)
     federation.wait_for_master(DOMAIN)
-    last = told(federation, "store is open")[-1]
+    last = told(federation, "opened the store")[-1]
     assert last["anew"] == ""
     assert last["subjects"] > KILLS * NODES_A_LIFE
     with Clients(federation.address(DOMAIN)) as client:
@@ -102,5 +102,5 @@ def test_killed_controller_comes_back_with_all_it_acknowledged(
         reply = client.stub.ListNodes(everywhere, timeout=DEADLINE_S)
         assert reply.total_size == NODES_A_LIFE
         assert reply.read_model.pending_node_count == 0
-    restored = told(federation, "rows of nodes are restored")[-1]
+    restored = told(federation, "restored node rows")[-1]
     assert (restored["rows"], restored["pending"]) == (KILLS * NODES_A_LIFE, 0)

@@ -29,7 +29,7 @@ from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMetho
 from controller.features.enrollment.join import JoinService
 from controller.features.enrollment.renewal import Renewals
 from controller.fleet.enrollment import tokens
-from controller.fleet.enrollment.enrollments import Newcomer, Waiting, admit
+from controller.fleet.enrollment.enrollments import Newcomer, OpenCounts, admit
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.enrollment.stages import Stage
 from controller.fleet.facts import timestamp
@@ -95,7 +95,7 @@ class _Newcomers(InProcess):
         self._issuer = Issuer(config.authority, DOMAIN, authenticator)
         renewals = Renewals(replica, self._issuer, authenticator)
         self._service = JoinService(
-            replica, self._issuer, authenticator, renewals, lambda: Waiting(replica.state)
+            replica, self._issuer, authenticator, renewals, lambda: OpenCounts(replica.state)
         )
         #: Each case has its own address, because the controller limits the failures of one address.
         self._hosts = itertools.count(1)

@@ -7,7 +7,14 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from controller.features.rollouts.run import Next, Own, Run, holder_of, next_run, seen_from
+from controller.features.rollouts.run import (
+    OwnNodes,
+    Run,
+    RunDecision,
+    holder_of,
+    next_run,
+    rollout_in,
+)
 from controller.fleet.facts import Facts
 from controller.fleet.rollout.attempts import attempt_key
 from controller.fleet.rollout.orders import declared, strictest_order
@@ -139,10 +146,10 @@ class Rollouts:
         key = attempt_key(domain, f"nodes/{node}")
         proposal.write(*key, attempt, principal=principal)
 
-    def _due(self, replica: Replica, domain: str) -> Next | None:
+    def _due(self, replica: Replica, domain: str) -> RunDecision | None:
         """Returns the next record of a domain, or None if nothing changes."""
         state, run = replica.state, Run(domain, ROOT_DOMAIN, SUBJECT)
-        rollout = seen_from(state, run)
+        rollout = rollout_in(state, run)
         if rollout is None:
             return None
         before = run.key_in(domain).read(state) or facts_pb2.RolloutRun()
@@ -150,7 +157,7 @@ class Rollouts:
         due = next_run(before, holder, rollout, self._own(state, domain))
         return due if due.run != before or due.may_begin else None
 
-    def _own(self, state: FleetState, domain: str) -> Own:
+    def _own(self, state: FleetState, domain: str) -> OwnNodes:
         """Returns what has become of the nodes of a domain, as its log says."""
         target, ready = _target_in(state), self._ready(state, domain)
         waves = [rollout_pb2.RolloutWaveCounts() for _ in range(self._waves)]
@@ -168,7 +175,7 @@ class Rollouts:
             elif attempt.target == target:
                 counts.failed += 1
                 used.failures += 1
-        return Own(waves, used)
+        return OwnNodes(waves, used)
 
     def _attempts(self, state: FleetState, domain: str) -> dict[str, facts_pb2.RolloutAttempt]:
         """Returns the last attempt of each node of a domain, as a log says. It is empty if there is none."""

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from controller.fleet.facts import digest_of, held_of
+from controller.fleet.facts import digest_of, siblings_by_key
 from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity, StreamId
@@ -176,7 +176,7 @@ def left_behind(state: State) -> dict[str, Any]:
         "subjects": {
             (domain, subject): digest_of(
                 state,
-                held_of(state, domain, subject, sorted(state.table.peek(domain, subject))),
+                siblings_by_key(state, domain, subject, sorted(state.table.peek(domain, subject))),
             )
             for (domain, _), subjects in state.table.subjects.items()
             for subject in subjects

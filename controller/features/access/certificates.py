@@ -44,17 +44,17 @@ class CertificateReloader:
             while True:
                 self._warn_of_expiry()
                 await asyncio.sleep(LOOK_S)
-                if self._look():
+                if self._reload():
                     for address in self._addresses:
                         await self._probe(address)
 
-    def _look(self) -> bool:
+    def _reload(self) -> bool:
         try:
             renewed = self._held.reload()
         except TrustError as error:
             if str(error) != self._logged_problem:
                 self._logged_problem = str(error)
-                _log.error("certificates cannot be read again", extra={"error": str(error)})
+                _log.error("failed to reload certificates", extra={"error": str(error)})
             return False
         self._logged_problem = ""
         if renewed:
@@ -69,13 +69,13 @@ class CertificateReloader:
         try:
             presented = fingerprint(await asyncio.to_thread(served_certificate, address))
         except (OSError, TrustError) as error:
-            _log.warning("the certificate shown is not known", extra={"error": str(error)})
+            _log.warning("failed to probe the listener certificate", extra={"error": str(error)})
             return
         if presented == wanted:
             _log.info("certificate renewed", extra={"fingerprint": presented})
         else:
             _log.error(
-                "the listener shows another certificate than its files hold",
+                "listener certificate differs from its files",
                 extra={"fingerprint": presented, "expected": wanted},
             )
 
@@ -89,6 +89,6 @@ class CertificateReloader:
             return
         self._expiry_warned_s = now_s
         _log.warning(
-            "the certificate is due for renewal",
+            "certificate is due for renewal",
             extra={"valid_until": leaf.not_valid_after_utc.isoformat()},
         )

@@ -65,25 +65,28 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
                 "reason", "is required: others read it when they wonder why they are refused"
             )
         self._check_reach(domain)
-        asked = read_request(request, domain, self._parent_of)
-        if asked.certificates.HasField("fingerprint") and not asked.principal:
-            known = issued_to(self._state, domain, asked.certificates.fingerprint)
-            asked = asked._replace(principal=known)
-        subject = asked.subject
+        revocation_request = read_request(request, domain, self._parent_of)
+        if (
+            revocation_request.certificates.HasField("fingerprint")
+            and not revocation_request.principal
+        ):
+            known = issued_to(self._state, domain, revocation_request.certificates.fingerprint)
+            revocation_request = revocation_request._replace(principal=known)
+        subject = revocation_request.subject
 
         def decide(draft: WriteContext) -> None:
             facts = draft.proposal
             check_domain(facts, domain)
             name = self.kind.name(domain, subject)
             check_etag(request.etag, self.kind.etag(facts, domain, subject), name)
-            self._check_room(domain, subject)
+            self._check_quota(domain, subject)
             earlier = read_entry(facts, domain, subject)
             earlier_s = (earlier.issued_before_s or 0) if earlier is not None else 0
             draft.write(
                 domain,
                 subject,
                 REVOCATION,
-                spec_of(asked, request.reason, earlier_s, facts.wall_ms),
+                spec_of(revocation_request, request.reason, earlier_s, facts.wall_ms),
             )
 
         return await self.write(request, caller, domain, subject, decide)
@@ -123,7 +126,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
                 domain=domain,
             )
 
-    def _check_room(self, domain: str, subject: str) -> None:
+    def _check_quota(self, domain: str, subject: str) -> None:
         if not self._replica.revocations.has_room(domain, subject):
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,

@@ -74,9 +74,11 @@ class TrustAnchors(Reconciler[AuthorityFile]):
         return all(c.domain != file.domain for c in config.children if c.controller in refused)
 
     async def _read(self, file: AuthorityFile) -> tuple[bytes, ...]:
-        held, own = self.replica.credentials, self.replica.config.controller.domain
+        credentials, own = self.replica.credentials, self.replica.config.controller.domain
         # Without TLS, there are no trusted certificates to verify the authority against.
-        place = place_of(file.domain, own, held, self.state) if held is not None else None
+        place = (
+            place_of(file.domain, own, credentials, self.state) if credentials is not None else None
+        )
         return await asyncio.to_thread(read_authorities, file, place)
 
     def _write(self, proposal: Proposal, domain: str, certificates: tuple[bytes, ...]) -> None:

@@ -28,7 +28,7 @@ MAX_RECORD_BYTES = 256 * 1024
 RESERVED_SHARE = 1 / 8
 
 
-class News(enum.StrEnum):
+class EventType(enum.StrEnum):
     """What happened to an item: the type of a message."""
 
     BEGAN = "attention.began"
@@ -46,7 +46,7 @@ class Announcements:
         self.waiting = list(record.waiting)
         self._delay_s = delay_s
         #: Since when each difference exists, in monotonic seconds.
-        self._since_s: dict[tuple[News, str], float] = {}
+        self._since_s: dict[tuple[EventType, str], float] = {}
         #: Messages that the receiver may have got, although it did not confirm them.
         self._tried = {message.id for message in record.waiting}
 
@@ -56,53 +56,53 @@ class Announcements:
 
     def due(
         self, items: Iterable[Item], queue: AttentionQueue, now_s: float, *, complete: bool
-    ) -> list[tuple[News, str]]:
+    ) -> list[tuple[EventType, str]]:
         """Returns the news that the receiver is to be told, each with the item's id.
 
         `items` are those that matter to it. Without `complete`, the queue may lack items, so none has ended.
         """
         differences = list(self._differences(items))
         if complete:
-            ended = (id_ for id_, item in self.open.items() if not _stands(item, queue))
-            differences += ((News.ENDED, id_) for id_ in ended)
+            ended = (id_ for id_, item in self.open.items() if not _is_active(item, queue))
+            differences += ((EventType.ENDED, id_) for id_ in ended)
         self._since_s = {each: self._since_s.get(each, now_s) for each in differences}
         return [each for each, at_s in self._since_s.items() if now_s - at_s >= self._delay_s]
 
-    def _differences(self, items: Iterable[Item]) -> Iterator[tuple[News, str]]:
+    def _differences(self, items: Iterable[Item]) -> Iterator[tuple[EventType, str]]:
         groups = {(each.kind, each.domain): each for each in self.open.values() if each.examples}
         for item in items:
             before, group = self.open.get(item.id), groups.get((item.kind.number, item.domain))
             if before is not None:
                 if item.severity > before.severity:
-                    yield News.ESCALATED, item.id
+                    yield EventType.ESCALATED, item.id
             elif group is None or item.severity > group.severity:
-                yield News.BEGAN, item.id
+                yield EventType.BEGAN, item.id
 
     def enqueue(
-        self, messages: Sequence[tuple[News, attention_pb2.AttentionItem, str]], now_ms: int
+        self, messages: Sequence[tuple[EventType, attention_pb2.AttentionItem, str]], now_ms: int
     ) -> None:
         """Adds messages, each with its id. Without room for the beginning of an item, that is due again later."""
         size = self.record().ByteSize()
-        for news, item, message_id in messages:
-            if news is News.BEGAN and size > _room_for(item):
+        for event_type, item, message_id in messages:
+            if event_type is EventType.BEGAN and size > _size_limit_for(item):
                 continue
-            if news is News.ENDED:
+            if event_type is EventType.ENDED:
                 del self.open[item.id]
-                if self._forget_unheard(item.id):
+                if self._drop_undelivered(item.id):
                     continue
             else:
                 self.open[item.id] = item
             self.waiting.append(
                 receivers_pb2.WebhookMessage(
-                    id=message_id, type=news, time=timestamp(now_ms), item=item
+                    id=message_id, type=event_type, time=timestamp(now_ms), item=item
                 )
             )
             size += 2 * item.ByteSize()
 
-    def _forget_unheard(self, item_id: str) -> bool:
+    def _drop_undelivered(self, item_id: str) -> bool:
         """Drops the messages about an ended item if the receiver cannot have heard of it. Returns whether it did."""
         unsent = [each for each in self.waiting if each.item.id == item_id]
-        if not unsent or unsent[0].type != News.BEGAN or unsent[0].id in self._tried:
+        if not unsent or unsent[0].type != EventType.BEGAN or unsent[0].id in self._tried:
             return False
         self.waiting = [each for each in self.waiting if each.item.id != item_id]
         return True
@@ -124,12 +124,12 @@ class Announcements:
         self.waiting.sort(key=lambda each: each.item.id == message.item.id)
 
 
-def _room_for(item: attention_pb2.AttentionItem) -> float:
+def _size_limit_for(item: attention_pb2.AttentionItem) -> float:
     """Returns the size of the record up to which the beginning of an item is added."""
     return MAX_RECORD_BYTES * (1 - RESERVED_SHARE * (Severity.CRITICAL - item.severity))
 
 
-def _stands(item: attention_pb2.AttentionItem, queue: AttentionQueue) -> bool:
+def _is_active(item: attention_pb2.AttentionItem, queue: AttentionQueue) -> bool:
     """Tells whether the cause of an item exists; for a group, as long as one member has the problem."""
     kind = KINDS.get(item.kind)
     if kind is None:

@@ -89,7 +89,7 @@ class AuditExport:
         if settings.tls:
             try:
                 self._tls = ssl.create_default_context(cafile=settings.ca or None)
-                self._show_identity()
+                self._load_client_certificate()
             except OSError as error:
                 raise ConfigError(f"the files of audit_receiver cannot be used: {error}") from error
 
@@ -100,20 +100,20 @@ class AuditExport:
 
     async def run(self, journal: Journal) -> None:
         """Sends entries until cancelled. Raises `LogError` if the log cannot be read."""
-        replica, asked = self._replica, audit_pb2.WatchAuditEntriesRequest()
+        replica, watch_request = self._replica, audit_pb2.WatchAuditEntriesRequest()
         record = DurableRecord(replica.log, journal, self.name)
-        tokens = ResumeTokens(replica.state, asked, replica.log_nonce, (Lane.AUDIT,))
+        tokens = ResumeTokens(replica.state, watch_request, replica.log_nonce, (Lane.AUDIT,))
         caller = Caller(f"controller:{replica.config.controller.id}", "")
-        held = receivers_pb2.AuditPosition.FromString(await record.load())
+        audit_position = receivers_pb2.AuditPosition.FromString(await record.load())
         # Another log has other offsets. A log that was set back can end before the position.
-        is_here = held.log == replica.log_nonce
-        offset = min(held.next_offset, replica.state.next_offset) if is_here else 0
+        is_here = audit_position.log == replica.log_nonce
+        offset = min(audit_position.next_offset, replica.state.next_offset) if is_here else 0
         # Whether the stored position is behind all that was sent.
         is_behind = False
         while True:
-            asked.resume_token = tokens.of(offset)
+            watch_request.resume_token = tokens.of(offset)
             with suppress(SlowWatcher):
-                watch = self._audit.watch_audit_entries(asked, caller)
+                watch = self._audit.watch_audit_entries(watch_request, caller)
                 async with aclosing(_batches(watch)) as batches:
                     async for batch in batches:
                         offset = tokens.offset_of(batch[-1].resume_token)
@@ -134,22 +134,22 @@ class AuditExport:
         try:
             while True:
                 try:
-                    self._show_identity()
+                    self._load_client_certificate()
                     await deliver(self._settings.address, self._tls, frames)
                     break
                 except OSError as error:
                     problem = f"{type(error).__name__}: {error}"
                 if problem != logged_error:
                     logged_error = problem
-                    _log.warning("audit entries wait for their receiver", extra={"error": problem})
+                    _log.warning("audit receiver unreachable; will retry", extra={"error": problem})
                 await asyncio.sleep(BACKOFF.delay_ms(failures, random.random()) / 1000)  # noqa: S311 jitter
                 failures += 1
         finally:
             self._waiting_since_s = None
         if logged_error:
-            _log.warning("the receiver of audit entries is back")
+            _log.warning("audit receiver reachable again")
 
-    def _show_identity(self) -> None:
+    def _load_client_certificate(self) -> None:
         """Reads the client certificate, which may have been renewed. Raises `OSError`."""
         if self._tls is not None and self._settings.identity:
             self._tls.load_cert_chain(self._settings.identity)

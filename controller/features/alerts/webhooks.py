@@ -24,7 +24,7 @@ from google.protobuf.json_format import MessageToDict
 
 from controller.config.receivers import SEVERITIES, WebhookSection
 from controller.config.sections import ConfigError
-from controller.features.alerts.announcements import Announcements, News
+from controller.features.alerts.announcements import Announcements, EventType
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.items import ItemReader, is_known
 from controller.features.attention.marks import MarkState
@@ -119,12 +119,12 @@ class Webhook:
     async def run(self, journal: Journal) -> None:
         """Sends messages until cancelled. Raises `LogUnavailable` if the record cannot be read."""
         record = DurableRecord(self._replica.log, journal, self.name)
-        held = receivers_pb2.WebhookRecord.FromString(await record.load())
-        announced = self._announced = Announcements(held, self._settings.delay_s)
+        webhook_record = receivers_pb2.WebhookRecord.FromString(await record.load())
+        announced = self._announced = Announcements(webhook_record, self._settings.delay_s)
         failures, next_s, logged_error = 0, 0.0, ""
         async with httpx.AsyncClient(verify=self._trusted, timeout=TIMEOUT_S) as http:
             while True:
-                if self._note_news():
+                if self._enqueue_changes():
                     await record.store(announced.record().SerializeToString())
                 if not announced.waiting or time.monotonic() < next_s:
                     await asyncio.sleep(LOOK_S)
@@ -133,11 +133,11 @@ class Webhook:
                 await record.store(announced.record().SerializeToString())
                 if problem and problem != logged_error:
                     _log.warning(
-                        "a webhook waits for its receiver",
+                        "webhook delivery failed; will retry",
                         extra={"to": self.name, "error": problem},
                     )
                 elif logged_error and not problem:
-                    _log.warning("the receiver of a webhook is back", extra={"to": self.name})
+                    _log.warning("webhook receiver reachable again", extra={"to": self.name})
                 logged_error = problem
                 failures = failures + 1 if problem else 0
                 if problem:
@@ -146,19 +146,19 @@ class Webhook:
 
     # Finding news.
 
-    def _note_news(self) -> bool:
+    def _enqueue_changes(self) -> bool:
         """Adds messages for what has changed. Returns whether there may be any."""
         queue, announced, now_ms = self._feed.queue, self._announced, wall_clock_ms()
         messages = []
-        for news, id_ in announced.due(
+        for event_type, id_ in announced.due(
             self._items(now_ms), queue, time.monotonic(), complete=self._feed.complete
         ):
             message = announced.open.get(id_)
-            if news is not News.ENDED and (item := queue.get(id_)) is not None:
-                scored = self._reader.look_at(item, now_ms, self._replica.state)
+            if event_type is not EventType.ENDED and (item := queue.get(id_)) is not None:
+                scored = self._reader.score(item, now_ms, self._replica.state)
                 message = next(self._reader.messages([scored]))
             if message is not None:
-                messages.append((news, message, f"msg_{uuid.uuid4().hex}"))
+                messages.append((event_type, message, f"msg_{uuid.uuid4().hex}"))
         announced.enqueue(messages, now_ms)
         return bool(messages)
 
@@ -172,7 +172,7 @@ class Webhook:
                 and item.kind.name in self._kinds
                 and is_known(item, freshness)
             ):
-                scored = self._reader.look_at(item, now_ms, self._replica.state)
+                scored = self._reader.score(item, now_ms, self._replica.state)
                 if scored.state is MarkState.OPEN:
                     yield item
 
@@ -191,7 +191,7 @@ class Webhook:
                 return f"{type(error).__name__}: {error}"
             if not 200 <= status < 300:
                 if status in REFUSALS:
-                    self._set_aside(message, status)
+                    self._postpone(message, status)
                 return f"it answers {status}"
             self._announced.done(message)
         return ""
@@ -212,13 +212,13 @@ class Webhook:
         ) as response:
             return response.status_code
 
-    def _set_aside(self, message: receivers_pb2.WebhookMessage, status: int) -> None:
+    def _postpone(self, message: receivers_pb2.WebhookMessage, status: int) -> None:
         """Lets the other messages go first. Gives a message up that was refused for too long."""
         if wall_clock_ms() - message.time.ToMilliseconds() < MAX_REFUSED_MS:
             self._announced.postpone(message)
             return
         _log.error(
-            "a message is given up, because its receiver has refused it for a day",
+            "dropping a webhook message that was refused for a day",
             extra={"to": self.name, "item": message.item.name, "status": status},
         )
         self._announced.done(message)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.features.attention.api import AttentionService
 from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.reconciler import MarkEnding
+from controller.features.attention.reconciler import MarkCleaner
 from controller.rpc.host import Host
 from souverix.v1 import attention_pb2
 
@@ -14,6 +14,6 @@ def install(host: Host) -> None:
     replica = host.replica
     feed = AttentionFeed(replica, host.links.peers, host.signals)
     host.run_always(feed)
-    host.run_on_master(MarkEnding(replica, feed))
+    host.run_on_master(MarkCleaner(replica, feed))
     host.serve(attention_pb2, AttentionService(replica, feed))
     host.add_gauges(feed.gauges)

@@ -38,7 +38,7 @@ from federation.errors import InvalidField, NotFound
 from souverix.v1 import attention_pb2
 
 #: Shortest interval between two updates for one watcher, in seconds. People do not read a screen faster.
-LOOK_INTERVAL_S = 0.25
+UPDATE_INTERVAL_S = 0.25
 
 ItemStep = Step[attention_pb2.AttentionItem]
 
@@ -60,7 +60,7 @@ class AttentionService(Part):
         wanted = ItemFilter(self._replica, request)
         # All pages use the scores at the time of the first page, because scores grow while the client
         # reads.
-        now_ms, after = _place(page)
+        now_ms, after = _cursor(page)
         reader, is_past = self._reader, request.HasField("as_of_time")
         if is_past:
             now_ms = past_time_ms(request)
@@ -112,8 +112,8 @@ class AttentionService(Part):
 
         def decide(draft: WriteContext) -> None:
             check_etag(request.etag, item_etag(draft.proposal, item), request.name)
-            held, now_ms = mark_key(item).read(draft.proposal), draft.proposal.wall_ms
-            mark = new_mark(item, held, request.state, request.reason, snooze_ms, now_ms)
+            previous, now_ms = mark_key(item).read(draft.proposal), draft.proposal.wall_ms
+            mark = new_mark(item, previous, request.state, request.reason, snooze_ms, now_ms)
             draft.write(*mark_key(item), mark)
 
         def show(facts: Facts, reply: attention_pb2.MarkAttentionItemResponse) -> None:
@@ -136,7 +136,7 @@ class AttentionService(Part):
         return item
 
     def _message(self, item: Item, facts: Facts | None = None) -> attention_pb2.AttentionItem:
-        scored = self._reader.look_at(item, wall_clock_ms(), facts or self._replica.state)
+        scored = self._reader.score(item, wall_clock_ms(), facts or self._replica.state)
         return next(self._reader.messages([scored], facts))
 
 
@@ -146,24 +146,26 @@ def _present_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
 
 def _seen(request: attention_pb2.MarkAttentionItemRequest) -> Item:
     """Returns the item that another controller saw. Raises `InvalidWrite`."""
-    seen = request.seen
-    if seen.kind in KINDS and int(seen.severity) in set(Severity):
-        cause = Cause(KINDS[seen.kind], check_id(seen.domain, "seen.domain"), seen.resource)
+    forwarded = request.seen
+    if forwarded.kind in KINDS and int(forwarded.severity) in set(Severity):
+        cause = Cause(
+            KINDS[forwarded.kind], check_id(forwarded.domain, "seen.domain"), forwarded.resource
+        )
         if request.name == item_name(item_id(cause)):
             return Item(
                 *cause,
-                Severity(seen.severity),
-                seen.since.ToMilliseconds(),
-                seen.cause,
-                seen.next_step,
-                nodes=seen.node_count,
+                Severity(forwarded.severity),
+                forwarded.since.ToMilliseconds(),
+                forwarded.cause,
+                forwarded.next_step,
+                nodes=forwarded.node_count,
                 id=item_id(cause),
-                examples=tuple(seen.examples),
+                examples=tuple(forwarded.examples),
             )
     raise InvalidField("seen", "is not the item that name names; the controllers' versions differ")
 
 
-def _place(page: Page) -> tuple[int, tuple[float, str] | None]:
+def _cursor(page: Page) -> tuple[int, tuple[float, str] | None]:
     """Returns the time to compute scores for, and the last item of the previous page. Raises `InvalidWrite`."""
     if not page.after:
         return wall_clock_ms(), None
@@ -226,7 +228,7 @@ class ItemWatch:
             if now() >= bookmark:
                 bookmark = now() + BOOKMARK_INTERVAL_S
                 yield Step(token)
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(UPDATE_INTERVAL_S)
         yield Step(token)
 
     def _changes(self, token: str, since: int = -1) -> Iterator[ItemStep]:

@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from controller.features.attention.catalogue import KINDS
-from controller.features.attention.marks import MarkState, counts, state_of
+from controller.features.attention.marks import MarkState, applies_to, state_of
 from controller.features.attention.queue import AttentionQueue, Item
 from controller.features.attention.scores import Score, score_of
 from controller.fleet.attention.rules import Weights
@@ -18,8 +18,8 @@ from controller.fleet.facts import (
     Facts,
     digest_of,
     effective_time,
-    held_of,
     optional_timestamp,
+    siblings_by_key,
     timestamp,
 )
 from controller.fleet.facts import state_of as committed
@@ -101,7 +101,7 @@ class ItemReader:
         found = 0
         for item in self._queue.items():
             if is_known(item, freshness) and wanted.may_hold(item):
-                scored = self.look_at(item, now_ms, self._facts)
+                scored = self.score(item, now_ms, self._facts)
                 if wanted.holds(scored):
                     by_domain[item.domain].append(scored)
                     found += 1
@@ -114,7 +114,7 @@ class ItemReader:
         selected = nsmallest(TOP_OF_ALL, tops, key=by_score)
         return selected, found - len(selected)
 
-    def look_at(self, item: Item, now_ms: int, facts: Facts) -> ScoredItem:
+    def score(self, item: Item, now_ms: int, facts: Facts) -> ScoredItem:
         """Returns an item with its current score, state and mark."""
         mark = facts.winner(mark_key(item))
         path = committed(facts).authority.path_of(item.domain) or (item.domain,)
@@ -168,7 +168,7 @@ def _message_of(
         as_of_time=optional_timestamp(freshness.as_of_ms(item.domain)),
         unreachable_since_time=optional_timestamp(freshness.unreachable_since_ms(item.domain)),
     )
-    if scored.mark is not None and counts(scored.mark.body(), item):
+    if scored.mark is not None and applies_to(scored.mark.body(), item):
         message.mark.CopyFrom(scored.mark.body())
         message.mark_principal = scored.mark.principal
         message.mark_time.CopyFrom(effective_time(committed(facts), mark_key(item), scored.mark))
@@ -187,4 +187,6 @@ def item_name(id_: str) -> str:
 
 def item_etag(facts: Facts, item: Item) -> str:
     """Returns an etag that changes with each mark."""
-    return digest_of(facts, held_of(facts, item.domain, item_name(item.id), [ATTENTION_MARK]))
+    return digest_of(
+        facts, siblings_by_key(facts, item.domain, item_name(item.id), [ATTENTION_MARK])
+    )

@@ -42,7 +42,7 @@ STANDING: Final = (
 )
 
 
-def counts(mark: attention_pb2.AttentionMark, item: Item) -> bool:
+def applies_to(mark: attention_pb2.AttentionMark, item: Item) -> bool:
     """Returns whether a mark still counts for an item."""
     if mark.state not in STANDING:
         return False
@@ -57,7 +57,7 @@ def counts(mark: attention_pb2.AttentionMark, item: Item) -> bool:
 
 def state_of(mark: attention_pb2.AttentionMark | None, item: Item, now_ms: int) -> MarkState:
     """Returns the current state of an item."""
-    if mark is None or not counts(mark, item):
+    if mark is None or not applies_to(mark, item):
         return MarkState.OPEN
     if (
         mark.state == attention_pb2.ATTENTION_STATE_SNOOZED
@@ -86,14 +86,14 @@ def check_mark(state: int, reason: str, snooze_ms: int) -> None:
 
 def new_mark(
     item: Item,
-    held: attention_pb2.AttentionMark | None,
+    previous: attention_pb2.AttentionMark | None,
     state: int,
     reason: str,
     snooze_ms: int,
     now_ms: int,
 ) -> attention_pb2.AttentionMark:
     """Returns a mark that replaces the present one. Raises `WrongState` if there is none to withdraw."""
-    if state == MarkState.OPEN and (held is None or held.state not in STANDING):
+    if state == MarkState.OPEN and (previous is None or previous.state not in STANDING):
         raise WrongState(
             f"attention/{item.id} is neither acknowledged nor snoozed; there is nothing to take back",
             subject=f"attention/{item.id}",
@@ -112,11 +112,11 @@ def new_mark(
     )
 
 
-def ending(held: attention_pb2.AttentionMark) -> attention_pb2.AttentionMark:
+def withdrawal(previous: attention_pb2.AttentionMark) -> attention_pb2.AttentionMark:
     """Returns a mark that withdraws the one on an ended item, so that it does not count for the next occurrence."""
     return attention_pb2.AttentionMark(
         state=attention_pb2.ATTENTION_STATE_OPEN,
         reason=CAUSE_ENDED,
-        kind=held.kind,
-        subject=held.subject,
+        kind=previous.kind,
+        subject=previous.subject,
     )

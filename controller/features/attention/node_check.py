@@ -46,15 +46,15 @@ class CheckedNode:
         history: History,
         analyzer: DriftAnalyzer,
         supply_policy: AdmissionPolicy,
-        at: NodeAt,
+        node_at: NodeAt,
     ) -> None:
         self.facts, self.limits, _, self.now_ms = context
         self.history = history
         self.analyzer = analyzer
         self.supply_policy = supply_policy
-        self.at = at
-        self.domain, self.subject = at.home.domain, at.subject
-        self.id = at.subject.partition("/")[2]
+        self.at = node_at
+        self.domain, self.subject = node_at.home.domain, node_at.subject
+        self.id = node_at.subject.partition("/")[2]
         self.lifecycle, self.stage_since_ms = self.dated_value(LIFECYCLE, "last_transition_time")
         self.stage = stage_of(self.lifecycle)
         #: The earliest time at which a check may have another result, although nothing is written.

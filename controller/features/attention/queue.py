@@ -72,9 +72,9 @@ class _Bucket:
             heapq.heappush(self._order, (member.since_ms, subject))
 
     def drop(self, subject: str) -> None:
-        held = self.members.pop(subject, None)
-        if held is not None:
-            self._severities[held.severity] -= 1
+        member = self.members.pop(subject, None)
+        if member is not None:
+            self._severities[member.severity] -= 1
 
     @property
     def severity(self) -> Severity:
@@ -132,11 +132,11 @@ class AttentionQueue:
 
     def put(self, source: str, conditions: Sequence[Condition]) -> None:
         """Replaces the conditions of a source."""
-        held = self._of_source.get(source, ())
-        if not conditions and not held:
+        previous = self._of_source.get(source, ())
+        if not conditions and not previous:
             return
         causes = tuple(condition.cause for condition in conditions)
-        for cause in held:
+        for cause in previous:
             if cause not in causes:
                 self._bucket(cause).drop(cause.subject)
         for condition in conditions:
@@ -144,8 +144,8 @@ class AttentionQueue:
             if not condition.kind.dated:
                 condition = _as_first_seen(condition, bucket)
             is_recomputable = source == condition.subject
-            kept = None if is_recomputable and bucket.is_grouped else condition
-            member = _Member(condition.severity, condition.since_ms, kept, is_recomputable)
+            stored = None if is_recomputable and bucket.is_grouped else condition
+            member = _Member(condition.severity, condition.since_ms, stored, is_recomputable)
             bucket.put(condition.subject, member)
         if causes:
             self._of_source[source] = causes
@@ -158,7 +158,7 @@ class AttentionQueue:
         member = bucket.members.get(cause.subject) if bucket is not None else None
         return member.since_ms if member is not None else None
 
-    def stands(self, cause: Cause) -> bool:
+    def is_active(self, cause: Cause) -> bool:
         """Returns whether a condition exists, as a single item or in a group. Also accepts the cause of a group."""
         return self.since_of(cause) is not None or item_id(cause) in self._items
 
@@ -213,7 +213,9 @@ class AttentionQueue:
 
     def ended_after(self, revision: int) -> dict[str, str]:
         """Returns the domains of the items that ended after a revision, by id."""
-        return {id_: domain for id_, (at, domain) in self._ended.items() if at > revision}
+        return {
+            id_: domain for id_, (ended_at, domain) in self._ended.items() if ended_at > revision
+        }
 
     def _end(self, id_: str) -> None:
         domain = self._items.pop(id_).domain
@@ -253,10 +255,10 @@ class AttentionQueue:
 
 
 def _as_first_seen(condition: Condition, bucket: _Bucket) -> Condition:
-    held = bucket.members.get(condition.subject)
-    if held is None or held.since_ms >= condition.since_ms:
+    member = bucket.members.get(condition.subject)
+    if member is None or member.since_ms >= condition.since_ms:
         return condition
-    return replace(condition, since_ms=held.since_ms)
+    return replace(condition, since_ms=member.since_ms)
 
 
 def _single(condition: Condition) -> Item:

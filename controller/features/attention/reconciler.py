@@ -12,7 +12,7 @@ from functools import partial
 from controller.features.attention.catalogue import KINDS
 from controller.features.attention.conditions import Cause
 from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.marks import STANDING, ending
+from controller.features.attention.marks import STANDING, withdrawal
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
 from federation.events.aspects import ATTENTION_MARK
@@ -22,10 +22,10 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import attention_pb2
 
 #: Seconds between two looks at a mark. If a cause ends and returns within this time, it counts as one occurrence.
-LOOK_S = 2.0
+RECHECK_S = 2.0
 
 
-class MarkEnding(Reconciler[Key[attention_pb2.AttentionMark]]):
+class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
     """Ends marks in the domains of which this controller is master-of-record."""
 
     def __init__(self, replica: Replica, feed: AttentionFeed) -> None:
@@ -40,7 +40,7 @@ class MarkEnding(Reconciler[Key[attention_pb2.AttentionMark]]):
     def note(self, applied: Applied) -> None:
         """See `Reconciler.note`."""
         for key in applied.of(ATTENTION_MARK):
-            self.queue.add(key, LOOK_S)
+            self.queue.add(key, RECHECK_S)
 
     async def reconcile(self, key: Key[attention_pb2.AttentionMark]) -> Outcome:
         """See `Reconciler.reconcile`."""
@@ -51,12 +51,12 @@ class MarkEnding(Reconciler[Key[attention_pb2.AttentionMark]]):
         # A kind that is switched off here may still create items at another controller.
         if not self._feed.is_enabled(kind):
             return None
-        stands = self._feed.queue.stands(Cause(kind, key.domain, mark.subject))
-        if stands or not self._feed.complete or not self.decides(key.domain):
-            return LOOK_S
+        is_active = self._feed.queue.is_active(Cause(kind, key.domain, mark.subject))
+        if is_active or not self._feed.complete or not self.decides(key.domain):
+            return RECHECK_S
         return partial(self._end, key=key)
 
     def _end(self, proposal: Proposal, key: Key[attention_pb2.AttentionMark]) -> None:
         mark = key.require(proposal)
         if mark.state in STANDING:
-            proposal.write(*key, ending(mark), principal=self.principal)
+            proposal.write(*key, withdrawal(mark), principal=self.principal)

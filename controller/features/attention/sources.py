@@ -100,11 +100,11 @@ class FactSources:
         return list(authority_in(self._context.facts).records)
 
     def _check_node(self, subject: str) -> CheckResult:
-        at = find_node(self._node_context.facts, subject)
-        if at is None:
+        node_at = find_node(self._node_context.facts, subject)
+        if node_at is None:
             return CheckResult()
         node = CheckedNode(
-            self._node_context, self._history, self._analyzer, self._supply_policy, at
+            self._node_context, self._history, self._analyzer, self._supply_policy, node_at
         )
         checks = (check for check in NODE_CHECKS if node.stage in check.stages)
         conditions = tuple(condition for check in checks for condition in check.evaluate(node))

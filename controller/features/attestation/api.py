@@ -160,20 +160,20 @@ def _acceptable(
     facts: Facts, domain: str, subject: str, digest: str
 ) -> attestation_pb2.NodeAttestation:
     """Returns the attestation to accept. Raises `WrongState` if there is none, or the last one has another digest."""
-    held: attestation_pb2.NodeAttestation | None = ATTESTATION.read(facts, domain, subject)
-    if held is None or not held.measurements_digest:
+    recorded: attestation_pb2.NodeAttestation | None = ATTESTATION.read(facts, domain, subject)
+    if recorded is None or not recorded.measurements_digest:
         raise WrongState(
             f"no statement of {subject} is known here; demand one with 'souverixctl create attestation "
             f"{subject.partition('/')[2]} --wait'",
             subject=subject,
         )
-    if held.measurements_digest != digest:
+    if recorded.measurements_digest != digest:
         raise WrongState(
-            f"{subject} has measured something else since: {held.measurements_digest}; look at it, then decide",
+            f"{subject} has measured something else since: {recorded.measurements_digest}; look at it, then decide",
             subject=subject,
-            measurements_digest=held.measurements_digest,
+            measurements_digest=recorded.measurements_digest,
         )
-    return held
+    return recorded
 
 
 def _attestation(

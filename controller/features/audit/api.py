@@ -205,13 +205,15 @@ class AuditService(Part):
                 page = await log.read(verification.next_offset, max_bytes)
             except (LogCorrupt, IndexError) as error:
                 if max_bytes == 1:
-                    verification.blame(f"commit {verification.next_offset} cannot be read: {error}")
+                    verification.record_fault(
+                        f"commit {verification.next_offset} cannot be read: {error}"
+                    )
                     return
                 max_bytes = 1
                 continue
             verification.joins(hash_before)
             if not page:
-                verification.blame(
+                verification.record_fault(
                     f"the log ends at {verification.next_offset}; {verification.end} commits were taken in"
                 )
                 return
@@ -221,7 +223,7 @@ class AuditService(Part):
         try:
             verification.joins(await self._hash_before(verification.end))
         except (LogCorrupt, IndexError) as error:
-            verification.blame(f"the end of the log cannot be read: {error}")
+            verification.record_fault(f"the end of the log cannot be read: {error}")
 
     async def _hash_before(self, offset: int) -> bytes | None:
         """Returns the log's hash before a commit, or None if it is not known because old events were removed."""

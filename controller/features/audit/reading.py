@@ -81,8 +81,8 @@ class AuditReading:
         self.commits_read = 0
         self._replica = replica
         self._streams = {
-            stream: held
-            for stream, held in replica.state.streams.items()
+            stream: stream_state
+            for stream, stream_state in replica.state.streams.items()
             if stream.lane is Lane.AUDIT and covers(stream.domain)
         }
         self._newest = reversed(list(replica.state.audits))
@@ -92,12 +92,12 @@ class AuditReading:
     async def newest_first(self, after: Place | None) -> AsyncGenerator[tuple[Place, Entry], None]:
         """Yields the entries in effect after a place, newest first. Reads only the runs that may hold the next one."""
         runs: list[tuple[int, StreamId, int]] = []
-        for stream, held in self._streams.items():
-            run = held.index.run_of(held.applied)
+        for stream, stream_state in self._streams.items():
+            run = stream_state.index.run_of(stream_state.applied)
             if after is not None:
-                run = min(run, held.index.run_made_after(after.stamp))
-            if held.applied:
-                runs.append((-held.index.made_by(run), stream, run))
+                run = min(run, stream_state.index.run_made_after(after.stamp))
+            if stream_state.applied:
+                runs.append((-stream_state.index.made_by(run), stream, run))
         heapq.heapify(runs)
         entries: list[tuple[tuple[int, StreamId, int], Place, Entry]] = []
         while runs or entries:
@@ -116,27 +116,32 @@ class AuditReading:
     async def since(self, offset: int) -> AsyncGenerator[tuple[int, Entry], None]:
         """Yields the entries in effect that were received since a commit, in log order, each with its offset."""
         for at, stream, sequence in heapq.merge(
-            *(_received_since(stream, held, offset) for stream, held in self._streams.items())
+            *(
+                _received_since(stream, stream_state, offset)
+                for stream, stream_state in self._streams.items()
+            )
         ):
             _, entry = await self._entry(stream, sequence)
             yield at, entry
 
     async def _run(self, stream: StreamId, run: int) -> AsyncGenerator[tuple[Place, Entry], None]:
         """Yields the entries in effect of one run of events."""
-        held = self._streams[stream]
-        first = held.index.last_of(run - 1) + 1 if run else 1
-        for sequence in range(first, min(held.index.last_of(run), held.applied) + 1):
+        stream_state = self._streams[stream]
+        first = stream_state.index.last_of(run - 1) + 1 if run else 1
+        for sequence in range(
+            first, min(stream_state.index.last_of(run), stream_state.applied) + 1
+        ):
             stamp, entry = await self._entry(stream, sequence)
-            yield Place(held.index.made_at(run, stamp), stream, sequence), entry
+            yield Place(stream_state.index.made_at(run, stamp), stream, sequence), entry
 
     async def _entry(self, stream: StreamId, sequence: int) -> tuple[int, Entry]:
         """Returns the timestamp and the entry of an event."""
-        raw = self._at_hand(stream, sequence) or await self._from_log(stream, sequence)
+        raw = self._cached(stream, sequence) or await self._from_log(stream, sequence)
         event = event_pb2.Event.FromString(raw)
         readable = event.WhichOneof("body") == "audit"
         return event.stamp, entry_of(stream, sequence, event) if readable else None
 
-    def _at_hand(self, stream: StreamId, sequence: int) -> bytes | None:
+    def _cached(self, stream: StreamId, sequence: int) -> bytes | None:
         while (stream, sequence) not in self._found:
             item = next(self._newest, None)
             if item is None:
@@ -150,16 +155,18 @@ class AuditReading:
             self._commit = (await self._replica.read_commits(offset, 1))[0]
             self.commits_read += 1
         for run in self._commit.runs:
-            at = sequence - run.first_sequence
-            if 0 <= at < len(run.events) and stream_from_message(run.stream) == stream:
-                return run.events[at]
+            index = sequence - run.first_sequence
+            if 0 <= index < len(run.events) and stream_from_message(run.stream) == stream:
+                return run.events[index]
         return b""
 
 
 def _received_since(
-    stream: StreamId, held: StreamState, offset: int
+    stream: StreamId, stream_state: StreamState, offset: int
 ) -> Iterator[tuple[int, StreamId, int]]:
     """Yields the log positions of a stream's events in effect, starting at a commit."""
-    numbers = range(1, held.applied + 1)
-    first = bisect_left(numbers, offset, key=held.index.offset_holding)
-    return ((held.index.offset_holding(number), stream, number) for number in numbers[first:])
+    numbers = range(1, stream_state.applied + 1)
+    first = bisect_left(numbers, offset, key=stream_state.index.offset_holding)
+    return (
+        (stream_state.index.offset_holding(number), stream, number) for number in numbers[first:]
+    )

@@ -38,7 +38,7 @@ class _Check:
     seals: int = 0
     fault: str = ""
 
-    def blame(self, fault: str) -> None:
+    def record_fault(self, fault: str) -> None:
         """Records a fault. Only the first one is kept."""
         self.fault = self.fault or fault
 
@@ -63,8 +63,8 @@ class Verification:
         self._verifier = verifier
         self._is_wanted = is_wanted
         self._checks = {
-            stream: _Check(held.received, held.chain_hash, chain_start(stream))
-            for stream, held in state.streams.items()
+            stream: _Check(stream_state.received, stream_state.chain_hash, chain_start(stream))
+            for stream, stream_state in state.streams.items()
             if is_wanted(stream)
         }
 
@@ -73,12 +73,12 @@ class Verification:
         if self.log_hash is None or hash_before is None:
             self.log_hash = hash_before
         elif hash_before != self.log_hash:
-            self.blame(
+            self.record_fault(
                 f"the hash kept before offset {self.next_offset} is not that of the commits before it: one was changed"
             )
             self.log_hash = hash_before
 
-    def blame(self, fault: str) -> None:
+    def record_fault(self, fault: str) -> None:
         """Records a fault of the log itself. Only the first one is kept."""
         self.log_fault = self.log_fault or fault
 
@@ -90,24 +90,24 @@ class Verification:
         try:
             commit = event_pb2.Commit.FromString(data)
         except DecodeError:
-            self.blame(f"commit {offset} is not readable")
+            self.record_fault(f"commit {offset} is not readable")
             return
         if not commit.commit_id:
             self.log_hash = None
         if commit.offset != offset:
-            self.blame(f"commit {offset} says that it is commit {commit.offset}")
+            self.record_fault(f"commit {offset} says that it is commit {commit.offset}")
         for run in self._state.validity.truncations.filter_commit(commit).runs:
             try:
                 stream = stream_from_message(run.stream)
             except InvalidWrite as error:
-                self.blame(f"commit {offset} holds a run of no stream: {error}")
+                self.record_fault(f"commit {offset} holds a run of no stream: {error}")
                 continue
             check = self._checks.get(stream)
             if check is not None:
                 self._check_run(stream, check, run, offset)
                 yield
             elif self._is_wanted(stream):
-                self.blame(
+                self.record_fault(
                     f"commit {offset} holds a run of {_named(stream)}, which was never taken in"
                 )
 
@@ -116,11 +116,13 @@ class Verification:
         found = []
         for stream, check in sorted(self._checks.items()):
             if check.sequence < check.received:
-                check.blame(
+                check.record_fault(
                     f"events {check.sequence + 1} to {check.received} could not be read from the log"
                 )
             elif check.chain_hash != check.final_hash:
-                check.blame("the log holds another history than the one this controller took in")
+                check.record_fault(
+                    "the log holds another history than the one this controller took in"
+                )
             found.append(
                 audit_pb2.StreamVerdict(
                     stream=stream_to_message(stream),
@@ -137,14 +139,16 @@ class Verification:
         last = run.first_sequence + len(run.events) - 1
         where = f"events {run.first_sequence} to {last} (commit {offset})"
         if run.first_sequence != check.sequence + 1:
-            check.blame(f"{where} follow event {check.sequence}: the numbers are not dense")
+            check.record_fault(f"{where} follow event {check.sequence}: the numbers are not dense")
         if run.seal.sequence != last:
-            check.blame(f"{where}: the seal is of event {run.seal.sequence}")
+            check.record_fault(f"{where}: the seal is of event {run.seal.sequence}")
         if not matches_seal(check.chain_hash, run):
-            check.blame(f"{where}: the chain hash is not the sealed one; an event was changed")
+            check.record_fault(
+                f"{where}: the chain hash is not the sealed one; an event was changed"
+            )
         fault = self._seal_fault(stream, run.seal)
         if fault:
-            check.blame(f"{where}: {fault}")
+            check.record_fault(f"{where}: {fault}")
         # Continue from the signed hash, so that one changed event does not make all later runs fail.
         check.chain_hash = run.seal.chain_hash
         check.sequence = last

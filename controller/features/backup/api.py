@@ -72,8 +72,8 @@ class BackupMethods(Part):
                 async with aclosing(backup.pieces()) as pieces:
                     async for piece in pieces:
                         hasher.update(piece)
-                        for at in range(0, len(piece), DATA_BYTES):
-                            data = piece[at : at + DATA_BYTES]
+                        for offset in range(0, len(piece), DATA_BYTES):
+                            data = piece[offset : offset + DATA_BYTES]
                             yield backup_pb2.ExportBackupResponse(data=data)
                 yield backup_pb2.ExportBackupResponse(sha256=hasher.digest())
             except (TrustError, OSError) as error:
@@ -100,6 +100,6 @@ class BackupMethods(Part):
             )
         except (JournalError, LogError) as error:
             _log.error(
-                "a backup is not on record",
+                "failed to audit a backup",
                 extra={"principal": caller.principal, "error": str(error)},
             )

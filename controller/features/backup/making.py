@@ -87,10 +87,10 @@ class BackupMaker:
         backup.commits, backup.log_hash, backup.log_nonce = head.next_offset, head.hash, head.nonce
         backup.omissions.extend(await asyncio.to_thread(self._read_files))
         self._digests = await asyncio.to_thread(sources.blobs.digests)
-        kept = await on_disk(sources.payloads.kept)
+        payload_digests = await on_disk(sources.payloads.kept)
         if self._with_payloads:
-            self._payloads = kept
-        elif kept:
+            self._payloads = payload_digests
+        elif payload_digests:
             backup.omissions.add(subject="payloads", reason="left out on request")
         backup.files.extend(self._files)
         backup.blobs, backup.payloads = len(self._digests), len(self._payloads)
@@ -109,17 +109,17 @@ class BackupMaker:
         yield writer.begin()
         for setting, data in self._files.items():
             yield writer.member(f"{FILES}{setting}", data)
-        at = Head(0, EMPTY_HASH, self._head.nonce)
-        while at.next_offset < self._head.next_offset:
+        head = Head(0, EMPTY_HASH, self._head.nonce)
+        while head.next_offset < self._head.next_offset:
             began_s = time.monotonic()
-            segment, data = await self._segment(at)
+            segment, data = await self._segment(head)
             encoded = await asyncio.to_thread(writer.member, f"{LOG}{file_name(segment)}", data)
             # Leave half of the time to others, who compete for the interpreter and the disk.
             await asyncio.sleep(time.monotonic() - began_s)
             yield encoded
-            at = Head(segment.end, segment.hash_after, at.nonce)
-        if at != self._head:
-            raise LogCorrupt(f"the log does not come to its hash at {at.next_offset}")
+            head = Head(segment.end, segment.hash_after, head.nonce)
+        if head != self._head:
+            raise LogCorrupt(f"the log does not come to its hash at {head.next_offset}")
         yield writer.member(OWNERS, await sources.blobs.owners.dump())
         for digest in self._digests:
             # A damaged blob is as good as none: the controller requests it again.
@@ -156,17 +156,17 @@ class BackupMaker:
                 self._files[setting] = read_bounded(path, MAX_FILE_BYTES)
         return left_out
 
-    async def _segment(self, at: Head) -> tuple[Segment, bytes]:
+    async def _segment(self, head: Head) -> tuple[Segment, bytes]:
         """Returns the next part of the log as a file of its archive. Where it is archived, this is the same file.
 
         Old events may be removed meanwhile. The file may then begin earlier, and replaces those before it.
         """
         log, end = self._log, self._head.next_offset
-        found = await log.file_at(at.next_offset) if isinstance(log, ArchivedLog) else None
+        found = await log.file_at(head.next_offset) if isinstance(log, ArchivedLog) else None
         if found is not None and found[0].end <= end:
             return found
-        commits, _ = await gather(log, at.next_offset, end)
-        segment = segment_of(at.nonce, at.hash, commits)
+        commits, _ = await gather(log, head.next_offset, end)
+        segment = segment_of(head.nonce, head.hash, commits)
         return segment, await asyncio.to_thread(encode_segment, segment, commits)
 
     async def _payload(self, digest: str, size_bytes: int) -> AsyncGenerator[bytes, None]:
@@ -177,7 +177,7 @@ class BackupMaker:
             return
         with file:
             if await on_disk(_digest_in, file) != digest:
-                _log.error("a payload is damaged, and not in the backup", extra={"digest": digest})
+                _log.error("skipping a corrupt payload in the backup", extra={"digest": digest})
                 return
             yield self.writer.begin_member(
                 f"{PAYLOADS}{digest.removeprefix('sha256:')}", size_bytes

@@ -167,8 +167,8 @@ class _Restore:
             set_adopted(store.directory, adopted)
 
     def _put_payload(self, digest: str, member: Member) -> None:
-        held = self._payloads.stat(digest)
-        if held is not None and held.place != ARRIVING:
+        stored_payload = self._payloads.stat(digest)
+        if stored_payload is not None and stored_payload.place != ARRIVING:
             return
         self._payloads.delete(digest)
         with closing(self._payloads.draft(digest)) as draft:
@@ -224,8 +224,8 @@ def how_to_remove(config: ControllerConfig) -> str:
 
 def summary(backup: Backup) -> str:
     """Describes a backup in a line."""
-    made = backup.create_time.ToDatetime().isoformat(" ", "seconds")
+    created = backup.create_time.ToDatetime().isoformat(" ", "seconds")
     return (
-        f"{backup.controller} ({backup.domain}), made at {made} UTC by release {backup.release}; commits: "
+        f"{backup.controller} ({backup.domain}), made at {created} UTC by release {backup.release}; commits: "
         f"{backup.commits}, pieces of blobs: {backup.blobs}, payloads: {backup.payloads}, files: {len(backup.files)}"
     )

@@ -86,10 +86,10 @@ class BackupSchedule:
                 problem, pause_s = "", 0.0
             except (BackupFailed, LogError, TrustError, OSError) as error:
                 problem, pause_s = str(error), min(interval_s, RETRY_S)
-                _log.error("the backup failed", extra={"error": problem})
+                _log.error("scheduled backup failed", extra={"error": problem})
             except Exception as error:  # noqa: BLE001 no backup may end the controller
                 problem, pause_s = repr(error), min(interval_s, RETRY_S)
-                _log.exception("the backup failed", extra={"error": problem})
+                _log.exception("scheduled backup failed", extra={"error": problem})
 
     async def _make(self) -> None:
         """Makes a backup, restores it on trial, and deletes old ones."""
@@ -99,7 +99,7 @@ class BackupSchedule:
             backup = self._new_backup()
             manifest = await backup.begin()
             await asyncio.to_thread(self._delete_oldest)  # `backup.kept` may be lower than it was.
-            self._check_room(manifest.estimated_bytes)
+            self._check_disk_space(manifest.estimated_bytes)
             path = self._directory / file_name(manifest)
             await self._write(backup, self._scratch / path.name)
             untested = await asyncio.to_thread(self._put_untested, path.name)
@@ -108,7 +108,7 @@ class BackupSchedule:
         finally:
             await asyncio.to_thread(shutil.rmtree, self._scratch, ignore_errors=True)
         _log.info(
-            "a backup was made, and restored on trial",
+            "backup created and verified by a test restore",
             extra={
                 "path": str(path),
                 "bytes": size_bytes,
@@ -141,7 +141,7 @@ class BackupSchedule:
         for old in tested[: -self._settings.kept]:
             old.unlink()
 
-    def _check_room(self, size_bytes: int) -> None:
+    def _check_disk_space(self, size_bytes: int) -> None:
         """Checks that the disk has room for a backup, and for its restore. Raises `BackupFailed`, `OSError`."""
         needed_bytes, free_bytes = (
             2 * size_bytes + RESERVED_BYTES,

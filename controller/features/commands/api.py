@@ -70,11 +70,11 @@ class CommandService(Part):
         )
 
         def decide(draft: WriteContext) -> None:
-            held = draft.proposal.winner(Key(next(iter(facts)), subject, COMMAND))
-            if held is not None:
+            existing = draft.proposal.winner(Key(next(iter(facts)), subject, COMMAND))
+            if existing is not None:
                 # Commands are kept longer than request ids, so a repeat must be checked against the
                 # command.
-                check_repeat(held.request_digest, request.request_id, draft.request_digest)
+                check_repeat(existing.request_digest, request.request_id, draft.request_digest)
                 return
             for domain, fact in facts.items():
                 if request.override_constraints:
@@ -92,9 +92,9 @@ class CommandService(Part):
             self._replica, request, caller, domain, subject, decide, show, permissions=()
         )
         if request.validate_only:
-            at = await self._snapshot(list(facts))
+            snapshot = await self._snapshot(list(facts))
             reply.forecasts.extend(
-                forecast(at, self._state, command_from_fact(domain, fact, at.now_ms))
+                forecast(snapshot, self._state, command_from_fact(domain, fact, snapshot.now_ms))
                 for domain, fact in facts.items()
             )
         return reply
@@ -131,11 +131,11 @@ class CommandService(Part):
                 raise WrongState(
                     f"{request.name} is done; there is nothing to stop", subject=request.name
                 )
-            asked = facts_pb2.CancelRequest(command_id=command_id, reason=request.reason)
+            cancel_request = facts_pb2.CancelRequest(command_id=command_id, reason=request.reason)
             for domain in self._cancellable(draft, command_id):
                 key = Key(domain, request.name, COMMAND_CANCEL)
                 if draft.proposal.winner(key) is None:
-                    draft.write(*key, asked)
+                    draft.write(*key, cancel_request)
 
         def show(known: Facts, reply: command_pb2.CancelCommandResponse) -> None:
             reply.command.CopyFrom(_view(known, command_id))
@@ -163,7 +163,11 @@ class CommandService(Part):
             for stamp, command_id in listed_commands(self._state, covers)
         )
         sees = self._replica.authorizer.sees(caller)
-        return listed(request, places, lambda at: self._listed(request, at.partition("/")[2], sees))
+        return listed(
+            request,
+            places,
+            lambda domain_id: self._listed(request, domain_id.partition("/")[2], sees),
+        )
 
     async def list_deliveries(
         self, request: command_pb2.ListDeliveriesRequest, caller: Caller

@@ -26,55 +26,57 @@ from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from souverix.v1 import command_pb2, node_pb2
 
 
-def matching_nodes(at: Snapshot, domains: Collection[str], node_filter: str) -> list[str]:
+def matching_nodes(snapshot: Snapshot, domains: Collection[str], node_filter: str) -> list[str]:
     """Returns the ids of the nodes in some domains that match a filter.
 
     Raises `InvalidWrite` for a filter that cannot be read, and for too many nodes.
     """
     fits = compile_filter(node_filter)
-    rows = np.flatnonzero(at.columns.in_domains(set(domains)) & fits(at, ALL_ROWS))
+    rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)) & fits(snapshot, ALL_ROWS))
     check_count(len(rows))
-    return [at.columns.ids.id_of(row) for row in rows.tolist()]
+    return [snapshot.columns.ids.id_of(row) for row in rows.tolist()]
 
 
-def forecast(at: Snapshot, facts: Facts, command: CommandForNodes) -> command_pb2.TargetForecast:
+def forecast(
+    snapshot: Snapshot, facts: Facts, command: CommandForNodes
+) -> command_pb2.TargetForecast:
     """Returns what would become of a command to some nodes of a domain."""
     domain, action = command.domain, command.action.WhichOneof("action")
-    rows = at.columns.ids.rows_of(command.nodes).astype(np.int64)
-    isolated = at.in_stages(ISOLATED, rows) & (action not in ALLOWED_IN_ISOLATION)
-    linked = np.isin(at.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~isolated
+    rows = snapshot.columns.ids.rows_of(command.nodes).astype(np.int64)
+    isolated = snapshot.in_stages(ISOLATED, rows) & (action not in ALLOWED_IN_ISOLATION)
+    linked = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~isolated
     ready = linked.copy()
     if command.obeys_constraints:
-        ready &= may_be_updated(at, rows, levels_above(facts, domain))
+        ready &= may_be_updated(snapshot, rows, levels_above(facts, domain))
     elif command.needs_permission:
         freezes = freezes_above(facts, domain, command.override_domain)
-        ready &= not check_levels(freezes, at.now_ms).reasons
+        ready &= not check_levels(freezes, snapshot.now_ms).reasons
     return command_pb2.TargetForecast(
         domain=domain,
         ready_count=int(ready.sum()),
         held_count=int((linked & ~ready).sum()),
         waiting_count=len(command.nodes) - int((linked | isolated).sum()),
         isolated_count=int(isolated.sum()),
-        maintenance_count=int(at.in_stages(MAINTENANCE, rows).sum()),
+        maintenance_count=int(snapshot.in_stages(MAINTENANCE, rows).sum()),
     )
 
 
 def may_be_updated(
-    at: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
+    snapshot: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
 ) -> npt.NDArray[np.bool_]:
     """Tells for each node whether its constraints, and its domains, allow that an update begins now."""
-    codes, which = np.unique(at.column("constraints", rows), return_inverse=True)
+    codes, which = np.unique(snapshot.column("constraints", rows), return_inverse=True)
     left_s, least_pct = np.zeros(len(codes)), np.zeros(len(codes))
     needs_live = np.zeros(len(codes), np.bool_)
     for number, code in enumerate(codes.tolist()):
-        own = at.columns.values["constraints"].values[code]
+        own = snapshot.columns.values["constraints"].values[code]
         levels = [*above, Level("", node_pb2.Constraints.FromString(own))]
-        span = allowed_span(levels, at.now_ms)
-        if span is not None and span.begin_ms <= at.now_ms:
-            left_s[number] = (span.end_ms - at.now_ms) / 1000
+        span = allowed_span(levels, snapshot.now_ms)
+        if span is not None and span.begin_ms <= snapshot.now_ms:
+            left_s[number] = (span.end_ms - snapshot.now_ms) / 1000
         least_pct[number] = least_battery_pct(levels)
         needs_live[number] = any(level.constraints.requires_online for level in levels)
-    allowed: npt.NDArray[np.bool_] = at.column("usual_update_s", rows) <= left_s[which]
-    allowed &= at.column("battery_pct", rows) >= least_pct[which]
-    allowed &= (at.column("mode", rows) == Mode.LIVE) | ~needs_live[which]
+    allowed: npt.NDArray[np.bool_] = snapshot.column("usual_update_s", rows) <= left_s[which]
+    allowed &= snapshot.column("battery_pct", rows) >= least_pct[which]
+    allowed &= (snapshot.column("mode", rows) == Mode.LIVE) | ~needs_live[which]
     return allowed

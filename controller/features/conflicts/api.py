@@ -112,8 +112,8 @@ class ConflictService(Part):
 
         def decide(draft: WriteContext) -> None:
             values = _open_values(draft.proposal, conflict_id, key)
-            held = draft.proposal.siblings(key)
-            etag = etag_of(held, winner_of(key, held, state.rank))
+            siblings = draft.proposal.siblings(key)
+            etag = etag_of(siblings, winner_of(key, siblings, state.rank))
             check_etag(request.etag, etag, f"{key.subject} {key.aspect}")
             restored = next(each for each in values if _is_write_of(each, chosen))
             self._check_moved_node(draft.proposal, key, caller, is_winner=restored is values[0])
@@ -258,8 +258,8 @@ def _value(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> conflic
 
 def _event_of(facts: Facts, key: Key, recorded: facts_pb2.RecordedValue) -> event_pb2.Event:
     """Returns the event of a concurrent value, from the record or from the current values. Empty if neither has it."""
-    held = (write.raw for write in facts.siblings(key) if _is_write_of(write, recorded))
-    return event_pb2.Event.FromString(recorded.event or next(held, b""))
+    raw_events = (write.raw for write in facts.siblings(key) if _is_write_of(write, recorded))
+    return event_pb2.Event.FromString(recorded.event or next(raw_events, b""))
 
 
 def _is_write_of(write: Write, recorded: facts_pb2.RecordedValue) -> bool:

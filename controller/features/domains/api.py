@@ -114,7 +114,7 @@ class DomainReader:
 class DomainView:
     """The domains of a watch, by their ids. `read` returns a reader of the present.
 
-    Changes are shown when `look` is called, so a domain that changes all the time is not sent all the time.
+    Changes are shown when `refresh` is called, so a domain that changes all the time is not sent all the time.
     """
 
     def __init__(
@@ -143,7 +143,7 @@ class DomainView:
                         self._shown[domain] = ()
         return ()
 
-    async def look(self) -> list[str]:
+    async def refresh(self) -> list[str]:
         """Reads the present. Returns the domains that have changed since they were shown."""
         self._reader = await self._read()
         return [d for d, shown in self._shown.items() if self._reader.computed(d) != shown]
@@ -220,8 +220,8 @@ class DomainMethods(Part):
     ) -> domain_pb2.ListDomainsResponse:
         """Returns a page of domains, parents before children."""
         state = self._state
-        asked = [d for d in domains_in_scope(state, request) if is_known(state, d)]
-        reader = await self._reader(request, asked)
+        known_domains = [d for d in domains_in_scope(state, request) if is_known(state, d)]
+        reader = await self._reader(request, known_domains)
 
         def show(place: str) -> domain_pb2.Domain | None:
             resource = reader.show(place.rpartition("\0")[2])
@@ -229,8 +229,8 @@ class DomainMethods(Part):
                 return None
             return resource if not request.kinds or resource.spec.kind in request.kinds else None
 
-        places = [place_of(state, domain) for domain in asked]
-        reply = listed(request, places, show, as_of_time=reader.freshness.oldest(asked))
+        places = [place_of(state, domain) for domain in known_domains]
+        reply = listed(request, places, show, as_of_time=reader.freshness.oldest(known_domains))
         if reader.summaries is not None and not request.HasField("as_of_time"):
             fill_freshness(reply.read_model, self._replica.nodes.freshness())
         return reply
@@ -241,8 +241,8 @@ class DomainMethods(Part):
         """Yields all domains, then every change."""
         replica, state = self._replica, self._state
         view = DomainView(state, request, lambda: self._present(request.view))
-        await view.look()
-        watch = Watch(state, replica.changes, view, request, replica.log_nonce, view.look)
+        await view.refresh()
+        watch = Watch(state, replica.changes, view, request, replica.log_nonce, view.refresh)
         async for step in watch.steps(request.resume_token):
             reply = reply_of(step, domain_pb2.WatchDomainsResponse)
             if reply.deleted:
@@ -260,7 +260,7 @@ class DomainMethods(Part):
         spec = request.spec
         parent = check_id(spec.parent, "spec.parent")
         check_domain_spec(spec)
-        _require_keeper(spec, "")
+        _require_own_controller(spec, "")
         _require_children(spec, ())
         if spec.kind == domain_pb2.DOMAIN_KIND_GLOBAL:
             raise InvalidField("spec.kind", "GLOBAL is the root's alone")
@@ -312,7 +312,7 @@ class DomainMethods(Part):
             limited = (each.domain for each in old.child_limits)
             _require_children(spec, {*self._state.authority.children_of(domain), *limited})
             record = self._state.authority.records.get(domain)
-            _require_keeper(spec, record.controller if record is not None else "")
+            _require_own_controller(spec, record.controller if record is not None else "")
             draft.write(domain, f"domains/{domain}", DOMAIN_SPEC, spec)
 
         return await self._write(request, caller, domain, decide)
@@ -422,7 +422,7 @@ class DomainMethods(Part):
         return DomainReader(self._state, freshness, summaries, lags, usual)
 
 
-def _require_keeper(spec: domain_pb2.DomainSpec, controller: str) -> None:
+def _require_own_controller(spec: domain_pb2.DomainSpec, controller: str) -> None:
     """Raises `InvalidField` if a domain without a controller of its own keeps data: its data is already elsewhere."""
     if spec.kept_data and not controller:
         raise InvalidField(

@@ -68,11 +68,11 @@ async def claims_on(
 
 
 def _claim(
-    controller: str, standing: str, term_path: Term, time_ms: int | None = None
+    controller: str, status: str, term_path: Term, time_ms: int | None = None
 ) -> authority_pb2.AuthorityClaim:
     return authority_pb2.AuthorityClaim(
         controller=controller,
-        standing=f"AUTHORITY_CLAIM_STANDING_{standing}",
+        standing=f"AUTHORITY_CLAIM_STANDING_{status}",
         term_path=term_path,
         time=timestamp(time_ms) if time_ms is not None else None,
     )
@@ -94,11 +94,11 @@ async def _earlier_masters(replica: Replica, domain: str) -> list[str]:
 async def _last_heard(replica: Replica, domain: str, controller: str) -> tuple[Term, int] | None:
     """Returns the term of a controller's last write to a domain, and its arrival here in ms since the epoch, if any."""
     written = [
-        (time_ms, stream, held.received)
-        for stream, held in replica.state.streams.items()
+        (time_ms, stream, stream_state.received)
+        for stream, stream_state in replica.state.streams.items()
         if stream.domain == domain
         and stream.origin.controller == controller
-        and (time_ms := held.index.time_ms_of(held.received)) is not None
+        and (time_ms := stream_state.index.time_ms_of(stream_state.received)) is not None
     ]
     if not written:
         return None
@@ -106,7 +106,7 @@ async def _last_heard(replica: Replica, domain: str, controller: str) -> tuple[T
     offset = replica.state.streams[stream].index.offset_of(sequence)
     commits = await replica.read_commits(offset, 1) if offset is not None else []
     for run in commits[0].runs if commits else ():
-        at = sequence - run.first_sequence
-        if 0 <= at < len(run.events) and stream_from_message(run.stream) == stream:
-            return tuple(event_pb2.Event.FromString(run.events[at]).term), time_ms
+        index = sequence - run.first_sequence
+        if 0 <= index < len(run.events) and stream_from_message(run.stream) == stream:
+            return tuple(event_pb2.Event.FromString(run.events[index]).term), time_ms
     return None

@@ -26,7 +26,7 @@ from controller.fleet.facts import (
     set_span,
     timestamp,
 )
-from controller.fleet.twin.hops import speakers
+from controller.fleet.twin.hops import controller_chain
 from controller.readmodel.lineage import Place, seen_by
 from controller.replica.node_rules import freshness_of
 from controller.replica.replica import Replica
@@ -139,7 +139,7 @@ class _Report:
 
     async def _outages(self, domain: str) -> list[tuple[int, int]]:
         """Returns start and end of the outages of a domain's controller in the period."""
-        served = speakers(self._state.authority, domain)
+        served = controller_chain(self._state.authority, domain)
         key = outage_key(*served[-1]) if served else None
         write = self._state.winner(key) if key is not None else None
         if key is None or write is None:
@@ -194,9 +194,11 @@ class _Report:
             self._finish(subject)
             return
         earlier = seen_by(place, event)
-        held = [(-at, each) for each in earlier if (at := self._reader.offset(each)) is not None]
-        if held:
-            heapq.heappush(self._earlier, min(held))
+        by_offset = [
+            (-offset, each) for each in earlier if (offset := self._reader.offset(each)) is not None
+        ]
+        if by_offset:
+            heapq.heappush(self._earlier, min(by_offset))
         else:
             self._finish(subject, is_missing=bool(earlier))
 

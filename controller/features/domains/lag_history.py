@@ -37,7 +37,9 @@ class LagHistory(PointHistory[Lag]):
         self.remove_old(now_s)
         found = {}
         for path in self._files():
-            held = self._load(path.name, 0, int(now_s // 60) + 1)  # The clock may have been ahead.
-            in_sync_s = held["time"].astype(np.int64) * 60 - held["first"]
+            points = self._load(
+                path.name, 0, int(now_s // 60) + 1
+            )  # The clock may have been ahead.
+            in_sync_s = points["time"].astype(np.int64) * 60 - points["first"]
             found[path.name] = int(in_sync_s.max(initial=0))
         return found

@@ -55,7 +55,7 @@ class LagRecorder:
                 self.latest = dict(self._measure(connected, is_settled=is_settled))
                 problem = await asyncio.to_thread(self.history.add_if_possible, self.latest)
                 if problem and problem != logged_error:
-                    _log.warning("the replication lag was not stored", extra={"error": problem})
+                    _log.warning("failed to store the replication lag", extra={"error": problem})
                 logged_error = problem
                 await asyncio.sleep(LOOK_INTERVAL_S)
         finally:

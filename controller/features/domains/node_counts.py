@@ -66,7 +66,7 @@ class NodeCountRecorder:
                 measured = await self._measure(hour)
                 problem = await asyncio.to_thread(self._history.add_if_possible, measured)
                 if problem and problem != logged_error:
-                    _log.warning("numbers of nodes were not stored", extra={"error": problem})
+                    _log.warning("failed to store node counts", extra={"error": problem})
                 logged_error = problem
                 if hour != looked_hour:
                     self.usual = await asyncio.to_thread(self._usual_of, list(measured), hour)

@@ -52,13 +52,13 @@ class PointHistory(Generic[Point]):
         for name, (time, first, second) in measured.items():
             plus_1 = 0 if second is None else second + 1
             point = (time, min(first, _MOST), min(plus_1, _MOST))
-            at = time % self._kept * _POINT.itemsize
+            offset = time % self._kept * _POINT.itemsize
             file = os.open(self._directory / name, os.O_RDWR | os.O_CREAT, 0o644)
             try:
-                held = np.frombuffer(os.pread(file, _POINT.itemsize, at), _POINT)
-                if len(held) and held[0]["time"] == time:
-                    point = tuple(map(max, point, held[0].item()))
-                os.pwrite(file, np.array(point, _POINT).tobytes(), at)
+                stored = np.frombuffer(os.pread(file, _POINT.itemsize, offset), _POINT)
+                if len(stored) and stored[0]["time"] == time:
+                    point = tuple(map(max, point, stored[0].item()))
+                os.pwrite(file, np.array(point, _POINT).tobytes(), offset)
             finally:
                 os.close(file)
 
@@ -74,12 +74,14 @@ class PointHistory(Generic[Point]):
 
     def read(self, name: str, first_time: int, end_time: int, interval: int) -> list[Point]:
         """Returns the largest values of each interval, in order. Intervals without a measurement are left out."""
-        held = self._load(name, first_time, end_time)
-        if not len(held):
+        points = self._load(name, first_time, end_time)
+        if not len(points):
             return []
-        held = held[np.argsort(held["time"])]
-        begins, at = np.unique(held["time"] // interval * interval, return_index=True)
-        largest = (np.maximum.reduceat(held[field], at) for field in ("first", "second_plus_1"))
+        points = points[np.argsort(points["time"])]
+        begins, starts = np.unique(points["time"] // interval * interval, return_index=True)
+        largest = (
+            np.maximum.reduceat(points[field], starts) for field in ("first", "second_plus_1")
+        )
         return [
             self._make(begin, first, plus_1 - 1 if plus_1 else None)
             for begin, first, plus_1 in zip(
@@ -92,14 +94,14 @@ class PointHistory(Generic[Point]):
 
         The last 24 hours do not count, so that a new problem stays unusual.
         """
-        held = self._load(name, now - self._kept, now - self._a_day)
-        if len(held) < self._a_day:
+        points = self._load(name, now - self._kept, now - self._a_day)
+        if len(points) < self._a_day:
             return None
         first, plus_1 = (
-            int(np.percentile(held[field], USUAL_PERCENT, method="lower"))
+            int(np.percentile(points[field], USUAL_PERCENT, method="lower"))
             for field in ("first", "second_plus_1")
         )
-        return self._make(int(held["time"].min()), first, plus_1 - 1 if plus_1 else None)
+        return self._make(int(points["time"].min()), first, plus_1 - 1 if plus_1 else None)
 
     def remove_old(self, now_s: float) -> None:
         """Removes the files of what was not measured for 30 days."""
@@ -112,7 +114,7 @@ class PointHistory(Generic[Point]):
 
     def _load(self, name: str, first_time: int, end_time: int) -> np.ndarray[Any, Any]:
         try:
-            held = np.fromfile(self._directory / name, _POINT)
+            points = np.fromfile(self._directory / name, _POINT)
         except FileNotFoundError:
             return np.empty(0, _POINT)
-        return held[(held["time"] >= first_time) & (held["time"] < end_time)]
+        return points[(points["time"] >= first_time) & (points["time"] < end_time)]

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from controller.auth.caller import Caller
 from controller.fleet.enrollment import enrollments, tokens
-from controller.fleet.enrollment.enrollments import Waiting
+from controller.fleet.enrollment.enrollments import OpenCounts
 from controller.fleet.enrollment.errors import AuthorityNotHeld, QueueFull
 from controller.fleet.enrollment.stages import Step, stage_at
 from controller.fleet.facts import Facts, timestamp
@@ -24,7 +24,7 @@ from controller.replica.node_rules import Permissions
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.resources import ResourceMethods
-from controller.rpc.writes import made_id
+from controller.rpc.writes import generated_id
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
@@ -78,7 +78,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     kind = ResourceKind(enrollment_pb2.JoinToken, tokens.COLLECTION, JOIN_TOKEN, deletable=False)
 
     def __init__(
-        self, replica: Replica, issuer: Issuer | None, waiting: Callable[[], Waiting]
+        self, replica: Replica, issuer: Issuer | None, waiting: Callable[[], OpenCounts]
     ) -> None:
         super().__init__(replica, issuer)
         self._waiting = waiting
@@ -88,14 +88,14 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         domain = check_id(request.domain or self._own_domain, "domain")
         _check_spec(request.spec)
         secret = os.urandom(tokens.SECRET_BYTES)
-        token_id = made_id(caller, request.request_id, 2 * tokens.ID_BYTES)
+        token_id = generated_id(caller, request.request_id, 2 * tokens.ID_BYTES)
         subject = self.kind.subject(token_id)
         is_made = False
 
         def decide(draft: WriteContext) -> None:
             nonlocal is_made
             now_ms = draft.proposal.wall_ms
-            self._check_room(domain, now_ms)
+            self._check_quota(domain, now_ms)
             record = tokens.Record(
                 spec=request.spec,
                 secret_hash=tokens.hash_of(secret),
@@ -117,15 +117,15 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
     ) -> enrollment_pb2.RevokeJoinTokenResponse:
         """Revokes a token."""
 
-        def revoke(draft: WriteContext, held: tokens.Record) -> tokens.Record:
-            state = tokens.state_at(held, draft.proposal.wall_ms)
+        def revoke(draft: WriteContext, join_token_record: tokens.Record) -> tokens.Record:
+            state = tokens.state_at(join_token_record, draft.proposal.wall_ms)
             if state != enrollment_pb2.JOIN_TOKEN_STATE_OPEN:
                 raise WrongState(
                     f"{request.name} cannot be used any more, so there is nothing to take back",
                     subject=request.name,
                 )
             record = tokens.Record(revoked=True)
-            record.MergeFrom(held)
+            record.MergeFrom(join_token_record)
             return record
 
         return await self.replace(request, caller, request, revoke)
@@ -139,11 +139,11 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         """Tells whether a list shows a token."""
         return not request.states or resource.state in request.states
 
-    def _check_room(self, domain: str, now_ms: int) -> None:
-        held = self._waiting().open_tokens(domain, now_ms)
-        if held >= tokens.MAX_OPEN:
+    def _check_quota(self, domain: str, now_ms: int) -> None:
+        open_count = self._waiting().open_tokens(domain, now_ms)
+        if open_count >= tokens.MAX_OPEN:
             raise QueueFull(
-                f"{held} tokens of domain {domain} are open; revoke some, or wait until they are used",
+                f"{open_count} tokens of domain {domain} are open; revoke some, or wait until they are used",
                 domain=domain,
             )
 
@@ -174,10 +174,12 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
     async def _take(self, step: Step, request: Any, caller: Caller) -> Any:
         check_text(request.reason, "reason", MAX_REASON_BYTES)
 
-        def decide(draft: WriteContext, held: enrollments.Record) -> enrollments.Record:
+        def decide(
+            draft: WriteContext, enrollment_record: enrollments.Record
+        ) -> enrollments.Record:
             now_ms = draft.proposal.wall_ms
             return enrollments.decided(
-                held, step, now_ms, draft.principal, request.reason, request.name
+                enrollment_record, step, now_ms, draft.principal, request.reason, request.name
             )
 
         return await self.replace(request, caller, request, decide)

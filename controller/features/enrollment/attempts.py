@@ -64,11 +64,11 @@ class Nonces:
     def check(self, nonce: bytes, now_ms: int) -> None:
         """Raises `EnrollmentRefused` unless the nonce was issued here, is recent, and was not used."""
         head = nonce[: _TIME_BYTES + CHANCE_BYTES]
-        given = hmac.compare_digest(nonce[len(head) :], self._seal(head))
+        is_ours = hmac.compare_digest(nonce[len(head) :], self._seal(head))
         age_ms = now_ms - int.from_bytes(nonce[:_TIME_BYTES])
         if (
             len(nonce) != NONCE_BYTES
-            or not given
+            or not is_ours
             or not 0 <= age_ms < LIFE_MS
             or nonce in self._used
         ):

@@ -25,7 +25,7 @@ from controller.features.enrollment.attempts import CHANCE_BYTES, Attempts, Nonc
 from controller.features.enrollment.renewal import Renewals, key_in
 from controller.features.enrollment.wiping import Wipes
 from controller.fleet.enrollment import enrollments, tokens
-from controller.fleet.enrollment.enrollments import Newcomer, Outcome, Waiting, admit
+from controller.fleet.enrollment.enrollments import Newcomer, OpenCounts, Outcome, admit
 from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.enrollment.stages import Stage
 from controller.fleet.facts import resource_name
@@ -65,7 +65,7 @@ class JoinService(Part):
         issuer: Issuer,
         authenticator: CertificateAuthenticator,
         renewals: Renewals,
-        waiting: Callable[[], Waiting],
+        waiting: Callable[[], OpenCounts],
     ) -> None:
         super().__init__(replica)
         self._renewals = renewals
@@ -106,7 +106,7 @@ class JoinService(Part):
                     )
                 )
             leaf = parse_der(outcome.record.certificate)
-            self._check_good(leaf, newcomer)
+            self._check_not_expired(leaf, newcomer)
             return join_pb2.EnrollResponse(issued=self._issuer.answer(leaf))
 
     async def begin_recovery(
@@ -186,8 +186,8 @@ class JoinService(Part):
             proposal.write(
                 domain, newcomer.token.subject, JOIN_TOKEN, outcome.token, principal=principal
             )
-        held = proposal.winner(Key(domain, newcomer.subject, ENROLLMENT))
-        if held is None or held.body() != outcome.record:
+        write = proposal.winner(Key(domain, newcomer.subject, ENROLLMENT))
+        if write is None or write.body() != outcome.record:
             proposal.write(
                 domain, newcomer.subject, ENROLLMENT, outcome.record, principal=principal
             )
@@ -198,7 +198,7 @@ class JoinService(Part):
         """Tells whether a certificate is not valid yet, as the clock ran ahead: its machine cannot have used it."""
         return parse_der(certificate).not_valid_before_utc > self._issuer.now()
 
-    def _check_good(self, leaf: x509.Certificate, newcomer: Newcomer) -> None:
+    def _check_not_expired(self, leaf: x509.Certificate, newcomer: Newcomer) -> None:
         """Raises `EnrollmentRefused` if the certificate of a repeated enrollment has expired. No other is issued."""
         try:
             check_time(leaf, self._issuer.now())

@@ -86,7 +86,7 @@ class Renewals:
             )
         key = key_in(request)
         self._check_not_superseded(client)
-        self._check_pace(identity.principal)
+        self._check_rate(identity.principal)
         leaf = self._issuer.issue(key, identity.kind, identity.name, present)
         self._authenticator.of_presented(to_der(leaf))
         record = audit_pb2.AuditRecord(
@@ -115,7 +115,7 @@ class Renewals:
                 subject=f"nodes/{identity.name}",
             )
 
-    def _check_pace(self, principal: str) -> None:
+    def _check_rate(self, principal: str) -> None:
         wait_s = self._issues.wait_s(principal, time.monotonic())
         if wait_s > 0:
             raise EnrollmentRefused(
@@ -157,7 +157,7 @@ class RenewalService(Part):
                 {"domain": self._own_domain},
             )
         client = self._authenticator.of_presented(request.certificate)
-        _check_bringer(client, current_client())
+        _check_requester(client, current_client())
         certificate = parse_der(request.certificate)
         due = renewal_time(certificate, RENEWABLE_AT)
         if self._issuer.now() < due and not self._issuer.has_replaced(certificate):
@@ -184,7 +184,7 @@ def key_in(request: bytes) -> EllipticCurvePublicKey:
         raise RequestRefused(error) from error
 
 
-def _check_bringer(client: ClientIdentity, bringer: ClientIdentity | None) -> None:
+def _check_requester(client: ClientIdentity, bringer: ClientIdentity | None) -> None:
     """Raises `ClientRefused` unless the machine itself asks for the renewal, or a relay of its domain does."""
     brought, by = client.identity, bringer.identity if bringer is not None else None
     relayed = by is not None and (by.kind, by.domain) == (Kind.RELAY, brought.domain)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from controller.fleet.enrollment.enrollments import Waiting
+from controller.fleet.enrollment.enrollments import OpenCounts
 from controller.replica.replica import Replica
 
 
@@ -13,13 +13,13 @@ class WaitingCounter:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._waiting: Waiting | None = None
+        self._waiting: OpenCounts | None = None
         self._listening = contextlib.ExitStack()
 
-    def get(self) -> Waiting:
+    def get(self) -> OpenCounts:
         """Returns the counts: made on the first call, and kept up to date after that."""
         if self._waiting is None:
-            self._waiting = Waiting(self._replica.state)
+            self._waiting = OpenCounts(self._replica.state)
             self._listening.enter_context(self._replica.changes.listen(self._waiting.note))
         return self._waiting
 

@@ -14,7 +14,7 @@ from controller.fleet.enrollment.errors import EnrollmentRefused
 from controller.fleet.facts import Facts, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.revocation.nodes import certificate_owner
 from controller.fleet.twin.node import find_node
 from controller.replica.replica import Replica
@@ -32,7 +32,7 @@ from souverix.trust.renewal import MAX_RECOVERY
 from souverix.v1 import audit_pb2, lifecycle_pb2
 
 
-class _Leaver(NamedTuple):
+class _DepartingNode(NamedTuple):
     """A node that must wipe itself, or has done so."""
 
     principal: str
@@ -52,51 +52,51 @@ class Wipes(Part):
         and `JournalClosed` on a replica that is not the master.
         """
         self._replica.journal()
-        leaver = self._leaver(self._replica.state, certificate)
-        if not _is_open(self._replica.state, leaver):
-            raise _not_ordered(leaver.principal)
-        return leaver.order
+        departing = self._departing_node(self._replica.state, certificate)
+        if not _is_open(self._replica.state, departing):
+            raise _not_ordered(departing.principal)
+        return departing.order
 
     async def confirm(self, request: join_pb2.ConfirmWipeRequest, source: str) -> None:
         """Records that a node has wiped itself, and retires it. Raises the errors of `order` and of the journal."""
         message = wiped_message(request.order, data_wiped=request.data_wiped)
 
         def decide(proposal: Proposal) -> None:
-            leaver = self._leaver(proposal, request.certificate)
+            departing = self._departing_node(proposal, request.certificate)
             public_key = parse_der(request.certificate).public_key()
-            if leaver.order != request.order or not is_signed_by_tls_key(
+            if departing.order != request.order or not is_signed_by_tls_key(
                 public_key, message, request.signature
             ):
                 raise EnrollmentRefused(
                     "WIPE_PROOF_WRONG",
-                    f"{leaver.principal} did not sign that it has carried out this order",
+                    f"{departing.principal} did not sign that it has carried out this order",
                 )
-            if _is_open(proposal, leaver):
-                self._record(proposal, leaver, source, data_wiped=request.data_wiped)
+            if _is_open(proposal, departing):
+                self._record(proposal, departing, source, data_wiped=request.data_wiped)
 
         await self._replica.journal().submit(decide)
 
     def _record(
-        self, proposal: Proposal, leaver: _Leaver, source: str, *, data_wiped: bool
+        self, proposal: Proposal, departing: _DepartingNode, source: str, *, data_wiped: bool
     ) -> None:
-        key = leaver.lifecycle
+        key = departing.lifecycle
         what = "keys, stored state and data" if data_wiped else "keys and stored state only"
         steps = [
-            Asked(
+            TransitionRequest(
                 Trigger.CONFIRM_DECOMMISSION_STEP,
                 f"the node has deleted its {what}",
                 step=lifecycle_pb2.DECOMMISSION_STEP_WIPED,
-                decided_by=leaver.principal,
+                decided_by=departing.principal,
             )
         ]
         if stage_of(key.read(proposal)) is not Stage.RETIRED:
             controller = f"controller:{proposal.identity.controller}"
-            steps.append(Asked(Trigger.RETIRE, "it is wiped", decided_by=controller))
-        for asked in steps:
-            entered = transit(key.read(proposal), asked, proposal.wall_ms)
-            proposal.write(*key, entered, principal=asked.decided_by)
+            steps.append(TransitionRequest(Trigger.RETIRE, "it is wiped", decided_by=controller))
+        for request in steps:
+            entered = transit(key.read(proposal), request, proposal.wall_ms)
+            proposal.write(*key, entered, principal=request.decided_by)
         record = audit_pb2.AuditRecord(
-            principal=leaver.principal,
+            principal=departing.principal,
             action="node.wiped",
             resource=resource_name(key.domain, key.subject),
             source=source,
@@ -105,7 +105,7 @@ class Wipes(Part):
         )
         write_audit(proposal, record, domain=key.domain)
 
-    def _leaver(self, facts: Facts, certificate: bytes) -> _Leaver:
+    def _departing_node(self, facts: Facts, certificate: bytes) -> _DepartingNode:
         """Returns the node to which a revoked certificate belongs. Its domain must be decided here."""
         try:
             # The node may have been away for long.
@@ -127,15 +127,15 @@ class Wipes(Part):
         ):
             raise _not_ordered(client.principal)
         began = began_ms(self._replica.histories.of(node.subject, LIFECYCLE))
-        return _Leaver(
+        return _DepartingNode(
             client.principal,
             Key(node.home.domain, node.subject, LIFECYCLE),
             f"{node.home.domain}/{node.subject}/{began}",
         )
 
 
-def _is_open(facts: Facts, leaver: _Leaver) -> bool:
-    recorded = leaver.lifecycle.read(facts)
+def _is_open(facts: Facts, departing: _DepartingNode) -> bool:
+    recorded = departing.lifecycle.read(facts)
     return recorded is not None and recorded.wipe_not_confirmed
 
 

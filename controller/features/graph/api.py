@@ -102,7 +102,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         full = graph_pb2.CreateRelationshipRequest()
         full.CopyFrom(request)
         full.domain = request.domain or _holder(self._state, request.spec)
-        full.relationship_id = request.relationship_id or made_id(request.spec)
+        full.relationship_id = request.relationship_id or generated_id(request.spec)
         return await super().create(full, caller)
 
     def complete(self, resource: graph_pb2.Relationship, facts: Facts, subject: str) -> None:
@@ -159,7 +159,9 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Streams the part of the graph around a vertex, then every change."""
         reads = partial(self._reads, self._replica.authorizer.sees(caller))
-        async for step in GraphWatch(reads, self._sign, request).steps(request.resume_token):
+        async for step in GraphWatch(reads, self._change_marker, request).steps(
+            request.resume_token
+        ):
             yield step
 
     async def get_impact(
@@ -190,7 +192,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             return min(self._state.authority.domains_represented_by(plain), default="")
         return plain or self._replica.config.controller.domain
 
-    def _sign(self) -> Hashable:
+    def _change_marker(self) -> Hashable:
         """Returns a value that changes with each commit and with each change of a session here."""
         sessions = frozenset((view.controller, view.phase) for view in self._peers())
         return self._replica.state.next_offset, sessions, self._catching_up()
@@ -205,7 +207,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         )
 
 
-def made_id(spec: graph_pb2.RelationshipSpec) -> str:
+def generated_id(spec: graph_pb2.RelationshipSpec) -> str:
     """Returns the id of an edge that was declared without one. It depends only on the ends and the type."""
     start, end = ends_of(spec)
     preimage = f"{start}\0{end}\0{spec.type}".encode()

@@ -70,7 +70,7 @@ class EdgeEvaluator:
         if edge.type not in WITH_HEALTH:
             return None
         if edge.relationship:
-            if end := self.surroundings.mistaken_end(edge):
+            if end := self.surroundings.ambiguous_end(edge):
                 return Condition(Health.UNKNOWN, f"the id of {end} has an owner elsewhere")
             return worst(self._end(edge.start), self._end(edge.end))
         if edge.start.startswith(f"{CONTROLLERS}/"):

@@ -12,9 +12,9 @@ from controller.features.graph.surroundings import DeclaredEdges, Surroundings
 from controller.features.graph.traversal import (
     MAX_VERTICES,
     Affected,
-    Around,
+    Neighborhood,
     affected_by,
-    around,
+    neighborhood_of,
     paths_between,
 )
 from controller.fleet.connectivity.spectrum import Mode
@@ -52,7 +52,7 @@ LOSABLE = (EdgeType.SIGNALING, EdgeType.MEDIA, EdgeType.CONTROL)
 FLOWING = (*LOSABLE, EdgeType.BYPASS)
 
 
-class Look(NamedTuple):
+class GraphSnapshot(NamedTuple):
     """What a watch sees at one time."""
 
     vertices: dict[str, graph_pb2.Vertex]
@@ -82,7 +82,7 @@ class GraphReads:
         """Implements `GraphService.GetGraph`."""
         page = page_of(request)
         first = _first_of(page)
-        found, truncated = self._around(request)
+        found, truncated = self._neighborhood(request)
         reply = graph_pb2.GetGraphResponse(truncated=truncated)
         room = PageBudget()
         end = first
@@ -102,23 +102,25 @@ class GraphReads:
         self._fill_as_of(reply, found.vertices[first:end])
         return reply
 
-    def look(self, request: Any, most_vertices: int, most_edges: int) -> Look:
+    def snapshot(self, request: Any, most_vertices: int, most_edges: int) -> GraphSnapshot:
         """Returns the nearest part of the result of `GraphService.GetGraph`, for a watch."""
-        found, truncated = self._around(request, most_vertices)
+        found, truncated = self._neighborhood(request, most_vertices)
         edges = [edge for layer in found.edges for edge in layer]
-        look = Look({}, {}, graph_pb2.GraphBookmark(truncated=truncated or len(edges) > most_edges))
+        snapshot = GraphSnapshot(
+            {}, {}, graph_pb2.GraphBookmark(truncated=truncated or len(edges) > most_edges)
+        )
         for vertex, distance in zip(found.vertices, found.distances, strict=True):
             message = graph_pb2.Vertex(distance=distance)
             self._fill_vertex(message, vertex)
-            look.vertices[vertex] = message
+            snapshot.vertices[vertex] = message
         for edge in edges[:most_edges]:
             drawn = graph_pb2.Edge()
             self._fill_edge(drawn, edge)
-            look.edges[edge] = drawn
-        self._fill_as_of(look.bookmark, found.vertices)
-        return look
+            snapshot.edges[edge] = drawn
+        self._fill_as_of(snapshot.bookmark, found.vertices)
+        return snapshot
 
-    def _around(self, request: Any, limit: int = MAX_VERTICES) -> tuple[Around, bool]:
+    def _neighborhood(self, request: Any, limit: int = MAX_VERTICES) -> tuple[Neighborhood, bool]:
         """Returns what is around the requested root, and whether there is more."""
         root = request.root or named(DOMAINS, self._freshness.own_domain)
         self._require(root, "root")
@@ -131,7 +133,9 @@ class GraphReads:
         def shows(vertex: str) -> bool:
             return len(kinds) == len(VertexKind) or surroundings.kind_of(vertex) in kinds
 
-        found = around(root, lambda v: surroundings.edges(v, types, direction), depth, shows, limit)
+        found = neighborhood_of(
+            root, lambda v: surroundings.edges(v, types, direction), depth, shows, limit
+        )
         return found, found.truncated or surroundings.truncated
 
     def impact(self, request: Any) -> graph_pb2.GetImpactResponse:
@@ -283,36 +287,36 @@ def _first_of(page: Page) -> int:
     return min(int(page.after or 0), len(LOSABLE) * MAX_VERTICES)
 
 
-def _bounded(given: int, default: int, most: int, field: str) -> int:
-    if given > most:
-        raise InvalidField(field, f"is {given}; at most {most} is allowed")
-    return given or default
+def _bounded(value: int, default: int, most: int, field: str) -> int:
+    if value > most:
+        raise InvalidField(field, f"is {value}; at most {most} is allowed")
+    return value or default
 
 
 def _types(
-    given: Sequence[int],
+    numbers: Sequence[int],
     default: tuple[EdgeType, ...],
     allowed: Sequence[EdgeType] = tuple(EdgeType),
 ) -> tuple[EdgeType, ...]:
-    for number in given:
+    for number in numbers:
         if number not in set(allowed):
             names = ", ".join(f"EDGE_TYPE_{each.name}" for each in allowed)
             raise InvalidField(
                 "edge_types", f"holds {number}, which cannot be asked for here; {names} can"
             )
-    return tuple(sorted({EdgeType(number) for number in given})) or default
+    return tuple(sorted({EdgeType(number) for number in numbers})) or default
 
 
-def _kinds(given: Sequence[int]) -> frozenset[VertexKind]:
-    for number in given:
+def _kinds(numbers: Sequence[int]) -> frozenset[VertexKind]:
+    for number in numbers:
         if number not in set(VertexKind):
             raise InvalidField("vertex_kinds", f"holds {number}, which is no kind")
-    return frozenset(VertexKind(number) for number in given) or frozenset(VertexKind)
+    return frozenset(VertexKind(number) for number in numbers) or frozenset(VertexKind)
 
 
-def _direction(given: int) -> Direction:
-    if not given:
+def _direction(number: int) -> Direction:
+    if not number:
         return Direction.BOTH
-    if given not in set(Direction):
-        raise InvalidField("direction", f"{given} is none")
-    return Direction(given)
+    if number not in set(Direction):
+        raise InvalidField("direction", f"{number} is none")
+    return Direction(number)

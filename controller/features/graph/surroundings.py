@@ -108,7 +108,7 @@ _KINDS = {
 }
 
 #: Most nodes of one domain that one answer includes, in the order of their ids.
-MAX_NODES_LOOKED_AT = MAX_VERTICES
+MAX_NODES_READ = MAX_VERTICES
 
 
 class Surroundings:
@@ -131,7 +131,7 @@ class Surroundings:
             if record.controller:
                 self._served.setdefault(record.controller, []).append(domain)
         #: Cache of nodes: a search needs each of them several times.
-        self._looked_at: dict[str, NodeAt | None] = {}
+        self._nodes: dict[str, NodeAt | None] = {}
         #: True if a domain has more nodes than one answer includes.
         self.truncated = False
 
@@ -139,10 +139,12 @@ class Surroundings:
 
     def node(self, vertex: str) -> NodeAt | None:
         """Returns the node of this name, or None if it is deleted or not known here."""
-        if vertex not in self._looked_at:
-            at = find_node(self._facts, vertex)
-            self._looked_at[vertex] = at if at is not None and self._sees(at.home.domain) else None
-        return self._looked_at[vertex]
+        if vertex not in self._nodes:
+            node_at = find_node(self._facts, vertex)
+            self._nodes[vertex] = (
+                node_at if node_at is not None and self._sees(node_at.home.domain) else None
+            )
+        return self._nodes[vertex]
 
     def exists(self, vertex: str) -> bool:
         """Tells whether a vertex exists, as far as known here."""
@@ -165,25 +167,25 @@ class Surroundings:
         """Returns the domain of a vertex; for a domain, its parent. Empty if there is none or it is not known."""
         collection, _, plain = vertex.partition("/")
         if collection == NODES:
-            at = self.node(vertex)
-            return at.home.domain if at is not None else ""
+            node_at = self.node(vertex)
+            return node_at.home.domain if node_at is not None else ""
         if collection == CONTROLLERS:
             served = self._served.get(plain)
             return min(served) if served else ""
         record = self._authority.records.get(plain)
         return record.parent if record is not None and collection == DOMAINS else plain
 
-    def speaker_of(self, domain: str) -> tuple[str, str]:
+    def serving_controller_of(self, domain: str) -> tuple[str, str]:
         """Returns the nearest domain upwards that has its own controller, and that; both empty if unknown."""
         records = self._authority.records
-        at = domain
+        current = domain
         for _ in range(len(records)):
-            record = records.get(at)
+            record = records.get(current)
             if record is None:
                 break
             if record.controller:
-                return at, record.controller
-            at = record.parent
+                return current, record.controller
+            current = record.parent
         return "", ""
 
     # Edges.
@@ -231,10 +233,10 @@ class Surroundings:
         return (
             edge
             for edge in edges
-            if edge.type in types and self._sees(_holder_of(edge)) and not self.mistaken_end(edge)
+            if edge.type in types and self._sees(_holder_of(edge)) and not self.ambiguous_end(edge)
         )
 
-    def mistaken_end(self, edge: Edge) -> str:
+    def ambiguous_end(self, edge: Edge) -> str:
         """Returns an end of a declared edge whose id means something else here, or an empty string.
 
         Both ends were within the edge's domain when it was declared. What has never been there only has the same id.
@@ -252,47 +254,45 @@ class Surroundings:
             yield Edge(vertex, named(CONTROLLERS, record.controller), EdgeType.CONTAINS)
         for child in self._domains_below(domain):
             yield Edge(vertex, named(DOMAINS, child), EdgeType.CONTAINS)
-        for at in self.nodes_in(domain):
-            yield Edge(vertex, at.subject, EdgeType.CONTAINS)
+        for node_at in self.nodes_in(domain):
+            yield Edge(vertex, node_at.subject, EdgeType.CONTAINS)
 
     def nodes_in(self, domain: str) -> Iterator[NodeAt]:
-        """Yields the nodes that live in a domain, sorted by id, up to `MAX_NODES_LOOKED_AT`."""
+        """Yields the nodes that live in a domain, sorted by id, up to `MAX_NODES_READ`."""
         if not self._sees(domain):
             return
-        subjects = nsmallest(
-            MAX_NODES_LOOKED_AT + 1, state_of(self._facts).subjects_of(domain, NODES)
-        )
-        if len(subjects) > MAX_NODES_LOOKED_AT:
+        subjects = nsmallest(MAX_NODES_READ + 1, state_of(self._facts).subjects_of(domain, NODES))
+        if len(subjects) > MAX_NODES_READ:
             self.truncated = True
             subjects.pop()
         for subject in subjects:
-            at = self.node(subject)
-            if at is not None and at.home.domain == domain:
-                yield at
+            node_at = self.node(subject)
+            if node_at is not None and node_at.home.domain == domain:
+                yield node_at
 
     def _domains_below(self, domain: str) -> list[str]:
         return sorted(d for d in self._children.get(domain, ()) if is_known(self._facts, d))
 
-    def relay_of(self, at: NodeAt) -> str:
+    def relay_of(self, node_at: NodeAt) -> str:
         """Returns the id of the relay through which a node was last connected; empty if none was used."""
-        link = LINK_STATE.read(self._facts, at.home.domain, at.subject)
+        link = LINK_STATE.read(self._facts, node_at.home.domain, node_at.subject)
         relay: str = link.relay if link is not None else ""
         return relay
 
     def _controlled_by(self, vertex: str, collection: str, plain: str) -> str:
         """Returns what delivers to a node (relay or controller), or is above a controller; empty if nothing is."""
         if collection == NODES:
-            at = self.node(vertex)
-            if at is None:
+            node_at = self.node(vertex)
+            if node_at is None:
                 return ""
-            relay = self.relay_of(at)
+            relay = self.relay_of(node_at)
             if relay and relay != plain:
                 return named(NODES, relay)
-            controller = self.speaker_of(at.home.domain)[1]
+            controller = self.serving_controller_of(node_at.home.domain)[1]
             return named(CONTROLLERS, controller) if controller else ""
         if collection == CONTROLLERS and plain in self._served:
             record = self._authority.records[min(self._served[plain])]
-            above = self.speaker_of(record.parent)[1] if record.parent else ""
+            above = self.serving_controller_of(record.parent)[1] if record.parent else ""
             return named(CONTROLLERS, above) if above and above != plain else ""
         return ""
 
@@ -302,22 +302,22 @@ class Surroundings:
             for domain in sorted(self._served.get(plain, ())):
                 yield from self._controlled_within(domain, plain)
         elif collection == NODES and self._is_relay(vertex):
-            at = self.node(vertex)
-            if at is not None:
-                serving = self.speaker_of(at.home.domain)[0]
+            node_at = self.node(vertex)
+            if node_at is not None:
+                serving = self.serving_controller_of(node_at.home.domain)[0]
                 for each in self._nodes_served_by(serving):
                     if self.relay_of(each) == plain:
                         yield each.subject
 
     def _controlled_within(self, domain: str, controller: str) -> Iterator[str]:
         """Yields the nearest controllers below a domain, then the nodes to which `controller` delivers directly."""
-        for child in self._speakers_below(domain):
+        for child in self._controllers_below(domain):
             below = self._authority.records[child].controller
             if below != controller:
                 yield named(CONTROLLERS, below)
-        for at in self._nodes_served_by(domain):
-            if not self.relay_of(at):
-                yield at.subject
+        for node_at in self._nodes_served_by(domain):
+            if not self.relay_of(node_at):
+                yield node_at.subject
 
     def _nodes_served_by(self, domain: str) -> Iterator[NodeAt]:
         """Yields the nodes of a domain, and of the domains below it that have no controller of their own."""
@@ -326,28 +326,32 @@ class Surroundings:
             if not self._authority.records[child].controller:
                 yield from self._nodes_served_by(child)
 
-    def _speakers_below(self, domain: str) -> Iterator[str]:
+    def _controllers_below(self, domain: str) -> Iterator[str]:
         """Yields the nearest domains below this one that have their own controller."""
         for child in self._domains_below(domain):
             if self._authority.records[child].controller:
                 yield child
             else:
-                yield from self._speakers_below(child)
+                yield from self._controllers_below(child)
 
     def _trusting(self, collection: str, plain: str) -> str:
         """Returns the trust domain to which a domain belongs; for a trust domain, the one that granted its key."""
         if collection == DOMAINS:
-            return self.speaker_of(plain)[0]
+            return self.serving_controller_of(plain)[0]
         if collection == TRUST_DOMAINS:
             record = self._authority.records.get(plain)
-            return self.speaker_of(record.parent)[0] if record is not None and record.parent else ""
+            return (
+                self.serving_controller_of(record.parent)[0]
+                if record is not None and record.parent
+                else ""
+            )
         return ""
 
     def _trusted_by(self, vertex: str, domain: str) -> Iterator[Edge]:
         yield Edge(named(DOMAINS, domain), vertex, EdgeType.TRUST)
         waiting = [domain]
-        for at in waiting:
-            for child in self._domains_below(at):
+        for current in waiting:
+            for child in self._domains_below(current):
                 if self._authority.records[child].controller:
                     yield Edge(named(TRUST_DOMAINS, child), vertex, EdgeType.TRUST)
                 else:
@@ -355,10 +359,10 @@ class Surroundings:
                     waiting.append(child)
 
     def _is_relay(self, vertex: str) -> bool:
-        at = self.node(vertex)
-        if at is None:
+        node_at = self.node(vertex)
+        if node_at is None:
             return False
-        spec = NODE_SPEC.read(self._facts, at.home.domain, vertex)
+        spec = NODE_SPEC.read(self._facts, node_at.home.domain, vertex)
         return spec is not None and spec.kind == node_pb2.NODE_KIND_RELAY
 
     # Vertices that fail together.

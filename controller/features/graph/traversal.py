@@ -19,27 +19,27 @@ EdgesOf = Callable[[str], Iterable[Edge]]
 
 
 @dataclass(slots=True)
-class Around:
-    """The result of a search. `edges[i]`: those between `vertices[i]` and earlier ones; `places`: their indices."""
+class Neighborhood:
+    """The result of a search. `edges[i]`: those between `vertices[i]` and earlier ones; `indexes`: their indices."""
 
     vertices: list[str]
     distances: list[int]
     edges: list[list[Edge]]
     truncated: bool = False
-    places: dict[str, int] = field(default_factory=dict)
+    indexes: dict[str, int] = field(default_factory=dict)
 
 
-def around(
+def neighborhood_of(
     root: str,
     edges_of: EdgesOf,
     depth: int,
     shows: Callable[[str], bool] = lambda vertex: True,
     limit: int = MAX_VERTICES,
-) -> Around:
+) -> Neighborhood:
     """Returns everything within `depth` edges of the root. Vertices for which `shows` is False are left out, with
     everything that is reached only through them. Each edge is returned once, also in a cycle.
     """
-    found = Around([root], [0], [[]], places={root: 0})
+    found = Neighborhood([root], [0], [[]], indexes={root: 0})
     emitted: set[Edge] = set()
     layer = [root]
     for distance in range(1, depth + 1):
@@ -50,7 +50,7 @@ def around(
                 if edge in emitted:
                     continue
                 other = edge.other(vertex)
-                if other not in found.places and other not in fresh:
+                if other not in found.indexes and other not in fresh:
                     if not shows(other):
                         continue
                     if len(found.vertices) + len(fresh) >= limit:
@@ -61,12 +61,12 @@ def around(
                 met.append(edge)
         layer = sorted(fresh)
         for vertex in layer:
-            found.places[vertex] = len(found.vertices)
+            found.indexes[vertex] = len(found.vertices)
             found.vertices.append(vertex)
             found.distances.append(distance)
             found.edges.append([])
         for edge in sorted(met):
-            later = max(found.places[edge.start], found.places[edge.end])
+            later = max(found.indexes[edge.start], found.indexes[edge.end])
             found.edges[later].append(edge)
         if not layer:
             break

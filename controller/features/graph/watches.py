@@ -12,7 +12,7 @@ import hashlib
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from typing import Any
 
-from controller.features.graph.reads import GraphReads, Look
+from controller.features.graph.reads import GraphReads, GraphSnapshot
 from controller.rpc.paging import encode_token, query_digest
 from controller.rpc.watching import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, place_in
 from souverix.v1 import graph_pb2
@@ -32,13 +32,13 @@ IDLE_LOOK_INTERVAL_S = 5.0
 
 
 class GraphWatch:
-    """One watch. `reads` returns current answers. The value of `sign` changes when something has happened."""
+    """One watch. `reads` returns current answers. The value of `marker` changes when something has happened."""
 
     def __init__(
-        self, reads: Callable[[], GraphReads], sign: Callable[[], Hashable], request: Any
+        self, reads: Callable[[], GraphReads], marker: Callable[[], Hashable], request: Any
     ) -> None:
         self._reads = reads
-        self._sign = sign
+        self._change_marker = marker
         self._request = request
         self._query = query_digest(request)
 
@@ -47,19 +47,19 @@ class GraphWatch:
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Yields steps until the stream reaches its maximum age. Raises `InvalidWrite`, `NotFound`, `ServiceError`."""
         seen_then = place_in(resume_token, self._query, str) if resume_token else ""
-        sign, shown = self._sign(), self._look()
+        marker, shown = self._change_marker(), self._snapshot()
         if _digest(shown) != seen_then:
-            for step in _changes(Look({}, {}, shown.bookmark), shown):
+            for step in _changes(GraphSnapshot({}, {}, shown.bookmark), shown):
                 yield step
         yield self._bookmark(shown)
         now = asyncio.get_running_loop().time
         end, bookmark = now() + max_age_s, now() + BOOKMARK_INTERVAL_S
-        looked = now()
+        read_at_s = now()
         while now() < end:
             await asyncio.sleep(min(LOOK_INTERVAL_S, end - now()))
             before = shown
-            if self._sign() != sign or now() >= looked + IDLE_LOOK_INTERVAL_S:
-                looked, sign, shown = now(), self._sign(), self._look()
+            if self._change_marker() != marker or now() >= read_at_s + IDLE_LOOK_INTERVAL_S:
+                read_at_s, marker, shown = now(), self._change_marker(), self._snapshot()
             changes = list(_changes(before, shown))
             for step in changes:
                 yield step
@@ -67,16 +67,16 @@ class GraphWatch:
                 bookmark = now() + BOOKMARK_INTERVAL_S
                 yield self._bookmark(shown)
 
-    def _look(self) -> Look:
-        return self._reads().look(self._request, MAX_WATCHED_VERTICES, MAX_WATCHED_EDGES)
+    def _snapshot(self) -> GraphSnapshot:
+        return self._reads().snapshot(self._request, MAX_WATCHED_VERTICES, MAX_WATCHED_EDGES)
 
-    def _bookmark(self, shown: Look) -> graph_pb2.WatchGraphResponse:
+    def _bookmark(self, shown: GraphSnapshot) -> graph_pb2.WatchGraphResponse:
         step = graph_pb2.WatchGraphResponse(bookmark=shown.bookmark)
         step.bookmark.resume_token = encode_token(self._query, _digest(shown))
         return step
 
 
-def _changes(before: Look, after: Look) -> Iterator[graph_pb2.WatchGraphResponse]:
+def _changes(before: GraphSnapshot, after: GraphSnapshot) -> Iterator[graph_pb2.WatchGraphResponse]:
     """Yields the differences between two checks. Edges are removed before their vertices, and added after them."""
     for edge, drawn in before.edges.items():
         if edge not in after.edges:
@@ -93,9 +93,9 @@ def _changes(before: Look, after: Look) -> Iterator[graph_pb2.WatchGraphResponse
             yield graph_pb2.WatchGraphResponse(edge=drawn)
 
 
-def _digest(look: Look) -> str:
+def _digest(snapshot: GraphSnapshot) -> str:
     """Returns a digest of everything that was shown, in its order."""
-    hasher = hashlib.sha256(b"1" if look.bookmark.truncated else b"0")
-    for message in (*look.vertices.values(), *look.edges.values()):
+    hasher = hashlib.sha256(b"1" if snapshot.bookmark.truncated else b"0")
+    for message in (*snapshot.vertices.values(), *snapshot.edges.values()):
         hasher.update(message.SerializeToString(deterministic=True))
     return hasher.hexdigest()[:32]

@@ -18,7 +18,7 @@ from controller.fleet.command.messages import delivery_to, subject_of_command
 from controller.fleet.facts import Facts, conflicted, resource_name
 from controller.fleet.lifecycle.decommissioning import began_ms, next_step
 from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.revocation.nodes import revocation_of
 from controller.fleet.twin.node import find_node
 from controller.replica.reconciler import Outcome, Reconciler
@@ -73,14 +73,14 @@ class DecommissionReconciler(Reconciler[str]):
                 self.queue.add(subject)
             return LOOK_S
         is_due = self._due(Scan(self.state), key) is not None
-        return partial(self._go_on, subject=key) if is_due else None
+        return partial(self._advance, subject=key) if is_due else None
 
     def _due(self, facts: Facts, subject: str) -> _Due | None:
         """Returns what is to be written now, or None if others must act first."""
-        at = find_node(facts, subject)
-        if at is None or not self.decides(at.home.domain):
+        node_at = find_node(facts, subject)
+        if node_at is None or not self.decides(node_at.home.domain):
             return None
-        key = Key(at.home.domain, subject, LIFECYCLE)
+        key = Key(node_at.home.domain, subject, LIFECYCLE)
         step = next_step(key.read(facts))
         if step is None or conflicted(facts, [(key, facts.siblings(key))]):
             return None
@@ -111,7 +111,7 @@ class DecommissionReconciler(Reconciler[str]):
         is_done = delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED
         return _Due(key, None, step, evidence_in(delivery)) if is_done else None
 
-    def _go_on(self, proposal: Proposal, subject: str) -> None:
+    def _advance(self, proposal: Proposal, subject: str) -> None:
         due = self._due(proposal, subject)
         if due is None:
             return
@@ -128,13 +128,13 @@ class DecommissionReconciler(Reconciler[str]):
         )
         self.audit(proposal, due.lifecycle.domain, record)
         reason = ", ".join(f"{name} {value}" for name, value in due.evidence.items())
-        confirm = Asked(Trigger.CONFIRM_DECOMMISSION_STEP, reason, step=due.step)
+        confirm = TransitionRequest(Trigger.CONFIRM_DECOMMISSION_STEP, reason, step=due.step)
         self._move(proposal, due.lifecycle, confirm)
         if next_step(due.lifecycle.read(proposal)) is None:
-            retire = Asked(Trigger.RETIRE, "the whole checklist is done")
+            retire = TransitionRequest(Trigger.RETIRE, "the whole checklist is done")
             self._move(proposal, due.lifecycle, retire)
 
-    def _move(self, proposal: Proposal, key: Key, asked: Asked) -> None:
-        entered = transit(key.read(proposal), asked, proposal.wall_ms)
+    def _move(self, proposal: Proposal, key: Key, request: TransitionRequest) -> None:
+        entered = transit(key.read(proposal), request, proposal.wall_ms)
         entered.decided_by = self.principal
         proposal.write(*key, entered, principal=self.principal)

@@ -14,7 +14,7 @@ from controller.features.lifecycle.rule_breaches import RuleBreaches
 from controller.fleet.facts import Facts, conflicted
 from controller.fleet.lifecycle.evidence import facts_of
 from controller.fleet.lifecycle.quarantine import Breach, quarantine
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.twin.domain_rules import quarantine_rules_in
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
@@ -60,12 +60,12 @@ class QuarantineReconciler(Reconciler[str]):
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
         if key == _ALL:
-            self._look_at_all()
+            self._requeue_all()
             return LOOK_S
         is_due = self._decide(Scan(self.state), key) is not None
         return partial(self._quarantine, subject=key) if is_due else None
 
-    def _look_at_all(self) -> None:
+    def _requeue_all(self) -> None:
         if self._rules is None:
             domains = filter(self.decides, self.state.authority.records)
             found = ((domain, quarantine_rules_in(self.state, domain)) for domain in domains)
@@ -83,28 +83,28 @@ class QuarantineReconciler(Reconciler[str]):
         decided = self._decide(proposal, subject)
         if decided is None:
             return
-        key, asked = decided
-        entered = transit(key.read(proposal), asked, proposal.wall_ms)
+        key, request = decided
+        entered = transit(key.read(proposal), request, proposal.wall_ms)
         proposal.write(*key, entered, principal=self.principal)
         record = audit_pb2.AuditRecord(
             action="node.quarantined",
             resource=f"domains/{key.domain}/{subject}",
             reason=self._due[subject].name,
-            message=asked.reason,
+            message=request.reason,
         )
         self.audit(proposal, key.domain, record)
 
-    def _decide(self, facts: Facts, subject: str) -> tuple[Key, Asked] | None:
+    def _decide(self, facts: Facts, subject: str) -> tuple[Key, TransitionRequest] | None:
         """Returns the key of a node's lifecycle, and the transition that is due. None if the facts do not demand it."""
-        at, breach = find_node(facts, subject), self._due.get(subject)
-        if at is None or breach is None or not self.decides(at.home.domain):
+        node_at, breach = find_node(facts, subject), self._due.get(subject)
+        if node_at is None or breach is None or not self.decides(node_at.home.domain):
             return None
-        key = Key(at.home.domain, subject, LIFECYCLE)
+        key = Key(node_at.home.domain, subject, LIFECYCLE)
         rules = quarantine_rules_in(facts, key.domain)
         now_ms = wall_clock_ms()
         known = facts_of(facts, key.domain, subject, self.replica.histories.of, now_ms)
         if rules is None or known is None or conflicted(facts, [(key, facts.siblings(key))]):
             return None
-        score = DriftAnalyzer(facts, now_ms).drift_of(at).score
-        asked = quarantine(known, rules, breach, score)
-        return (key, replace(asked, decided_by=self.principal)) if asked is not None else None
+        score = DriftAnalyzer(facts, now_ms).drift_of(node_at).score
+        request = quarantine(known, rules, breach, score)
+        return (key, replace(request, decided_by=self.principal)) if request is not None else None

@@ -17,11 +17,11 @@ from controller.fleet.lifecycle.evidence import (
     REPORTED_WITHIN_MS,
     counts_later,
     facts_of,
-    leaning,
-    moves_at_once,
+    immediate_transitions,
+    pending_transition,
 )
 from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.twin.node_flags import MAY_MOVE, may_be
 from controller.replica.reconciler import Outcome, Reconciler
 from controller.replica.replica import Replica
@@ -36,7 +36,7 @@ from federation.writes.proposal import Proposal
 TRIGGER_ASPECTS = (LIFECYCLE, LINK_STATE, ACTUAL_STATE)
 
 
-class _Lasting(NamedTuple):
+class _Pending(NamedTuple):
     """A move that the node's health supports, and since when, in monotonic seconds."""
 
     transition: Trigger
@@ -55,7 +55,7 @@ class LifecycleReconciler(Reconciler[str]):
         self._for_all = replica.config.lifecycle
         self._for_domains = {own.domain: own for own in self._for_all.domains}
         self._domains: frozenset[str] = frozenset()
-        self._lasting: dict[str, _Lasting] = {}
+        self._lasting: dict[str, _Pending] = {}
 
     def begin(self) -> None:
         """Adds all nodes of the domains for which this controller decides."""
@@ -99,12 +99,12 @@ class LifecycleReconciler(Reconciler[str]):
         if home is None or not isinstance(due, list):
             return
         key = Key(home.domain, subject, LIFECYCLE)
-        for asked in due:
-            decided = replace(asked, decided_by=self.principal)
+        for request in due:
+            decided = replace(request, decided_by=self.principal)
             entered = transit(key.read(proposal), decided, proposal.wall_ms)
             proposal.write(*key, entered, principal=self.principal)
 
-    def _moves(self, facts: Facts, subject: str) -> list[Asked] | float | None:
+    def _moves(self, facts: Facts, subject: str) -> list[TransitionRequest] | float | None:
         """Returns the moves that are due, or in how many seconds one may be, or None."""
         domain = self._deciding_domain(facts, subject)
         history, now_ms = self.replica.histories.of, wall_clock_ms()
@@ -113,18 +113,18 @@ class LifecycleReconciler(Reconciler[str]):
             self._lasting.pop(subject, None)
             return None
         automation = self._for_domains.get(domain, self._for_all)
-        if moves := moves_at_once(known, automation):
+        if moves := immediate_transitions(known, automation):
             return moves
-        towards = leaning(known, automation)
+        towards = pending_transition(known, automation)
         if towards is None:
             self._lasting.pop(subject, None)
             return REPORTED_WITHIN_MS / 1000 if counts_later(known) else None
         lasting = self._lasting.get(subject)
         if lasting is None or lasting.transition is not towards.transition:
             since_s = _arrived_s(facts, domain, subject)
-            lasting = self._lasting[subject] = _Lasting(towards.transition, since_s)
+            lasting = self._lasting[subject] = _Pending(towards.transition, since_s)
         left_s = lasting.since_s + towards.after_s - time.monotonic()
-        return left_s if left_s > 0 else [Asked(towards.transition, towards.reason)]
+        return left_s if left_s > 0 else [TransitionRequest(towards.transition, towards.reason)]
 
     def _deciding_domain(self, facts: Facts, subject: str) -> str | None:
         """Returns the node's domain. None if this controller does not decide there or the lifecycle is in conflict."""

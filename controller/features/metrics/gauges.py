@@ -65,25 +65,25 @@ class Gauges:
     async def run(self) -> None:
         """Takes readings until cancelled."""
         loop = asyncio.get_running_loop()
-        look_s = min(self._replica.config.telemetry.interval_s, MAX_LOOK_S)
-        look_at_s = loop.time()
+        interval_s = min(self._replica.config.telemetry.interval_s, MAX_LOOK_S)
+        next_read_s = loop.time()
         while True:
             due_s = loop.time() + LAG_STEP_S
             await asyncio.sleep(LAG_STEP_S)
             now_s = loop.time()
             self._worst_lag_s = max(self._worst_lag_s, now_s - due_s)
-            if now_s >= look_at_s:
+            if now_s >= next_read_s:
                 readings: defaultdict[str, list[Reading]] = defaultdict(list)
                 try:
-                    for metric, value, *attributes in self._look():
+                    for metric, value, *attributes in self._read_all():
                         readings[metric.name].append((value, *attributes))
                 except Exception:  # noqa: BLE001 no gauge may end the replica
                     _log.exception("failed to read gauges")
                 self._readings = readings
                 self._worst_lag_s = 0.0
-                look_at_s = now_s + look_s
+                next_read_s = now_s + interval_s
 
-    def _look(self) -> Iterator[GaugeValue]:
+    def _read_all(self) -> Iterator[GaugeValue]:
         state = self._replica.state
         yield catalogue.LOG_COMMITS, state.next_offset
         yield catalogue.LOG_AGE, self._replica.freshness.age_s
@@ -92,14 +92,14 @@ class Gauges:
         yield catalogue.CONFLICTS_OPEN, len(state.conflicts.open_keys)
         yield catalogue.LOOP_LAG, self._worst_lag_s
         yield catalogue.MEMORY, _resident_bytes()
-        yield from self._look_at_journal()
-        yield from self._look_at_storage()
-        yield from self._look_at_peers()
-        yield from self._look_at_nodes()
+        yield from self._journal_gauges()
+        yield from self._storage_gauges()
+        yield from self._peer_gauges()
+        yield from self._node_gauges()
         for read in self._readers:
             yield from read()
 
-    def _look_at_journal(self) -> Iterator[GaugeValue]:
+    def _journal_gauges(self) -> Iterator[GaugeValue]:
         try:
             journal = self._replica.journal()
             waiting, token = journal.waiting, journal.fencing_token
@@ -109,7 +109,7 @@ class Gauges:
         yield catalogue.FENCING_TOKEN, token
         yield catalogue.MASTERSHIP, int(self._replica.is_master)
 
-    def _look_at_storage(self) -> Iterator[GaugeValue]:
+    def _storage_gauges(self) -> Iterator[GaugeValue]:
         with contextlib.suppress(OSError):
             disk = space_at(self._replica.config.controller.data_dir)
             yield catalogue.DISK_FREE, 0 if disk.refusal() else disk.free_bytes
@@ -122,7 +122,7 @@ class Gauges:
             yield catalogue.LOG_ARCHIVE_SIZE, storage.archive_bytes
             yield catalogue.LOG_UNARCHIVED, max(0, unarchived)
 
-    def _look_at_peers(self) -> Iterator[GaugeValue]:
+    def _peer_gauges(self) -> Iterator[GaugeValue]:
         for peer in self._links.peers():
             yield catalogue.SYNC_SESSIONS, int(peer.phase is Phase.SYNCING), peer.controller
             if peer.debt is not None:
@@ -130,7 +130,7 @@ class Gauges:
                 for kind, count in peer.debt.by_kind.items():
                     yield catalogue.SYNC_BACKLOG, count, peer.controller, kind
 
-    def _look_at_nodes(self) -> Iterator[GaugeValue]:
+    def _node_gauges(self) -> Iterator[GaugeValue]:
         """Reads the totals that follow the log. The cost depends on the number of domains, not of nodes."""
         columns = self._replica.nodes.columns
         for domain in self._replica.state.authority.records:

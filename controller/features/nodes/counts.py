@@ -35,14 +35,14 @@ class NodeCounting(Part):
             time_ms = past_time_ms(request)
             facts, columns = await columns_at(replica, selected.domains(), time_ms)
             freshness = freshness_at(replica, facts, time_ms)
-            at = Snapshot(columns, time_ms, freshness.cut_off(selected.domains()))
+            snapshot = Snapshot(columns, time_ms, freshness.cut_off(selected.domains()))
             reply.read_model.next_offset = replica.state.next_offset
         else:
             fill_freshness(reply.read_model, await replica.nodes.caught_up())
             freshness = freshness_of(replica)
-            at = snapshot_of(replica, freshness, selected.domains())
+            snapshot = snapshot_of(replica, freshness, selected.domains())
         most = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
-        sums = await grouping.sums(at, selected.matching(at), most)
+        sums = await grouping.sums(snapshot, selected.matching(snapshot), most)
         for group in sums.groups:
             condition = " AND ".join(filter(None, (request.filter, group.condition)))
             reply.groups.add(value=group.value, filter=condition, counts=_message(group.counts))

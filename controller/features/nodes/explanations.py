@@ -111,25 +111,27 @@ class NodeExplanations(Part):
         subject = f"nodes/{id_in_name(request.name, 'nodes')}"
         path = _path_of(request.field)
         state = self._replica.state
-        at, freshness = required_node(state, subject), freshness_of(self._replica)
-        reply = node_pb2.ExplainNodeResponse(field=path, as_of_time=freshness.as_of(at.home.domain))
+        node_at, freshness = required_node(state, subject), freshness_of(self._replica)
+        reply = node_pb2.ExplainNodeResponse(
+            field=path, as_of_time=freshness.as_of(node_at.home.domain)
+        )
         node = MessageToDict(
             whole_node(state, subject, freshness), preserving_proto_field_name=True
         )
         value = _value_at(node, path)
         if value is not None:
             ParseDict(value, reply.value)
-        reply.chain.extend(_Explainer(self._replica, at).chain(path))
+        reply.chain.extend(_Explainer(self._replica, node_at).chain(path))
         return reply
 
 
 class _Explainer:
     """Finds the events behind the fields of one node."""
 
-    def __init__(self, replica: Replica, at: NodeAt) -> None:
+    def __init__(self, replica: Replica, node_at: NodeAt) -> None:
         self._replica = replica
         self._state = replica.state
-        self._at = at
+        self._at = node_at
 
     def chain(self, path: str) -> _Chain:
         """Yields the events behind a field, the deciding event first."""
@@ -170,9 +172,9 @@ class _Explainer:
 
     def _earlier(self, key: Key) -> _Chain:
         """Yields the earlier modes, phases or attestation states, newest first."""
-        standing = {sibling.dot for sibling in self._state.siblings(key)}
+        current_dots = {sibling.dot for sibling in self._state.siblings(key)}
         for write in reversed(self._replica.histories.of(key.subject, key.aspect)):
-            if write.dot not in standing:
+            if write.dot not in current_dots:
                 earlier = history_pb2.EXPLANATION_ROLE_EARLIER
                 yield self._explanation(earlier, key, write, _reason_of(write))
 
@@ -186,8 +188,8 @@ class _Explainer:
             declared = frozenset(declared_in(own.body()))
             levels.append(_Level(self._at.subject, self._own(DESIRED_STATE), None, declared))
         levels += [
-            _Level(at.name, at.key, at, frozenset(declared_in(at.spec)))
-            for at in reversed(effective.policies)
+            _Level(policy.name, policy.key, policy, frozenset(declared_in(policy.spec)))
+            for policy in reversed(effective.policies)
         ]
         below = rest.partition(".")[2]
         is_governed = below.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD)
@@ -276,17 +278,21 @@ def _path_of(field: str) -> str:
         path = POLICIES
     if path.partition(".")[0] in (*GOVERNED_FIELDS, COMPONENTS_FIELD):
         path = f"{GOVERNING}.{path}"
-    at: Any = node_pb2.Node.DESCRIPTOR
+    descriptor: Any = node_pb2.Node.DESCRIPTOR
     for name in path.split("."):
-        if at is None or at.full_name.startswith("google.protobuf.") or at.GetOptions().map_entry:
+        if (
+            descriptor is None
+            or descriptor.full_name.startswith("google.protobuf.")
+            or descriptor.GetOptions().map_entry
+        ):
             break
-        found = at.fields_by_name.get(name)
+        found = descriptor.fields_by_name.get(name)
         if found is None:
-            legal = ", ".join(each.name for each in at.fields)
+            legal = ", ".join(each.name for each in descriptor.fields)
             raise InvalidField(
                 "field", f"{field[:80]!r} is none of a node: {name[:80]!r} is not among {legal}"
             )
-        at = found.message_type
+        descriptor = found.message_type
     return path
 
 

@@ -10,7 +10,7 @@ from controller.fleet.attestation.record import verified_ms
 from controller.fleet.facts import Facts, timestamp
 from controller.fleet.lifecycle.decommissioning import began_ms
 from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from controller.fleet.revocation.nodes import certificate_owner, revocation_of
 from controller.fleet.revocation.targets import subject_of_identity
 from controller.fleet.twin.fields import check_node_spec, check_text
@@ -47,12 +47,12 @@ class NodeLifecycle(Part):
             )
         transition = Trigger(request.transition)
 
-        def decide(draft: WriteContext, at: NodeAt) -> None:
-            proposal, domain, subject = draft.proposal, at.home.domain, at.subject
+        def decide(draft: WriteContext, node_at: NodeAt) -> None:
+            proposal, domain, subject = draft.proposal, node_at.home.domain, node_at.subject
             spec = node_pb2.NodeSpec()
             spec.MergeFrom(NODE_SPEC.read(proposal, domain, subject) or spec)
             attested = ATTESTATION.read(proposal, domain, subject)
-            asked = Asked(
+            transition_request = TransitionRequest(
                 transition,
                 request.reason,
                 request.expire_time.ToMilliseconds() if request.HasField("expire_time") else None,
@@ -65,7 +65,7 @@ class NodeLifecycle(Part):
                 overrides_attestation=request.override_attestation,
             )
             recorded = LIFECYCLE.read(proposal, domain, subject)
-            entered = transit(recorded, asked, proposal.wall_ms)
+            entered = transit(recorded, transition_request, proposal.wall_ms)
             if request.step == lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED:
                 self._check_revoked(proposal, domain, subject)
             draft.write(domain, subject, LIFECYCLE, entered)
@@ -75,7 +75,7 @@ class NodeLifecycle(Part):
                 spec.hardware.CopyFrom(request.hardware)
                 check_node_spec(spec, "hardware")
                 draft.write(domain, subject, NODE_SPEC, spec)
-                draft_key_given_up(draft, domain, subject, "the node stands on other hardware")
+                draft_key_release(draft, domain, subject, "the node stands on other hardware")
 
         change = change_of(self._replica, request, caller, decide)
         # Replacing the hardware releases the agent's key, like ResetAgentKey. Accepting measurements needs the same
@@ -97,11 +97,11 @@ class NodeLifecycle(Part):
         if not request.reason:
             raise InvalidWrite("giving a key up needs a reason", field="reason")
 
-        def decide(draft: WriteContext, at: NodeAt) -> None:
-            if not draft_key_given_up(draft, at.home.domain, at.subject, request.reason):
+        def decide(draft: WriteContext, node_at: NodeAt) -> None:
+            if not draft_key_release(draft, node_at.home.domain, node_at.subject, request.reason):
                 raise WrongState(
-                    f"no key of {at.subject} is pinned: the next one offered will be",
-                    subject=at.subject,
+                    f"no key of {node_at.subject} is pinned: the next one offered will be",
+                    subject=node_at.subject,
                 )
 
         change = change_of(self._replica, request, caller, decide)
@@ -136,7 +136,7 @@ class NodeLifecycle(Part):
         )
 
 
-def draft_key_given_up(draft: WriteContext, domain: str, subject: str, reason: str) -> bool:
+def draft_key_release(draft: WriteContext, domain: str, subject: str, reason: str) -> bool:
     """Gives up the key of a node's agent, and resolves the incident about it. Returns False if none is bound."""
     proposal, node = draft.proposal, subject.partition("/")[2]
     if not pinned_key(proposal, domain, node):
@@ -151,15 +151,15 @@ def draft_key_given_up(draft: WriteContext, domain: str, subject: str, reason: s
         request_id=draft.request_id,
         request_digest=draft.request_digest,
     )
-    _draft_attester_given_up(draft, domain, subject)
+    _draft_attester_release(draft, domain, subject)
     return True
 
 
-def _draft_attester_given_up(draft: WriteContext, domain: str, subject: str) -> None:
+def _draft_attester_release(draft: WriteContext, domain: str, subject: str) -> None:
     """Removes the attester's key, which is replaced together with the agent's. The accepted measurements stay."""
-    held = ATTESTATION_BASELINE.read(draft.proposal, domain, subject)
-    if held is not None and held.public_key:
+    attestation_baseline = ATTESTATION_BASELINE.read(draft.proposal, domain, subject)
+    if attestation_baseline is not None and attestation_baseline.public_key:
         baseline = attestation_pb2.AttestationBaseline()
-        baseline.CopyFrom(held)
+        baseline.CopyFrom(attestation_baseline)
         baseline.ClearField("public_key")
         draft.write(domain, subject, ATTESTATION_BASELINE, baseline)

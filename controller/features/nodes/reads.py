@@ -40,7 +40,7 @@ from controller.readmodel.drift_cache import UNKNOWN_FIELDS
 from controller.readmodel.filter import Mask, all_of, compile_filter
 from controller.readmodel.live_columns import ViewFreshness
 from controller.readmodel.node_summary import NodeSummary
-from controller.readmodel.ordering import next_rows, parse_order, place_of, read_place
+from controller.readmodel.ordering import cursor_of, next_rows, parse_order, read_cursor
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import freshness_of, required_node
 from controller.replica.replica import Replica
@@ -100,14 +100,14 @@ class NodeReads(Part):
             time_ms = past_time_ms(request)
             facts, columns = await columns_at(replica, wanted.domains(), time_ms)
             freshness = freshness_at(replica, facts, time_ms)
-            at = Snapshot(columns, time_ms, freshness.cut_off(wanted.domains()))
-            reply = page.answer(facts, at, freshness, fill_node)
+            snapshot = Snapshot(columns, time_ms, freshness.cut_off(wanted.domains()))
+            reply = page.answer(facts, snapshot, freshness, fill_node)
             reply.read_model.next_offset = replica.state.next_offset
             return reply
         fresh = await replica.nodes.caught_up()
         freshness = freshness_of(replica)
-        at = snapshot_of(replica, freshness, wanted.domains())
-        reply = page.answer(replica.state, at, freshness, self._composed.fill)
+        snapshot = snapshot_of(replica, freshness, wanted.domains())
+        reply = page.answer(replica.state, snapshot, freshness, self._composed.fill)
         fill_freshness(reply.read_model, fresh)
         return reply
 
@@ -139,17 +139,17 @@ def whole_node(
     facts: Facts, subject: str, freshness: Freshness, *, with_drift: bool = True
 ) -> node_pb2.Node:
     """Returns a node with its effective desired state and its drift in detail. Raises `NotFound`."""
-    at = required_node(facts, subject)
-    node = compose_node(facts, at, freshness)
-    gate, analyzer = (
+    node_at = required_node(facts, subject)
+    node = compose_node(facts, node_at, freshness)
+    supply_policy, analyzer = (
         AdmissionPolicy(facts, freshness.now_ms),
         DriftAnalyzer(facts, freshness.now_ms),
     )
-    along = analyzer.policies_along(at.home.domain)
-    effective = effective_state(facts, at.home.domain, subject, along, gate)
+    along = analyzer.policies_along(node_at.home.domain)
+    effective = effective_state(facts, node_at.home.domain, subject, along, supply_policy)
     node.effective_desired_state.desired_state.CopyFrom(effective.desired)
     node.effective_desired_state.decided_by.update(effective.decided_by)
-    verdict = check_change_allowed(facts, at.home.domain, subject, effective, freshness.now_ms)
+    verdict = check_change_allowed(facts, node_at.home.domain, subject, effective, freshness.now_ms)
     if verdict.reasons:
         obstacle = node.effective_desired_state.change_obstacle
         obstacle.reasons.extend(verdict.reasons)
@@ -160,12 +160,12 @@ def whole_node(
         node.effective_desired_state.held_back.add(
             version=version,
             declared_by=source,
-            reason=gate.standing(at.home.domain, version, component).message,
+            reason=supply_policy.coverage(node_at.home.domain, version, component).message,
             component=declared.component,
         )
-    fill_artifacts(node, gate)
+    fill_artifacts(node, supply_policy)
     if with_drift:
-        drift = analyzer.drift_of(at, effective)
+        drift = analyzer.drift_of(node_at, effective)
         until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
         node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
     return node
@@ -179,13 +179,13 @@ class NodeSelection:
         self.domains, self.holds = scope.domains, scope.holds
         self._fits = compile_filter(request.filter) if request.filter else all_of(())
 
-    def matching(self, at: Snapshot) -> Mask:
+    def matching(self, snapshot: Snapshot) -> Mask:
         """Returns the rows of the matching nodes."""
-        return at.columns.in_domains(set(self.domains())) & self._fits(at, ALL_ROWS)
+        return snapshot.columns.in_domains(set(self.domains())) & self._fits(snapshot, ALL_ROWS)
 
-    def fits(self, at: Snapshot, row: int) -> bool:
+    def fits(self, snapshot: Snapshot, row: int) -> bool:
         """Tells whether the node in a row matches, in whatever domain it lives."""
-        return bool(self._fits(at, np.array([row]))[0])
+        return bool(self._fits(snapshot, np.array([row]))[0])
 
 
 class NodeQuery(NodeSelection):
@@ -230,25 +230,25 @@ class _NodePage:
         self._read_mask = request.read_mask
         self._order = parse_order(request.order_by)
         self._page = page_of(request)
-        self._after = read_place(self._page.after, self._order) if self._page.after else None
+        self._after = read_cursor(self._page.after, self._order) if self._page.after else None
 
     def answer(
-        self, facts: Facts, at: Snapshot, freshness: Freshness, fill: Fill
+        self, facts: Facts, snapshot: Snapshot, freshness: Freshness, fill: Fill
     ) -> node_pb2.ListNodesResponse:
         """Returns the page. The columns must have been made from the same facts."""
-        fitting = self._wanted.matching(at)
-        rows = next_rows(at, fitting, self._order, self._after, self._page.size + 1).tolist()
+        fitting = self._wanted.matching(snapshot)
+        rows = next_rows(snapshot, fitting, self._order, self._after, self._page.size + 1).tolist()
         reply = node_pb2.ListNodesResponse(
             total_size=int(np.count_nonzero(fitting)),
             as_of_time=freshness.oldest(self._wanted.domains()),
         )
         if len(rows) > self._page.size:
             rows.pop()
-            reply.next_page_token = self._token_after(at, rows[-1])
-        shown = at.columns.summaries(np.array(rows, np.int64))
+            reply.next_page_token = self._token_after(snapshot, rows[-1])
+        shown = snapshot.columns.summaries(np.array(rows, np.int64))
         room = PageBudget()
         for number, (row, (summary, _)) in enumerate(zip(rows, shown, strict=True)):
-            node_at = find_node(facts, f"nodes/{at.columns.ids.id_of(row)}")
+            node_at = find_node(facts, f"nodes/{snapshot.columns.ids.id_of(row)}")
             # Leave out nodes that were deleted after the row was read.
             if node_at is not None and summary is not None:
                 node = reply.nodes.add()
@@ -257,12 +257,12 @@ class _NodePage:
                 keep_masked(self._read_mask, node)
                 if not room.takes(node):
                     del reply.nodes[-1]
-                    reply.next_page_token = self._token_after(at, rows[number - 1])
+                    reply.next_page_token = self._token_after(snapshot, rows[number - 1])
                     break
         return reply
 
-    def _token_after(self, at: Snapshot, row: int) -> str:
-        return self._page.token(json.dumps(place_of(at, row, self._order)))
+    def _token_after(self, snapshot: Snapshot, row: int) -> str:
+        return self._page.token(json.dumps(cursor_of(snapshot, row, self._order)))
 
 
 class _NodeView:
@@ -281,8 +281,8 @@ class _NodeView:
         if self._resumes or pending is None:
             domains = self._wanted.domains()
             return sorted({s for d in domains for s in self._state.subjects_of(d, "nodes")})
-        at = snapshot_of(self._replica, freshness_of(self._replica), self._wanted.domains())
-        rows = np.flatnonzero(self._wanted.matching(at))
+        snapshot = snapshot_of(self._replica, freshness_of(self._replica), self._wanted.domains())
+        rows = np.flatnonzero(self._wanted.matching(snapshot))
         fitting = (f"nodes/{each.decode()}" for each in nodes.columns.ids.column(rows).tolist())
         return sorted({*fitting, *pending})
 
@@ -310,17 +310,17 @@ class _NodeView:
 
     def show(self, item: str) -> node_pb2.Node | None:
         """Returns the node if the watch covers its domain and it matches the filter, otherwise None."""
-        at = find_node(self._state, item)
-        if at is None or not self._wanted.holds(at.home.domain):
+        node_at = find_node(self._state, item)
+        if node_at is None or not self._wanted.holds(node_at.home.domain):
             return None
         nodes = self._replica.nodes
         row = nodes.read_now(item)
         freshness = freshness_of(self._replica)
-        present = snapshot_of(self._replica, freshness, [at.home.domain])
+        present = snapshot_of(self._replica, freshness, [node_at.home.domain])
         summary = nodes.columns.summary(row) if row is not None else None
         if row is None or summary is None or not self._wanted.fits(present, row):
             return None
-        node = compose_node(self._state, at, freshness)
+        node = compose_node(self._state, node_at, freshness)
         self._wanted.complete(node, summary, freshness)
         return node
 

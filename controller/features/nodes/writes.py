@@ -38,7 +38,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.kept_data import leave_out_kept
 from controller.rpc.services import Part
-from controller.rpc.writes import made_id, write
+from controller.rpc.writes import generated_id, write
 from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import DRIFT_WAIVER, EXISTENCE, NODE_SPEC
 from federation.writes.placement import common_ancestor, move_node
@@ -88,10 +88,10 @@ class NodeWrites(Part):
         """Deletes a node."""
         check_text(request.reason, "reason")
 
-        def decide(draft: WriteContext, at: NodeAt) -> None:
+        def decide(draft: WriteContext, node_at: NodeAt) -> None:
             now = timestamp(draft.proposal.wall_ms)
             gone = facts_pb2.Existence(exists=False, reason=request.reason, time=now)
-            draft.write(at.home.domain, at.subject, EXISTENCE, gone)
+            draft.write(node_at.home.domain, node_at.subject, EXISTENCE, gone)
 
         deletion = change_of(self._replica, request, caller, decide)
         return await write_node(self._replica, deletion, caller)
@@ -107,13 +107,13 @@ class NodeWrites(Part):
         check_text(request.reason, "reason")
         state = self._replica.state
 
-        def decide(draft: WriteContext, at: NodeAt) -> None:
+        def decide(draft: WriteContext, node_at: NodeAt) -> None:
             check_domain(draft.proposal, target)
-            _check_not_updating(draft.proposal, at)
+            _check_not_updating(draft.proposal, node_at)
             move_node(
                 draft.proposal,
-                at.subject,
-                at.home.domain,
+                node_at.subject,
+                node_at.home.domain,
                 target,
                 principal=draft.principal,
                 request_id=draft.request_id,
@@ -140,7 +140,7 @@ class NodeWrites(Part):
             request.expire_time.ToMilliseconds() if request.HasField("expire_time") else None
         )
 
-        def decide(draft: WriteContext, at: NodeAt) -> None:
+        def decide(draft: WriteContext, node_at: NodeAt) -> None:
             now_ms = self._replica.steady_clock.now_ms()
             check_waiver(request.field, request.reason, expire_ms, now_ms)
             waiver = drift_pb2.DriftWaiver(
@@ -150,12 +150,12 @@ class NodeWrites(Part):
                 any_value=request.any_value,
                 principal=caller.principal,
             )
-            drift = DriftAnalyzer(draft.proposal, now_ms).drift_of(at)
+            drift = DriftAnalyzer(draft.proposal, now_ms).drift_of(node_at)
             differing = [*drift.objects, *(each for each, _ in drift.waived)]
-            held = DRIFT_WAIVER.read(draft.proposal, at.home.domain, at.subject)
-            standing = {each.field: each.actual for each in differing}
-            waivers = with_waiver(held, waiver, standing, now_ms)
-            draft.write(at.home.domain, at.subject, DRIFT_WAIVER, waivers)
+            drift_waivers = DRIFT_WAIVER.read(draft.proposal, node_at.home.domain, node_at.subject)
+            actual_values = {each.field: each.actual for each in differing}
+            waivers = with_waiver(drift_waivers, waiver, actual_values, now_ms)
+            draft.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
 
         change = change_of(self._replica, request, caller, decide, POLICIES)
         return await write_node(self._replica, change, caller, with_drift=True)
@@ -167,10 +167,12 @@ class NodeWrites(Part):
         if not request.field:
             raise InvalidField("field", "is required: name the waiver by its field")
 
-        def decide(draft: WriteContext, at: NodeAt) -> None:
-            held = DRIFT_WAIVER.read(draft.proposal, at.home.domain, at.subject)
-            waivers = without_waiver(held, request.field, self._replica.steady_clock.now_ms())
-            draft.write(at.home.domain, at.subject, DRIFT_WAIVER, waivers)
+        def decide(draft: WriteContext, node_at: NodeAt) -> None:
+            drift_waivers = DRIFT_WAIVER.read(draft.proposal, node_at.home.domain, node_at.subject)
+            waivers = without_waiver(
+                drift_waivers, request.field, self._replica.steady_clock.now_ms()
+            )
+            draft.write(node_at.home.domain, node_at.subject, DRIFT_WAIVER, waivers)
 
         change = change_of(self._replica, request, caller, decide, POLICIES)
         return await write_node(self._replica, change, caller, with_drift=True)
@@ -185,7 +187,7 @@ def creation_of(
 ) -> NodeWrite:
     """Returns the creation of a node; `number` is its place in a batch. Raises `InvalidWrite`."""
     domain = check_id(request.domain or replica.config.controller.domain, "domain")
-    new_id = f"n-{made_id(caller, request_id, MADE_ID_DIGITS, number)}"
+    new_id = f"n-{generated_id(caller, request_id, MADE_ID_DIGITS, number)}"
     node_id = check_id(request.node_id or new_id, "node_id")
     check_node_spec(request.spec)
     desired, permissions = None, OPERATE
@@ -221,8 +223,8 @@ def update_of(replica: Replica, request: node_pb2.UpdateNodeRequest, caller: Cal
         accept_desired_state(desired)
         permissions = (*permissions, *permissions_to_change(desired, desired_mask))
 
-    def decide(draft: WriteContext, at: NodeAt) -> None:
-        domain, subject = at.home.domain, at.subject
+    def decide(draft: WriteContext, node_at: NodeAt) -> None:
+        domain, subject = node_at.home.domain, node_at.subject
         if spec_mask is not None:
             old = NODE_SPEC.read(draft.proposal, domain, subject) or node_pb2.NodeSpec()
             spec = apply_update_mask(spec_mask, old, node.spec)
@@ -253,10 +255,10 @@ def change_of(
     )
 
     def check_and_decide(draft: WriteContext) -> None:
-        at = node_in(draft.proposal, subject, domain)
+        node_at = node_in(draft.proposal, subject, domain)
         if named.etag:
             check_etag(named.etag, node_etag(draft.proposal, domain, subject), subject)
-        decide(draft, at)
+        decide(draft, node_at)
 
     return NodeWrite(subject, domain, permissions, request, check_and_decide)
 
@@ -269,14 +271,14 @@ async def write_node(
     def show(facts: Facts, reply: Any) -> None:
         if "node" not in reply.DESCRIPTOR.fields_by_name:
             return
-        at = find_node(facts, change.subject, within=change.domain)
-        if at is None:  # Deleted since: the reply has the receipt only.
+        node_at = find_node(facts, change.subject, within=change.domain)
+        if node_at is None:  # Deleted since: the reply has the receipt only.
             return
         freshness = freshness_of(replica)
-        fill_node(reply.node, facts, at, freshness)
+        fill_node(reply.node, facts, node_at, freshness)
         leave_out_kept(replica.state, reply.node, caller)
         if with_drift:
-            drift = DriftAnalyzer(facts, freshness.now_ms).drift_of(at)
+            drift = DriftAnalyzer(facts, freshness.now_ms).drift_of(node_at)
             until_ms = reported_until_ms(reply.node, drift.report_ms or 0, freshness)
             reply.node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
 
@@ -292,13 +294,13 @@ async def write_node(
     )
 
 
-def _check_not_updating(facts: Facts, at: NodeAt) -> None:
+def _check_not_updating(facts: Facts, node_at: NodeAt) -> None:
     """Refuses to move a node while a rollout updates it: its place in the budget would be free too early. Raises
     `WrongState`.
     """
-    attempt = attempt_key(at.home.domain, at.subject).read(facts)
+    attempt = attempt_key(node_at.home.domain, node_at.subject).read(facts)
     if attempt is not None and State(attempt.state) in IN_PROGRESS:
         raise WrongState(
-            f"{attempt.rollout} updates {at.subject}: move it when the update has ended",
-            subject=at.subject,
+            f"{attempt.rollout} updates {node_at.subject}: move it when the update has ended",
+            subject=node_at.subject,
         )

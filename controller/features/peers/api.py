@@ -167,15 +167,15 @@ class ControllerService(Part):
         reply = controller_pb2.ListStreamsResponse()
         for stream in sorted(state.streams):
             if covers(stream.domain):
-                held = state.streams[stream]
-                waiting = held.waiting_reason if held.waiting else ""
-                quarantined = len(held.waiting) if held.quarantine_reason else 0
+                stream_state = state.streams[stream]
+                waiting = stream_state.waiting_reason if stream_state.waiting else ""
+                quarantined = len(stream_state.waiting) if stream_state.quarantine_reason else 0
                 reply.streams.add(
                     stream=stream_to_message(stream),
-                    received=held.received,
-                    applied=held.applied,
-                    pending_reason=held.quarantine_reason or waiting,
-                    chain_hash=held.chain_hash.hex(),
+                    received=stream_state.received,
+                    applied=stream_state.applied,
+                    pending_reason=stream_state.quarantine_reason or waiting,
+                    chain_hash=stream_state.chain_hash.hex(),
                     unapplied_batches=state.evidence.undecided(stream) + quarantined,
                 )
         return reply
@@ -227,8 +227,8 @@ class ControllerService(Part):
         """Returns how far a peer is behind by what its bundles acknowledged."""
         state = self._replica.state
         scope = peer_of(self._replica.config, state, controller).scope
-        held = self._ledger.held(controller, state)
-        return debt_of(state.streams, held, scope.is_sent, 0.0, now_ms)
+        peer_positions = self._ledger.held(controller, state)
+        return debt_of(state.streams, peer_positions, scope.is_sent, 0.0, now_ms)
 
 
 def peer_state(view: PeerView) -> controller_pb2.PeerState:
@@ -261,7 +261,10 @@ def _lag(
     return lag
 
 
-def _kept_history(domain: str, kept: KeptHistory) -> controller_pb2.KeptHistory:
+def _kept_history(domain: str, kept_history: KeptHistory) -> controller_pb2.KeptHistory:
     return controller_pb2.KeptHistory(
-        domain=domain, reports_days=kept.reports_days, state_days=kept.state_days, hold=kept.hold
+        domain=domain,
+        reports_days=kept_history.reports_days,
+        state_days=kept_history.state_days,
+        hold=kept_history.hold,
     )

@@ -54,7 +54,7 @@ async def _write_missing(replica: Replica, journal: Journal, authorities: TrustA
         genesis = await asyncio.to_thread(_read_genesis, Path(config.trust.genesis))
         _check_genesis(genesis, replica)
         await journal.submit(partial(_write_genesis, genesis=genesis, principal=principal))
-        _log.info("the federation begins", extra={"domain": config.controller.domain})
+        _log.info("bootstrapped the federation", extra={"domain": config.controller.domain})
     await _own_authority(replica)
     if config.tls is not None and not config.access_enforced:
         await journal.submit(
@@ -117,7 +117,7 @@ async def _own_authority(replica: Replica) -> None:
             if not has_logged and is_genesis_waiting(replica.state):
                 has_logged = True
                 _log.error(
-                    "the genesis that came is not of the configured root; set trust.root_chain"
+                    "received genesis is not signed by the configured root; set trust.root_chain"
                 )
             await subscription.next(timeout_s=1.0)
 
@@ -140,8 +140,10 @@ def _declare_child(
 ) -> None:
     """Declares a child's domain, or grants a new key in it. Does neither for a child whose ids are taken."""
     state = replica.state
-    if why := refused_children(replica.config, state).get(child.controller):
-        _log.error("a child is refused", extra={"child": child.controller, "reason": why})
+    if reason := refused_children(replica.config, state).get(child.controller):
+        _log.error(
+            "refusing a configured child", extra={"child": child.controller, "reason": reason}
+        )
         return
     public_key = bytes.fromhex(child.public_key)
     record = audit_pb2.AuditRecord(

@@ -91,9 +91,9 @@ class BundleMethods(Part):
         """Makes a bundle and sends its volumes."""
         self._replica.journal()
         order = await self._order(request)
-        async with _alone(self._exporting, "export"):
+        async with _exclusively(self._exporting, "export"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
-            await asyncio.to_thread(_check_room, self._directory, order.payloads.size_bytes)
+            await asyncio.to_thread(_check_disk_space, self._directory, order.payloads.size_bytes)
             replica, stores = self._replica, (self._blobs, self._payloads)
             export = exporting(replica, *stores, replica.signer, order, self._directory)
             async with export as exporter:
@@ -156,13 +156,15 @@ class BundleMethods(Part):
     ) -> AsyncIterator[controller_pb2.ImportBundleResponse]:
         """Imports one volume. Raises `ServiceError` if it is too large."""
         self._replica.journal()
-        async with _alone(self._importing, "import"):
+        async with _exclusively(self._importing, "import"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile(dir=self._directory, prefix="import-") as file:
                 size, check_only = 0, False
                 async for request in request_iterator:
                     if request.size_bytes:
-                        await asyncio.to_thread(_check_room, self._directory, request.size_bytes)
+                        await asyncio.to_thread(
+                            _check_disk_space, self._directory, request.size_bytes
+                        )
                     size, check_only = size + len(request.data), request.check_only
                     if size > MAX_VOLUME_BYTES:
                         raise ServiceError(
@@ -275,10 +277,10 @@ class BundleMethods(Part):
 
     def _held(self, controller: str) -> dict[StreamId, int]:
         """Returns the last event of each stream that a peer is known to hold, from its bundles and its sessions."""
-        held = self.ledger.held(controller, self._replica.state)
+        peer_positions = self.ledger.held(controller, self._replica.state)
         for stream, sequence in self._links.acknowledged_by(controller).items():
-            held[stream] = max(sequence, held.get(stream, 0))
-        return held
+            peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
+        return peer_positions
 
     async def _audit_import(self, caller: Caller, result: controller_pb2.ImportResult) -> None:
         """Audits the import of a valid volume, also if it was interrupted."""
@@ -299,7 +301,7 @@ class BundleMethods(Part):
                 raise
             # The client is told why the import was interrupted. Most likely the log accepts no writes now.
             _log.error(
-                "an import that was broken off is not on record",
+                "failed to audit an aborted bundle import",
                 extra={
                     "set_id": result.set_id,
                     "principal": caller.principal,
@@ -326,7 +328,7 @@ class BundleMethods(Part):
 
 
 @contextlib.asynccontextmanager
-async def _alone(lock: asyncio.Lock, work: str) -> AsyncGenerator[None, None]:
+async def _exclusively(lock: asyncio.Lock, work: str) -> AsyncGenerator[None, None]:
     """Runs the block while holding the lock. Raises `ServiceError` if the lock is taken or the disk fails."""
     if lock.locked():
         raise ServiceError(
@@ -347,7 +349,7 @@ async def _alone(lock: asyncio.Lock, work: str) -> AsyncGenerator[None, None]:
             ) from error
 
 
-def _check_room(directory: Path, size_bytes: int) -> None:
+def _check_disk_space(directory: Path, size_bytes: int) -> None:
     """Checks that a disk has room for a bundle of this size, twice: exports copy the content once, and imports take it
     out of the file. Raises `ServiceError`, `OSError`.
     """

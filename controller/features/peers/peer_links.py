@@ -41,7 +41,7 @@ class PeerLinkRecorder:
             changes = [
                 (hop, change)
                 for hop in self._hops()
-                if (change := self._look(watched, hop, now_s)) is not None
+                if (change := self._check_link(watched, hop, now_s)) is not None
             ]
             if changes:
                 await commit(journal, lambda p, changes=changes: self._write(p, changes))  # type: ignore[misc]
@@ -60,25 +60,25 @@ class PeerLinkRecorder:
             if domain is not None and table.path_of(domain) is not None:
                 yield Hop(me, controller, domain)
 
-    def _look(self, watched: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
+    def _check_link(self, watched: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
         if hop.far not in watched:
-            self._take_up(watched, hop, now_s)
+            self._load_state(watched, hop, now_s)
         driver = self._links.syncing().get(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
         contact = Contact(self._links.heard_s(hop.far), in_sync)
         limits = self._of_domain.get(hop.domain, self._default)
-        return watched.look(hop.far, contact, limits.autonomous_after_s, now_s)
+        return watched.update(hop.far, contact, limits.autonomous_after_s, now_s)
 
-    def _take_up(self, watched: PeerLinks, hop: Hop, now_s: float) -> None:
+    def _load_state(self, watched: PeerLinks, hop: Hop, now_s: float) -> None:
         """Loads the recorded state of a link. The peer was last heard when its last event was committed here."""
         state = self._replica.state
         link = link_key(hop).read(state)
         heard_ms = max(
             (
                 time_ms
-                for stream, held in state.streams.items()
+                for stream, stream_state in state.streams.items()
                 if stream.origin.controller == hop.far
-                and (time_ms := held.index.time_ms_of(held.received)) is not None
+                and (time_ms := stream_state.index.time_ms_of(stream_state.received)) is not None
             ),
             default=None,
         )

@@ -149,16 +149,16 @@ class SigningKeyService(Part):
             self._replica, request, caller, domain, f"domains/{domain}", decide, show
         )
 
-    def _check_chain(self, given: Sequence[signing_key_pb2.RootSuccession]) -> None:
+    def _check_chain(self, successions: Sequence[signing_key_pb2.RootSuccession]) -> None:
         """Refuses a chain that others would quarantine with all that follows. Raises `InvalidWrite`, `WrongState`."""
-        if not given:
+        if not successions:
             raise InvalidField("chain", "is required: at least one succession")
         roots = self._state.keys.roots
         try:
-            check_chain(roots.verifier, given)
+            check_chain(roots.verifier, successions)
         except RootChainRefused as error:
             raise InvalidWrite(str(error), field="chain", why=error.objection.value) from error
-        difference = roots.difference(given)
+        difference = roots.difference(successions)
         if difference is Difference.FORKED:
             raise WrongState(
                 "the chain names another root after one that is known here than the chain in force, which ends with "
@@ -195,10 +195,10 @@ class SigningKeyService(Part):
             )
         positions: dict[StreamId, Position] = {}
         for stream in streams_below(self._state, request.controller, domain):
-            held = self._state.streams[stream]
-            positions[stream] = position_now(held)
+            stream_state = self._state.streams[stream]
+            positions[stream] = position_now(stream_state)
             if since_ms is not None:
-                before = held.index.last_before(since_ms)
+                before = stream_state.index.last_before(since_ms)
                 if before < positions[stream][0]:
                     positions[stream] = (before, await self._chain_hash(stream, before))
         return positions

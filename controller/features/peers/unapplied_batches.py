@@ -86,9 +86,9 @@ class UnappliedBatchMethods(Part):
 
 def unapplied_batches(state: State) -> Iterator[controller_pb2.UnappliedBatch]:
     """Yields all unapplied batches. What waits in one stream is one batch: a decision applies to all of it."""
-    for stream, held in state.streams.items():
-        if held.applied < held.received:
-            yield _waiting(stream, held)
+    for stream, stream_state in state.streams.items():
+        if stream_state.applied < stream_state.received:
+            yield _waiting(stream, stream_state)
     for stream, refused in state.evidence.items():
         for chain_hash, run in refused.items():
             if not run.discarded:
@@ -106,24 +106,24 @@ def unapplied_batches(state: State) -> Iterator[controller_pb2.UnappliedBatch]:
                 )
 
 
-def _waiting(stream: StreamId, held: StreamState) -> controller_pb2.UnappliedBatch:
-    if not held.waiting:
+def _waiting(stream: StreamId, stream_state: StreamState) -> controller_pb2.UnappliedBatch:
+    if not stream_state.waiting:
         state = controller_pb2.BATCH_STATE_VOID
-    elif held.quarantine_reason:
+    elif stream_state.quarantine_reason:
         state = controller_pb2.BATCH_STATE_QUARANTINED
     else:
         state = controller_pb2.BATCH_STATE_PENDING
-    first = held.applied + 1
+    first = stream_state.applied + 1
     return _batch(
         stream,
         first,
-        held.received,
-        held.chain_hash,
+        stream_state.received,
+        stream_state.chain_hash,
         state=state,
-        reason=held.quarantine_reason or held.waiting_reason,
-        size_bytes=held.waiting_bytes,
-        receive_time=optional_timestamp(held.index.time_ms_of(first)),
-        offset=held.index.offset_of(first) or 0,
+        reason=stream_state.quarantine_reason or stream_state.waiting_reason,
+        size_bytes=stream_state.waiting_bytes,
+        receive_time=optional_timestamp(stream_state.index.time_ms_of(first)),
+        offset=stream_state.index.offset_of(first) or 0,
     )
 
 

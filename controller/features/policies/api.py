@@ -40,17 +40,19 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         await self._replica.nodes.caught_up()
         freshness = freshness_of(self._replica)
         cut_off = freshness.cut_off(below)
-        at = snapshot_of(self._replica, freshness, below)
-        governed = at.columns.in_domains(set(below)) & _matching(at, f'policy = "{policy.id}"')
+        snapshot = snapshot_of(self._replica, freshness, below)
+        governed = snapshot.columns.in_domains(set(below)) & _matching(
+            snapshot, f'policy = "{policy.id}"'
+        )
         reply = policy_pb2.ExplainPolicyResponse(
             node_count=int(governed.sum()),
-            following_count=int((governed & _matching(at, "drift.state = IN_SPEC")).sum()),
-            failed_count=int((governed & _matching(at, "health = FAILED")).sum()),
+            following_count=int((governed & _matching(snapshot, "drift.state = IN_SPEC")).sum()),
+            failed_count=int((governed & _matching(snapshot, "health = FAILED")).sum()),
         )
         reply.advice, reasons = advise(reply, cut_off)
         reply.reasons.extend(reasons)
         return reply
 
 
-def _matching(at: Snapshot, text: str) -> Mask:
-    return compile_filter(text)(at, ALL_ROWS)
+def _matching(snapshot: Snapshot, text: str) -> Mask:
+    return compile_filter(text)(snapshot, ALL_ROWS)

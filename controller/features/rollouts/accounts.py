@@ -1,4 +1,4 @@
-"""The places of one domain in the budgets of a rollout: from whom it got them, and to whom it gave them.
+"""The slots of one domain in the budgets of a rollout: from whom it got them, and to whom it gave them.
 
 `budget.py` divides them.
 """
@@ -52,8 +52,8 @@ def budget_of(spec: rollout_pb2.RolloutSpec) -> rollout_pb2.RolloutTokens:
     )
 
 
-def places_taken(waves: Iterable[rollout_pb2.RolloutWaveCounts]) -> rollout_pb2.RolloutTokens:
-    """Returns the places that the nodes of all waves take."""
+def slots_taken(waves: Iterable[rollout_pb2.RolloutWaveCounts]) -> rollout_pb2.RolloutTokens:
+    """Returns the slots that the nodes of all waves take."""
     taken = rollout_pb2.RolloutTokens()
     for wave in waves:
         unavailable = wave.updating + wave.soaking + wave.silent + wave.stuck
@@ -63,7 +63,7 @@ def places_taken(waves: Iterable[rollout_pb2.RolloutWaveCounts]) -> rollout_pb2.
 
 
 def added(tokens: Iterable[rollout_pb2.RolloutTokens]) -> rollout_pb2.RolloutTokens:
-    """Adds up places, each budget by itself."""
+    """Adds up slots, each budget by itself."""
     total = rollout_pb2.RolloutTokens()
     for each in tokens:
         total.unavailable += each.unavailable
@@ -71,33 +71,33 @@ def added(tokens: Iterable[rollout_pb2.RolloutTokens]) -> rollout_pb2.RolloutTok
     return total
 
 
-def settle_places(
+def settle_slots(
     run: facts_pb2.RolloutRun, rollout: Rollout, used: rollout_pb2.RolloutTokens, ready: int
 ) -> int:
     """Divides both budgets, and notes it in `run`. Returns the number of nodes that may begin."""
-    _hear(run, rollout)
+    _merge_neighbours(run, rollout)
     budget, is_top = budget_of(rollout.spec), rollout.above is None
-    # A node needs a place in both budgets. Who has no place for an unavailable node needs none for a failed one: two
+    # A node needs a slot in both budgets. Who has no slot for an unavailable node needs none for a failed one: two
     # domains would else wait for each other, each with one half.
-    wanted, given = ready, dict[str, int]()
+    wanted, granted = ready, dict[str, int]()
     for name in _BUDGETS:
         in_use = getattr(used, name) + sum(getattr(b.uncovered, name) for b in rollout.below)
         if is_top:
-            # Places that a former holder gave away are still in use, as far as this is known.
+            # Slots that a former holder gave away are still in use, as far as this is known.
             in_use += sum(
                 _account(account, name).held
                 for below in rollout.below
                 for holder, account in below.above.items()
                 if holder != run.holder
             )
-        # Maps of messages have no fixed order, and the order decides who returns places first.
+        # Maps of messages have no fixed order, and the order decides who returns slots first.
         ledger = Ledger(
             getattr(budget, name) if is_top else 0,
             {holder: _account(each, name) for holder, each in sorted(run.above.items())},
             {holder: _account(each, name) for holder, each in run.below.items()},
         )
         lacking = {
-            below.holder: _lacking(run, below, name) + given.get(below.holder, 0)
+            below.holder: _slots_lacking(run, below, name) + granted.get(below.holder, 0)
             for below in rollout.below
         }
         settled = settle(ledger, in_use, wanted, lacking)
@@ -111,32 +111,32 @@ def settle_places(
                 setattr(accounts[holder].granted, name, account.granted)
                 setattr(accounts[holder].returned, name, account.returned)
         wanted = settled.available
-        given = {
+        granted = {
             holder: account.granted - ledger.below.get(holder, Account()).granted
             for holder, account in settled.ledger.below.items()
         }
     return wanted
 
 
-def _lacking(run: facts_pb2.RolloutRun, below: facts_pb2.RolloutRun, name: str) -> int:
-    """Returns the places that a domain below lacks, without those that were given and are not heard of there yet."""
-    given = _account(run.below[below.holder], name).granted
+def _slots_lacking(run: facts_pb2.RolloutRun, below: facts_pb2.RolloutRun, name: str) -> int:
+    """Returns the slots that a domain below lacks, without those that were given and are not heard of there yet."""
+    granted = _account(run.below[below.holder], name).granted
     heard = _account(below.above[run.holder], name).granted if run.holder in below.above else 0
     lacking: int = getattr(below.lacking, name)
-    return max(0, lacking - (given - heard))
+    return max(0, lacking - (granted - heard))
 
 
-def _hear(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
-    """Takes over what the neighbours decide: the holder above gives places, those below return them."""
+def _merge_neighbours(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
+    """Takes over what the neighbours decide: the holder above gives slots, those below return them."""
     above = rollout.above
     if above is not None and run.holder in above.below:
-        _raise(run.above[above.holder].granted, above.below[run.holder].granted)
+        _raise_totals(run.above[above.holder].granted, above.below[run.holder].granted)
     for below in rollout.below:
         if run.holder in below.above:
-            _raise(run.below[below.holder].returned, below.above[run.holder].returned)
+            _raise_totals(run.below[below.holder].returned, below.above[run.holder].returned)
 
 
-def _raise(total: rollout_pb2.RolloutTokens, reported: rollout_pb2.RolloutTokens) -> None:
+def _raise_totals(total: rollout_pb2.RolloutTokens, reported: rollout_pb2.RolloutTokens) -> None:
     """Raises totals to those that were told. What was told may be old."""
     for name in _BUDGETS:
         setattr(total, name, max(getattr(total, name), getattr(reported, name)))
@@ -147,7 +147,7 @@ def _account(account: facts_pb2.RolloutAccount, name: str) -> Account:
 
 
 def write_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
-    """Gives up the places of holders that no longer serve their domains. Only a person's action allows this."""
+    """Gives up the slots of holders that no longer serve their domains. Only a person's action allows this."""
     serving = {each.holder for each in rollout.below}
     for holder in set(run.below) - serving:
         run.below[holder].is_written_off = True
@@ -156,7 +156,7 @@ def write_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
 
 
 def free_written_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
-    """Frees written-off places when the domains below have given up theirs. Otherwise both could use them."""
+    """Frees written-off slots when the domains below have given up theirs. Otherwise both could use them."""
     order = run.followed_order
     settled = {
         each.holder.partition("/")[0]: each.settled_order == order and not _former(each, run)
@@ -174,5 +174,5 @@ def free_written_off(run: facts_pb2.RolloutRun, rollout: Rollout) -> None:
 
 
 def _former(run: facts_pb2.RolloutRun, above: facts_pb2.RolloutRun | None) -> set[str]:
-    """Returns the holders that gave places to a domain, and do not serve the domain above any more."""
+    """Returns the holders that gave slots to a domain, and do not serve the domain above any more."""
     return set(run.above) - {above.holder if above is not None else ""}

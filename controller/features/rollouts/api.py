@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from controller.auth.caller import Caller
-from controller.features.rollouts.accounts import budget_of, places_taken
+from controller.features.rollouts.accounts import budget_of, slots_taken
 from controller.features.rollouts.nodes import check_filters
 from controller.features.rollouts.run import Run
 from controller.fleet.command.issuing import check_action
@@ -73,7 +73,7 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
         resource.released_waves = run.released_waves
         resource.state_time.CopyFrom(run.state_time)
         resource.waves.extend(run.waves)
-        resource.used.CopyFrom(places_taken(run.waves))
+        resource.used.CopyFrom(slots_taken(run.waves))
 
     async def control_rollout(
         self, request: rollout_pb2.ControlRolloutRequest, caller: Caller
@@ -89,16 +89,16 @@ class RolloutMethods(ResourceMethods[rollout_pb2.Rollout]):
 
         def decide(draft: WriteContext) -> None:
             self._present(draft.proposal, domain, subject, request.etag)
-            held = declaration_of(draft.proposal, domain, subject)
+            declaration = declaration_of(draft.proposal, domain, subject)
             order = facts_pb2.RolloutOrder(
-                action=held.order.action,
-                reason=held.order.reason,
-                number=held.order.number,
-                target_time=held.order.target_time,
-                revision=held.revision,
+                action=declaration.order.action,
+                reason=declaration.order.reason,
+                number=declaration.order.number,
+                target_time=declaration.order.target_time,
+                revision=declaration.revision,
             )
             if request.action == rollout_pb2.ROLLOUT_ACTION_APPROVE:
-                order.revision.CopyFrom(approved(held.revision, caller.principal))
+                order.revision.CopyFrom(approved(declaration.revision, caller.principal))
             else:
                 order.action, order.reason = request.action, request.reason
                 order.number += 1

@@ -94,7 +94,7 @@ _BY_PERSON: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
+class RolloutProgress:
     """How far a rollout is."""
 
     state: State
@@ -104,22 +104,24 @@ class Course:
     reason: str = ""
 
 
-def follow_approval(course: Course, missing: str) -> Course:
+def follow_approval(progress: RolloutProgress, missing: str) -> RolloutProgress:
     """Returns the course of a rollout that has the approval it needs, or lacks it for the reason in `missing`."""
-    if missing and course.state is State.WAITING:
-        return replace(course, reason=missing)
-    return _move(course, Trigger.APPROVAL_MISSING if missing else Trigger.APPROVED, missing)
+    if missing and progress.state is State.WAITING:
+        return replace(progress, reason=missing)
+    return _move(progress, Trigger.APPROVAL_MISSING if missing else Trigger.APPROVED, missing)
 
 
-def act(course: Course, action: rollout_pb2.RolloutAction, reason: str) -> Course:
+def act(
+    progress: RolloutProgress, action: rollout_pb2.RolloutAction, reason: str
+) -> RolloutProgress:
     """Returns the course after an action of a person. An action that does not fit its state has no effect."""
-    return _move(course, _BY_PERSON[action], reason) if action in _BY_PERSON else course
+    return _move(progress, _BY_PERSON[action], reason) if action in _BY_PERSON else progress
 
 
-def pause_after_change(course: Course) -> Course:
-    """Returns the course after the holder has changed: other places than the known ones may be in use."""
+def pause_after_change(progress: RolloutProgress) -> RolloutProgress:
+    """Returns the course after the holder has changed: other slots than the known ones may be in use."""
     return _move(
-        course,
+        progress,
         Trigger.HOLDER_CHANGED,
         "another controller decides now, or its log was restored from an earlier copy; domains that are cut off may be "
         "updating more nodes than are known here: resume it when they are linked again",
@@ -127,12 +129,12 @@ def pause_after_change(course: Course) -> Course:
 
 
 def advance(
-    course: Course,
+    progress: RolloutProgress,
     spec: rollout_pb2.RolloutSpec,
     waves: Sequence[rollout_pb2.RolloutWaveCounts],
     max_failures: int,
     silent_domains: int,
-) -> Course:
+) -> RolloutProgress:
     """Returns the course that follows from what has become of the nodes. `waves` has one entry more than the spec.
 
     `silent_domains` is the number of domains below that have not told about this target yet.
@@ -140,15 +142,15 @@ def advance(
     failed = sum(each.failed + each.silent + each.stuck for each in waves)
     if failed >= max_failures:
         return _move(
-            course,
+            progress,
             Trigger.TOO_MANY_FAILURES,
             f"the updates of {failed} nodes failed, the limit is {max_failures}; declare another target, or a larger "
             "max_failures and resume it",
         )
-    if course.state is State.RUNNING:
-        return _release(course, spec, waves, silent_domains)
+    if progress.state is State.RUNNING:
+        return _release(progress, spec, waves, silent_domains)
     left = silent_domains > 0 or any(map(_is_open, waves))
-    return _move(course, Trigger.MORE_TO_DO if left else Trigger.ALL_DONE, "")
+    return _move(progress, Trigger.MORE_TO_DO if left else Trigger.ALL_DONE, "")
 
 
 def advise(
@@ -204,30 +206,30 @@ def name_of(wave: rollout_pb2.RolloutWave, number: int) -> str:
 
 
 def _release(
-    course: Course,
+    progress: RolloutProgress,
     spec: rollout_pb2.RolloutSpec,
     waves: Sequence[rollout_pb2.RolloutWaveCounts],
     silent_domains: int,
-) -> Course:
+) -> RolloutProgress:
     """Begins the waves whose predecessors were good enough. After the last one, only absent nodes are left."""
-    released = course.released_waves
+    released = progress.released_waves
     while released <= len(spec.waves):
         number = released - 1
         missing = why_not_next(spec.waves[number], waves[number], silent_domains)
         if missing:
-            course = replace(course, released_waves=released)
+            progress = replace(progress, released_waves=released)
             name = name_of(spec.waves[number], number)
             if _all_failed(waves[number]):
                 reason = f"{name}: all updates failed; declare another target"
-                return _move(course, Trigger.TOO_MANY_FAILURES, reason)
-            return replace(course, reason=f"{name}: {missing}")
+                return _move(progress, Trigger.TOO_MANY_FAILURES, reason)
+            return replace(progress, reason=f"{name}: {missing}")
         released += 1
-    course = replace(course, released_waves=released, reason="")
+    progress = replace(progress, released_waves=released, reason="")
     if any(each.ready or each.updating or each.soaking for each in waves):
-        return course
+        return progress
     if not any(each.succeeded for each in waves):
-        return replace(course, reason="no node can be updated at present")
-    return _move(course, Trigger.PRESENT_DONE, "")
+        return replace(progress, reason="no node can be updated at present")
+    return _move(progress, Trigger.PRESENT_DONE, "")
 
 
 def _all_failed(counts: rollout_pb2.RolloutWaveCounts) -> bool:
@@ -246,6 +248,6 @@ def _is_open(counts: rollout_pb2.RolloutWaveCounts) -> bool:
     )
 
 
-def _move(course: Course, trigger: Trigger, reason: str) -> Course:
-    transition = TRANSITIONS.get((course.state, trigger))
-    return course if transition is None else replace(course, state=transition.to, reason=reason)
+def _move(progress: RolloutProgress, trigger: Trigger, reason: str) -> RolloutProgress:
+    transition = TRANSITIONS.get((progress.state, trigger))
+    return progress if transition is None else replace(progress, state=transition.to, reason=reason)

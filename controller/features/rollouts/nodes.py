@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.features.commands.targets import may_be_updated
-from controller.features.rollouts.run import Own
+from controller.features.rollouts.run import OwnNodes
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import LEFT_AS_IT_IS
 from controller.fleet.rollout.attempts import HELD, IN_PROGRESS, MAY_FAIL, UNAVAILABLE, State
@@ -86,12 +86,12 @@ class RolloutNodes:
         # The last declaration wins, or two rollouts would update the same nodes for ever.
         is_alike = bool(attempt.command_id) == self.spec.HasField("action")
         latest = attempt.target if is_alike else attempt.other_target
-        has_place = is_own and state in UNAVAILABLE
-        if latest >= self.target or has_place or self._digest in attempt.refused_targets:
+        has_slot = is_own and state in UNAVAILABLE
+        if latest >= self.target or has_slot or self._digest in attempt.refused_targets:
             self._settled.add(node_id)
 
     def forget(self, node_id: str) -> None:
-        """Notes that a node has left the domain. It takes no place any more."""
+        """Notes that a node has left the domain. It takes no slot any more."""
         self._settled.discard(node_id)
         self._undone.discard(node_id)
         self._busy.discard(node_id)
@@ -100,14 +100,16 @@ class RolloutNodes:
         if known is not None:
             self._counts[known] -= 1
 
-    def count(self, at: Snapshot, above: Sequence[Level], others: Iterable[str] = ()) -> Own:
+    def count(
+        self, snapshot: Snapshot, above: Sequence[Level], others: Iterable[str] = ()
+    ) -> OwnNodes:
         """Returns how far the nodes are, and the first `MAX_BEGUN` that can begin now. `above` is from
         `levels_for`. Nodes that match a filter in `others` are left out.
         """
-        rows, waves = self._sorted(at, others)
-        is_able = self._can_begin(at, rows, above)
-        is_open = ~self._rows_of(at, self._settled)[rows]
-        is_held = self._rows_of(at, self._held)[rows]
+        rows, waves = self._sorted(snapshot, others)
+        is_able = self._can_begin(snapshot, rows, above)
+        is_open = ~self._rows_of(snapshot, self._settled)[rows]
+        is_held = self._rows_of(snapshot, self._held)[rows]
         size = len(self.spec.waves) + 1
         ready, deferred, again = (
             np.bincount(waves[mask], minlength=size)
@@ -141,25 +143,27 @@ class RolloutNodes:
         )
         first = np.flatnonzero(is_open & is_able)
         first = first[np.argsort(waves[first], kind="stable")]
-        able, held = (
+        able, takeovers = (
             [
-                (at.columns.ids.id_of(row), wave)
+                (snapshot.columns.ids.id_of(row), wave)
                 for row, wave in zip(rows[which].tolist(), waves[which].tolist(), strict=True)
             ]
             for which in (first[:MAX_BEGUN], np.flatnonzero(is_held & is_able)[:MAX_BEGUN])
         )
-        return Own(counts, used, able, held)
+        return OwnNodes(counts, used, able, takeovers)
 
-    def update_s(self, at: Snapshot) -> list[float]:
+    def update_s(self, snapshot: Snapshot) -> list[float]:
         """Returns for each wave how long the updates of its nodes take, one after the other."""
-        rows, waves = self._sorted(at)
-        usual_s = at.column("usual_update_s", rows)
+        rows, waves = self._sorted(snapshot)
+        usual_s = snapshot.column("usual_update_s", rows)
         added: list[float] = np.bincount(
             waves, weights=usual_s, minlength=len(self.spec.waves) + 1
         ).tolist()
         return added
 
-    def not_updated(self, at: Snapshot, above: Sequence[Level]) -> Iterator[tuple[str, int, str]]:
+    def not_updated(
+        self, snapshot: Snapshot, above: Sequence[Level]
+    ) -> Iterator[tuple[str, int, str]]:
         """Yields the nodes without an update that has ended well: id, wave and a field of `RolloutWaveCounts`.
 
         `above` is as for `count`.
@@ -167,56 +171,56 @@ class RolloutNodes:
         for node_id, (wave, state, is_current) in self._attempts.items():
             if is_current and state != State.SUCCEEDED:
                 yield node_id, wave, _COUNTED_AS[state]
-        rows, waves = self._sorted(at)
-        is_open = ~self._rows_of(at, self._settled)[rows]
-        is_ready = self._can_begin(at, rows, above)
+        rows, waves = self._sorted(snapshot)
+        is_open = ~self._rows_of(snapshot, self._settled)[rows]
+        is_ready = self._can_begin(snapshot, rows, above)
         for row, wave, ready in zip(
             rows[is_open].tolist(), waves[is_open].tolist(), is_ready[is_open].tolist(), strict=True
         ):
-            yield at.columns.ids.id_of(row), wave, "ready" if ready else "deferred"
+            yield snapshot.columns.ids.id_of(row), wave, "ready" if ready else "deferred"
 
     def _sorted(
-        self, at: Snapshot, others: Iterable[str] = ()
+        self, snapshot: Snapshot, others: Iterable[str] = ()
     ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
         """Returns the rows of the rollout's nodes, and the wave of each."""
-        mask = at.columns.in_domains({self._domain}) & self._fits(at, ALL_ROWS)
+        mask = snapshot.columns.in_domains({self._domain}) & self._fits(snapshot, ALL_ROWS)
         for text in others:
-            mask &= ~_filter_of(text)(at, ALL_ROWS)
+            mask &= ~_filter_of(text)(snapshot, ALL_ROWS)
         if self.spec.undoes:
-            mask &= self._rows_of(at, self._undone)
+            mask &= self._rows_of(snapshot, self._undone)
         rows = np.flatnonzero(mask)
         waves = np.full(len(rows), len(self._waves))
         for number in reversed(range(len(self._waves))):
-            fits = self._waves[number](at, rows)
+            fits = self._waves[number](snapshot, rows)
             percent = self.spec.waves[number].percent
             if percent:
-                fits &= self._shares(at, rows) < percent
+                fits &= self._shares(snapshot, rows) < percent
             waves[fits] = number
         return rows, waves
 
-    def _rows_of(self, at: Snapshot, nodes: set[str]) -> npt.NDArray[np.bool_]:
+    def _rows_of(self, snapshot: Snapshot, nodes: set[str]) -> npt.NDArray[np.bool_]:
         """Returns a mask of all rows that is true for some nodes."""
-        mask = np.zeros(len(at.columns), np.bool_)
-        mask[at.columns.ids.rows_of(nodes)] = True
+        mask = np.zeros(len(snapshot.columns), np.bool_)
+        mask[snapshot.columns.ids.rows_of(nodes)] = True
         return mask
 
-    def _shares(self, at: Snapshot, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    def _shares(self, snapshot: Snapshot, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Returns a number from 0 to 99 for each node. It stays the same for the whole rollout, at every controller."""
         if not np.array_equal(rows, self._shared[0]):
-            ids, name = at.columns.ids.column(rows).tolist(), zlib.crc32(self._name.encode())
+            ids, name = snapshot.columns.ids.column(rows).tolist(), zlib.crc32(self._name.encode())
             self._shared = rows, np.array([zlib.crc32(node_id, name) % 100 for node_id in ids])
         return self._shared[1]
 
     def _can_begin(
-        self, at: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
+        self, snapshot: Snapshot, rows: npt.NDArray[np.int64], above: Sequence[Level]
     ) -> npt.NDArray[np.bool_]:
-        able: npt.NDArray[np.bool_] = np.isin(at.column("mode", rows), _LINKED)
-        able &= ~at.in_stages(LEFT_AS_IT_IS, rows) & self._condition(at, rows)
-        able &= ~self._rows_of(at, self._busy)[rows]
+        able: npt.NDArray[np.bool_] = np.isin(snapshot.column("mode", rows), _LINKED)
+        able &= ~snapshot.in_stages(LEFT_AS_IT_IS, rows) & self._condition(snapshot, rows)
+        able &= ~self._rows_of(snapshot, self._busy)[rows]
         if self.spec.override_constraints:
-            able &= not check_levels(above, at.now_ms).reasons
+            able &= not check_levels(above, snapshot.now_ms).reasons
         else:
-            able &= may_be_updated(at, rows, above)
+            able &= may_be_updated(snapshot, rows, above)
         return able
 
 

@@ -42,10 +42,10 @@ def shortest_time_s(
     `update_s` has for each wave the sum of its nodes' usual updates.
     """
     budget, soak_s = budget_of(spec), limits_of(spec).soak_ms / 1000
-    places = min(budget.unavailable, budget.failures)
+    slots = min(budget.unavailable, budget.failures)
     total_s = 0.0
     for counts, updates_s in zip(waves, update_s, strict=True):
         nodes = counts.ready + counts.deferred
         if nodes:
-            total_s += (updates_s + nodes * soak_s) / min(places, nodes)
+            total_s += (updates_s + nodes * soak_s) / min(slots, nodes)
     return round(total_s)

@@ -1,6 +1,6 @@
 """Carries out rollouts in the domains of which this controller is master-of-record.
 
-Each domain updates its own nodes. It needs no other controller for this, as long as it has places in the budget.
+Each domain updates its own nodes. It needs no other controller for this, as long as it has slots in the budget.
 `controller/features/rollouts/run.py` decides what a domain does next, `attempts.py` when a node is updated.
 """
 
@@ -11,7 +11,7 @@ from functools import partial
 
 from controller.features.rollouts.course import State as CourseState
 from controller.features.rollouts.nodes import MAX_BEGUN, RolloutNodes
-from controller.features.rollouts.run import Next, Run, holder_of, next_run, seen_from
+from controller.features.rollouts.run import Run, RunDecision, holder_of, next_run, rollout_in
 from controller.features.rollouts.updates import begin_updates, lives_in, why_overruled
 from controller.fleet.command.delivery import Target
 from controller.fleet.command.messages import delivery_to
@@ -20,9 +20,9 @@ from controller.fleet.rollout.attempts import (
     MAX_REFUSED,
     TRANSITIONS,
     UNAVAILABLE,
-    Seen,
+    Observation,
     attempt_key,
-    is_well,
+    is_healthy,
     limits_of,
     observe,
     observe_command,
@@ -121,16 +121,16 @@ class RolloutReconciler(Reconciler[Run | str]):
     async def reconcile(self, key: Run | str) -> Outcome:
         """See `Reconciler.reconcile`."""
         if isinstance(key, str):
-            return self._look_at_node(key)
-        rollout = seen_from(self.state, key, self._cut_off(key.domain))
+            return self._reconcile_node(key)
+        rollout = rollout_in(self.state, key, self._cut_off(key.domain))
         if rollout is None or not self.decides(key.domain):
             self._nodes.pop(key, None)
             return None
         nodes = self._nodes_of(key, rollout.spec, declared(rollout.spec, rollout.order))
-        at = Snapshot(self.replica.nodes.columns, wall_clock_ms(), {})
+        snapshot = Snapshot(self.replica.nodes.columns, wall_clock_ms(), {})
         declaration = Declaration(key.owner, key.subject, rollout.spec, rollout.order)
         levels = levels_for(self.state, declaration, key.domain)
-        own = nodes.count(at, levels, self._newer(key, nodes))
+        own = nodes.count(snapshot, levels, self._newer(key, nodes))
         before = key.key_in(key.domain).read(self.state) or facts_pb2.RolloutRun()
         me = Origin(self.me, self.replica.incarnation)
         holder = holder_of(before, self.state, key.domain, me)
@@ -146,8 +146,10 @@ class RolloutReconciler(Reconciler[Run | str]):
             return []
         return [
             other.spec.node_filter
-            for at, other in self._nodes.items()
-            if at.domain == run.domain and other.target > nodes.target and self._competes(at, other)
+            for other_key, other in self._nodes.items()
+            if other_key.domain == run.domain
+            and other.target > nodes.target
+            and self._competes(other_key, other)
         ]
 
     def _competes(self, run: Run, nodes: RolloutNodes) -> bool:
@@ -164,7 +166,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         proposal: Proposal,
         run: Run,
         rollout: Declaration,
-        due: Next,
+        due: RunDecision,
         begun: Sequence[tuple[str, int]],
     ) -> Draft | None:
         """Writes the record of a domain, and begins the updates of some nodes. Returns the draft for the others."""
@@ -196,23 +198,31 @@ class RolloutReconciler(Reconciler[Run | str]):
         )
         self.audit(proposal, run.domain, record)
 
-    def _look_at_node(self, subject: str) -> Outcome:
+    def _reconcile_node(self, subject: str) -> Outcome:
         due = self._next_attempt(self.state, subject)
-        return partial(self._move_on, subject=subject) if due is not None else self._soon(subject)
+        return (
+            partial(self._advance_attempt, subject=subject)
+            if due is not None
+            else self._requeue_after_s(subject)
+        )
 
-    def _soon(self, subject: str) -> float | None:
+    def _requeue_after_s(self, subject: str) -> float | None:
         """Returns when to look at a node again: time alone can end its attempt."""
-        held = self._attempt_of(self.state, subject)
-        return LOOK_S if held is not None and AttemptState(held[1].state) in UNAVAILABLE else None
+        recorded = self._attempt_of(self.state, subject)
+        return (
+            LOOK_S
+            if recorded is not None and AttemptState(recorded[1].state) in UNAVAILABLE
+            else None
+        )
 
-    def _move_on(self, proposal: Proposal, subject: str) -> None:
+    def _advance_attempt(self, proposal: Proposal, subject: str) -> None:
         """Writes the next state of a node's attempt. A node that fell back gets its earlier desired state."""
         due = self._next_attempt(proposal, subject)
         if due is None:
             return
         domain, attempt = due
         set_time(attempt.update_time, proposal.wall_ms)
-        if attempt.reason == Seen.FELL_BACK.value:
+        if attempt.reason == Observation.FELL_BACK.value:
             failed = attempt.target.partition("-")[2]
             refused = [failed, *attempt.refused_targets][:MAX_REFUSED]
             del attempt.refused_targets[:]
@@ -229,44 +239,48 @@ class RolloutReconciler(Reconciler[Run | str]):
     def _attempt_of(
         self, facts: Facts, subject: str
     ) -> tuple[str, facts_pb2.RolloutAttempt] | None:
-        at = find_node(facts, subject)
-        if at is None or not self.decides(at.home.domain):
+        node_at = find_node(facts, subject)
+        if node_at is None or not self.decides(node_at.home.domain):
             return None
-        attempt = attempt_key(at.home.domain, subject).read(facts)
-        return (at.home.domain, attempt) if attempt is not None else None
+        attempt = attempt_key(node_at.home.domain, subject).read(facts)
+        return (node_at.home.domain, attempt) if attempt is not None else None
 
     def _next_attempt(
         self, facts: Facts, subject: str
     ) -> tuple[str, facts_pb2.RolloutAttempt] | None:
         """Returns a node's domain and its attempt in the next state, or None if nothing has changed."""
-        held = self._attempt_of(facts, subject)
-        if held is None:
+        recorded = self._attempt_of(facts, subject)
+        if recorded is None:
             return None
-        domain, attempt = held
+        domain, attempt = recorded
         report = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
         link = LINK_STATE.read(facts, domain, subject)
         live_since_ms = link.since.ToMilliseconds() if link and link.mode in _LINKED else None
         is_live = live_since_ms is not None
         now_ms = wall_clock_ms()
         limits = limits_of(spec_of(facts, attempt))
-        seen = observe(attempt, report, limits, now_ms, live_since_ms)
+        observation = observe(attempt, report, limits, now_ms, live_since_ms)
         if attempt.command_id:
             target = Target(domain, attempt.command_id, subject.partition("/")[2])
-            seen = observe_command(attempt, delivery_to(facts, target), seen, is_live=is_live)
+            observation = observe_command(
+                attempt, delivery_to(facts, target), observation, is_live=is_live
+            )
         elif (
-            seen in (None, Seen.OVERDUE, Seen.FELL_BACK)
+            observation in (None, Observation.OVERDUE, Observation.FELL_BACK)
             and is_live
-            and is_well(report, attempt, now_ms, live_since_ms)
+            and is_healthy(report, attempt, now_ms, live_since_ms)
             and why_overruled(effective_state(facts, domain, subject), attempt.wanted)
         ):
-            seen = Seen.OVERRULED
+            observation = Observation.OVERRULED
         transition = (
-            TRANSITIONS.get((AttemptState(attempt.state), seen)) if seen is not None else None
+            TRANSITIONS.get((AttemptState(attempt.state), observation))
+            if observation is not None
+            else None
         )
-        if transition is None or seen is None:
+        if transition is None or observation is None:
             return None
         attempt.state = transition.to.value  # type: ignore[assignment]
-        attempt.reason = seen.value
+        attempt.reason = observation.value
         return domain, attempt
 
     def _nodes_of(self, run: Run, spec: rollout_pb2.RolloutSpec, target: str) -> RolloutNodes:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from controller.auth.caller import Caller
 from controller.features.nodes.reads import snapshot_of
-from controller.features.rollouts.accounts import added, budget_of, places_taken
+from controller.features.rollouts.accounts import added, budget_of, slots_taken
 from controller.features.rollouts.api import RolloutMethods
 from controller.features.rollouts.course import advise
 from controller.features.rollouts.plan import obstacles, shortest_time_s
@@ -59,20 +59,20 @@ class RolloutReports(Part):
         now = facts_pb2.RolloutOrder(target_time=timestamp(freshness.now_ms), revision=revision)
         planned = Declaration(owner, subject, spec, now)
         target = declared(spec, now)
-        at = snapshot_of(self._replica, freshness, below)
+        snapshot = snapshot_of(self._replica, freshness, below)
         reply = rollout_pb2.PlanRolloutResponse()
         counted: list[Sequence[rollout_pb2.RolloutWaveCounts]] = []
         update_s: list[list[float]] = []
         for domain in below:
             nodes = read_nodes(self._state, Run(domain, owner, subject), spec, target)
-            waves = nodes.count(at, levels_for(self._state, planned, domain)).waves
+            waves = nodes.count(snapshot, levels_for(self._state, planned, domain)).waves
             ready, deferred = (
                 sum(getattr(w, name) for w in waves) for name in ("ready", "deferred")
             )
             if ready or deferred:
                 reply.domains.add(domain=domain, ready=ready, deferred=deferred)
             counted.append(waves)
-            update_s.append(nodes.update_s(at))
+            update_s.append(nodes.update_s(snapshot))
         reply.waves.extend(added_up(counted))
         reply.obstacles.extend(obstacles(spec, counted))
         reply.obstacles.extend(
@@ -101,12 +101,12 @@ class RolloutReports(Part):
         advice, reasons = advise(run, rollout.spec, list(cut_off))
         reply.advice = advice
         reply.reasons.extend(reasons)
-        at = snapshot_of(self._replica, freshness, below)
+        snapshot = snapshot_of(self._replica, freshness, below)
         found: list[rollout_pb2.RolloutNode] = []
         for domain in below:
             part = Run(domain, owner, subject)
             reply.domains.extend(self._domain(part, rollout.spec, unreachable=domain in cut_off))
-            found.extend(self._not_updated(part, rollout.spec, at))
+            found.extend(self._not_updated(part, rollout.spec, snapshot))
         found.sort(key=lambda node: (_PROBLEMS_FIRST.index(node.state), node.wave, node.node))
         size = size_of(request)
         reply.node_count = len(found)
@@ -116,10 +116,12 @@ class RolloutReports(Part):
             attempt = attempt_key(node.domain, f"nodes/{node.node}").read(self._state)
             if node.state == "deferred":
                 levels = levels_for(self._state, declaration, node.domain)
-                held = check_levels(levels, freshness.now_ms).reasons
+                obstacles_now = check_levels(levels, freshness.now_ms).reasons
                 if not (rollout.spec.override_constraints or any(e.obstacle for e in levels)):
-                    held = desired.check_change(node.domain, node.node, freshness.now_ms).reasons
-                node.reason = "; ".join(held) or (
+                    obstacles_now = desired.check_change(
+                        node.domain, node.node, freshness.now_ms
+                    ).reasons
+                node.reason = "; ".join(obstacles_now) or (
                     "it is not connected, does not match the condition, or is being worked on"
                 )
             elif attempt is not None and node.state != "ready":
@@ -128,13 +130,13 @@ class RolloutReports(Part):
         return reply
 
     def _not_updated(
-        self, run: Run, spec: rollout_pb2.RolloutSpec, at: Snapshot
+        self, run: Run, spec: rollout_pb2.RolloutSpec, snapshot: Snapshot
     ) -> Iterator[rollout_pb2.RolloutNode]:
         """Yields the nodes of one domain that are not updated."""
         rollout = declaration_of(self._state, run.owner, run.subject)
         nodes = read_nodes(self._state, run, spec, declared(spec, rollout.order))
         for node_id, wave, state in nodes.not_updated(
-            at, levels_for(self._state, rollout, run.domain)
+            snapshot, levels_for(self._state, rollout, run.domain)
         ):
             yield rollout_pb2.RolloutNode(
                 node=node_id, domain=run.domain, wave=wave + 1, state=state
@@ -143,7 +145,7 @@ class RolloutReports(Part):
     def _domain(
         self, run: Run, spec: rollout_pb2.RolloutSpec, *, unreachable: bool
     ) -> Iterator[rollout_pb2.RolloutDomain]:
-        """Yields the places of a domain, if it takes part."""
+        """Yields the slots of a domain, if it takes part."""
         reported: facts_pb2.RolloutRun | None = run.key_in(run.domain).read(self._state)
         if reported is None or not is_known(self._state, run.domain):
             return
@@ -153,7 +155,7 @@ class RolloutReports(Part):
             parent="" if is_top else self._state.authority.records[run.domain].parent,
             granted=budget_of(spec) if is_top else added(each.granted for each in accounts),
             returned=added(each.returned for each in accounts),
-            used=places_taken(reported.waves),
+            used=slots_taken(reported.waves),
             lacking=reported.lacking,
             silent=sum(wave.silent for wave in reported.waves),
             unreachable=unreachable,

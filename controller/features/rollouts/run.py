@@ -13,12 +13,12 @@ from controller.features.rollouts.accounts import (
     Rollout,
     budget_of,
     free_written_off,
-    settle_places,
+    settle_slots,
     write_off,
 )
 from controller.features.rollouts.course import (
     UPDATING,
-    Course,
+    RolloutProgress,
     act,
     advance,
     follow_approval,
@@ -62,19 +62,19 @@ class Run(NamedTuple):
         return Key(domain, subject, ROLLOUT_RUN)
 
 
-class Own(NamedTuple):
+class OwnNodes(NamedTuple):
     """The nodes of the own domain."""
 
     waves: Sequence[rollout_pb2.RolloutWaveCounts]
-    #: Places that they take.
+    #: Slots that they take.
     used: rollout_pb2.RolloutTokens
     #: The nodes that can begin now, each with its wave, in order of the waves.
     able: Sequence[tuple[str, int]] = ()
-    #: Nodes that are held by an earlier target, each with its wave. They can begin without another place.
+    #: Nodes that are held by an earlier target, each with its wave. They can begin without another slot.
     held: Sequence[tuple[str, int]] = ()
 
 
-class Next(NamedTuple):
+class RunDecision(NamedTuple):
     """What to do."""
 
     run: facts_pb2.RolloutRun
@@ -84,11 +84,11 @@ class Next(NamedTuple):
 
 
 def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: Origin) -> str:
-    """Returns who holds the places of a domain: the controller that decides there, with the incarnation of its log. One
+    """Returns who holds the slots of a domain: the controller that decides there, with the incarnation of its log. One
     controller can decide in several domains.
 
     The last part is the term in which it began. If it comes back after another controller, it is another holder: it
-    may have returned places of which the domain above has not heard yet.
+    may have returned slots of which the domain above has not heard yet.
     """
     controller = f"{domain}/{origin.controller}/{origin.incarnation}/"
     if before.holder.startswith(controller):
@@ -96,7 +96,7 @@ def holder_of(before: facts_pb2.RolloutRun, state: State, domain: str, origin: O
     return f"{controller}{state.authority.records[domain].term}"
 
 
-def seen_from(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout | None:
+def rollout_in(state: State, run: Run, cut_off: Collection[str] = ()) -> Rollout | None:
     """Returns a rollout as one domain sees it, or None if it does not exist. `cut_off` names the domains directly below
     that cannot be reached.
     """
@@ -144,21 +144,23 @@ def _as_away(record: facts_pb2.RolloutRun) -> facts_pb2.RolloutRun:
     return record
 
 
-def next_run(before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, own: Own) -> Next:
+def next_run(
+    before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, own: OwnNodes
+) -> RunDecision:
     """Returns the next record of a domain. `holder` is from `holder_of`."""
     target, above = declared(rollout.spec, rollout.order), rollout.above
     heard = [run for run in rollout.below if run.target == target]
     run = facts_pb2.RolloutRun(holder=holder, target=target)
     if before.holder == holder:
-        # Another holder begins without places: it may not know which ones are in use.
+        # Another holder begins without slots: it may not know which ones are in use.
         for name in ("above", "below"):
             getattr(run, name).MergeFrom(getattr(before, name))
     run.waves.extend(added_up([own.waves, *(each.waves for each in heard)]))
     run.silent_domains = rollout.domains_below - len(heard) + sum(r.silent_domains for r in heard)
     if above is None:
-        course = _course(before, holder, rollout, run)
-        run.state, run.reason = int(course.state), course.reason  # type: ignore[assignment]
-        run.released_waves = course.released_waves
+        progress = _progress(before, holder, rollout, run)
+        run.state, run.reason = int(progress.state), progress.reason  # type: ignore[assignment]
+        run.released_waves = progress.released_waves
         run.followed_order = rollout.order.number
         if run.state == before.state:
             run.state_time.CopyFrom(before.state_time)
@@ -177,30 +179,30 @@ def next_run(before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, own: O
     is_reduced = above is not None and top.uncovered.unavailable > 0
     released = own.waves[: top.released_waves] if is_on and not is_reduced else ()
     ready = sum(wave.ready for wave in released)
-    return Next(run, settle_places(run, rollout, own.used, ready), is_on)
+    return RunDecision(run, settle_slots(run, rollout, own.used, ready), is_on)
 
 
-def _course(
+def _progress(
     before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, run: facts_pb2.RolloutRun
-) -> Course:
+) -> RolloutProgress:
     """Returns the course of a rollout in the domain that declares it."""
     spec, order = rollout.spec, rollout.order
     if before.target == run.target:
-        course = Course(CourseState(before.state), before.released_waves, before.reason)
+        progress = RolloutProgress(CourseState(before.state), before.released_waves, before.reason)
     else:
-        course = Course(CourseState.WAITING)
-    course = follow_approval(course, rollout.missing_approval)
+        progress = RolloutProgress(CourseState.WAITING)
+    progress = follow_approval(progress, rollout.missing_approval)
     if before.holder not in ("", holder):
-        course = pause_after_change(course)
+        progress = pause_after_change(progress)
     if order.number != before.followed_order:
-        course = act(course, order.action, order.reason)
-    course = advance(course, spec, run.waves, budget_of(spec).failures, run.silent_domains)
-    if course.state is CourseState.TAIL or (
-        course.state is CourseState.RUNNING and rollout.missing_approval_below
+        progress = act(progress, order.action, order.reason)
+    progress = advance(progress, spec, run.waves, budget_of(spec).failures, run.silent_domains)
+    if progress.state is CourseState.TAIL or (
+        progress.state is CourseState.RUNNING and rollout.missing_approval_below
     ):
-        course = replace(course, reason=rollout.missing_approval_below)
+        progress = replace(progress, reason=rollout.missing_approval_below)
     # It may have been resumed, or have found further nodes.
-    return follow_approval(course, rollout.missing_approval)
+    return follow_approval(progress, rollout.missing_approval)
 
 
 def added_up(

@@ -48,7 +48,7 @@ class _Shared(NamedTuple):
     principal: str
     #: For `effective_state`.
     policies: Sequence[PolicyAt]
-    gate: AdmissionPolicy
+    supply_policy: AdmissionPolicy
 
 
 def begin_updates(
@@ -86,8 +86,8 @@ def begin_updates(
 
 def lives_in(facts: Facts, domain: str, subject: str) -> bool:
     """Tells whether a node ("nodes/{id}") exists in a domain."""
-    at = find_node(facts, subject)
-    return at is not None and at.home.domain == domain
+    node_at = find_node(facts, subject)
+    return node_at is not None and node_at.home.domain == domain
 
 
 def _command(run: Run, rollout: Declaration, now_ms: int, controller: str) -> facts_pb2.CommandFact:
@@ -160,7 +160,7 @@ def _begin_update(proposal: Proposal, shared: _Shared, subject: str, wave: int) 
     def declare() -> EffectiveState:
         if desired != present:
             proposal.write(*key, desired, principal=run.name)
-        return effective_state(proposal, run.domain, subject, shared.policies, shared.gate)
+        return effective_state(proposal, run.domain, subject, shared.policies, shared.supply_policy)
 
     effective = declare()
     is_undeclared = not effective.desired.target_version

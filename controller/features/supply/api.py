@@ -24,10 +24,10 @@ from controller.features.supply.purls import (
 )
 from controller.features.supply.sbom import Named, Reference, Sbom
 from controller.features.supply.sbom_index import LiveSboms
-from controller.features.supply.sbom_store import Found
+from controller.features.supply.sbom_store import PackageMatches
 from controller.features.supply.version_ranges import BadRange, VersionRange
 from controller.fleet.facts import optional_timestamp, timestamp
-from controller.fleet.supply.admission_policy import AdmissionPolicy, Standing
+from controller.fleet.supply.admission_policy import AdmissionPolicy, Coverage
 from controller.fleet.twin.fields import check_id, check_text
 from controller.fleet.twin.node import NodeAt
 from controller.replica.node_rules import freshness_of, required_node
@@ -90,18 +90,18 @@ class SupplyQueries(Part):
         domains = Scope(self._replica, request).domains()
         await self._replica.nodes.caught_up()
         columns = self._replica.nodes.columns
-        asked = columns.in_domains(set(domains))
-        standings, of_row = _standings(self._replica, asked)
-        known = np.array([each is not None for each in standings] or [False])
+        selected = columns.in_domains(set(domains))
+        coverages, of_row = _coverages(self._replica, selected)
+        known = np.array([each is not None for each in coverages] or [False])
         verified = np.array(
-            [each is not None and each.is_verified for each in standings] or [False]
+            [each is not None and each.is_verified for each in coverages] or [False]
         )
-        unverified = asked & known[of_row] & ~verified[of_row]
+        unverified = selected & known[of_row] & ~verified[of_row]
         reply = artifact_pb2.ListUnverifiedNodesResponse(
-            node_count=int(np.count_nonzero(asked)),
-            verified_count=int(np.count_nonzero(asked & verified[of_row])),
+            node_count=int(np.count_nonzero(selected)),
+            verified_count=int(np.count_nonzero(selected & verified[of_row])),
             unverified_count=int(np.count_nonzero(unverified)),
-            unknown_count=int(np.count_nonzero(asked & ~known[of_row])),
+            unknown_count=int(np.count_nonzero(selected & ~known[of_row])),
             as_of_time=freshness_of(self._replica).oldest(domains),
         )
         rows = self._sboms.nodes.next_rows(unverified, page.after, page.size + 1).tolist()
@@ -109,15 +109,15 @@ class SupplyQueries(Part):
             rows.pop()
             reply.next_page_token = page.token(columns.ids.id_of(rows[-1]))
         for row in rows:
-            summary, standing = columns.summary(row), standings[of_row[row]]
-            if summary is not None and standing is not None:
+            summary, coverage = columns.summary(row), coverages[of_row[row]]
+            if summary is not None and coverage is not None:
                 reply.nodes.add(
                     node=columns.ids.id_of(row),
                     domain=summary.domain,
                     version=summary.release[0],
-                    artifact=standing.artifact,
-                    state=standing.state,
-                    reason=standing.message,
+                    artifact=coverage.artifact,
+                    state=coverage.state,
+                    reason=coverage.message,
                 )
         return reply
 
@@ -128,9 +128,9 @@ class SupplyQueries(Part):
         subject = f"nodes/{check_id(request.node, 'node')}"
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")
-        at = required_node(self._state, subject)
-        held = NODE_SBOM.read(self._state, at.home.domain, subject)
-        versions = list(held.versions) if held is not None else []
+        node_at = required_node(self._state, subject)
+        node_sbom = NODE_SBOM.read(self._state, node_at.home.domain, subject)
+        versions = list(node_sbom.versions) if node_sbom is not None else []
         reply = artifact_pb2.GetSbomLineageResponse(versions=versions)
         digest = request.compare_with or (versions[1].digest if len(versions) > 1 else "")
         if not digest:
@@ -141,34 +141,36 @@ class SupplyQueries(Part):
                 field="compare_with",
                 subject=subject,
             )
-        new = await _document(self._sboms, at, versions[0].digest)
-        old = await _document(self._sboms, at, digest)
+        new = await _document(self._sboms, node_at, versions[0].digest)
+        old = await _document(self._sboms, node_at, digest)
         if new is not None and old is not None:
             reply.compared = True
             reply.changes.extend(_changes(old, new))
         return reply
 
 
-def _standings(replica: Replica, asked: Any) -> tuple[list[Standing | None], npt.NDArray[np.int64]]:
+def _coverages(
+    replica: Replica, selected: Any
+) -> tuple[list[Coverage | None], npt.NDArray[np.int64]]:
     """Returns the verification state of each combination of domain, component and release among the
     selected rows, and the combination of each row. The state is None if no version was reported.
     """
     columns = replica.nodes.columns
-    gate = AdmissionPolicy(replica.state, wall_clock_ms())
+    supply_policy = AdmissionPolicy(replica.state, wall_clock_ms())
     codes = np.stack(
-        [columns.column(name)[asked] for name in ("domain", "main_component", "release")], axis=1
+        [columns.column(name)[selected] for name in ("domain", "main_component", "release")], axis=1
     )
-    of_row = np.zeros(len(asked), np.int64)
+    of_row = np.zeros(len(selected), np.int64)
     if not len(codes):
         return [], of_row
     combinations, inverse = np.unique(codes, axis=0, return_inverse=True)
-    of_row[asked] = inverse.reshape(-1)
+    of_row[selected] = inverse.reshape(-1)
     values = columns.values
-    found: list[Standing | None] = []
+    found: list[Coverage | None] = []
     for domain, component, release in combinations.tolist():
         version = values["release"].values[release][0]
         found.append(
-            gate.standing(
+            supply_policy.coverage(
                 values["domain"].values[domain], version, values["main_component"].values[component]
             )
             if version
@@ -216,7 +218,7 @@ def _counts(result: ExposureRows) -> artifact_pb2.ExposureCounts:
 
 
 def _exposure(
-    replica: Replica, sboms: LiveSboms, found: Found, result: ExposureRows, row: int
+    replica: Replica, sboms: LiveSboms, found: PackageMatches, result: ExposureRows, row: int
 ) -> artifact_pb2.NodeExposure:
     columns = replica.nodes.columns
     node = columns.ids.id_of(row)
@@ -224,7 +226,7 @@ def _exposure(
     shown = artifact_pb2.NodeExposure(node=node, domain=domain, exposure=_word(result, row))
     document = sboms.nodes.document_of(row)
     if 0 <= document < found.documents:
-        purls = {held.purl for held in found.held if held.is_in(document)}
+        purls = {match.purl for match in found.held if match.is_in(document)}
         shown.purls.extend(sorted(purls)[:MAX_PURLS])
     named = sboms.sbom_of(f"nodes/{node}") if document >= INVALID else None
     if named is not None:
@@ -248,12 +250,12 @@ def _word(result: ExposureRows, row: int) -> artifact_pb2.Exposure:
     return artifact_pb2.EXPOSURE_NOT_AFFECTED
 
 
-async def _document(sboms: LiveSboms, at: NodeAt, digest: str) -> Sbom | None:
+async def _document(sboms: LiveSboms, node_at: NodeAt, digest: str) -> Sbom | None:
     """Returns a document of a node's lineage, or None. An older one is found only if it is a single chunk."""
-    named = sboms.sbom_of(at.subject)
+    named = sboms.sbom_of(node_at.subject)
     if named is None or named.digest != digest:
         named = Named(Reference(digest, (digest,)), NEVER)
-    return await sboms.document(at.home.domain, named)
+    return await sboms.document(node_at.home.domain, named)
 
 
 def _changes(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:

@@ -25,7 +25,7 @@ from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.command.targets import delivering_controller
 from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
-from controller.fleet.supply.admission_policy import is_stale, standing_verdict
+from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
 from controller.fleet.supply.content_rights import digests_in
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.domain import check_domain
@@ -71,7 +71,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
         """Adds the verdict."""
         domain = resource.domain
-        verdict = standing_verdict(facts, domain, subject, resource.spec)
+        verdict = recorded_verdict(facts, domain, subject, resource.spec)
         if verdict is not None:
             resource.verdict.CopyFrom(verdict)
             resource.verdict_stale = is_stale(facts, domain, verdict, wall_clock_ms())
@@ -86,17 +86,17 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Declares an artifact, and verifies it."""
-        await self._hand_down(request, caller, request.domain, digests_in(request.spec))
+        await self._grant_to_domain(request, caller, request.domain, digests_in(request.spec))
         return await self._verified(await super().create(request, caller))
 
     async def update(self, request: Any, caller: Caller) -> Any:
         """Changes an artifact, and verifies it."""
         domain, subject = self.kind.named(request.artifact.name)
-        held = self.kind.aspect.read(self._state, domain, subject)
-        if held is not None:
+        existing = self.kind.aspect.read(self._state, domain, subject)
+        if existing is not None:
             # Somebody else may have named the digests that stay. Changing a label must not give their content away.
-            fresh = digests_in(request.artifact.spec) - digests_in(held)
-            await self._hand_down(request, caller, domain, fresh)
+            fresh = digests_in(request.artifact.spec) - digests_in(existing)
+            await self._grant_to_domain(request, caller, domain, fresh)
         return await self._verified(await super().update(request, caller))
 
     async def attach_envelope(
@@ -105,9 +105,9 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         """Adds a signed envelope to an artifact, and verifies it."""
         check_envelope(request.envelope, "envelope")
 
-        def attach(draft: WriteContext, held: artifact_pb2.ArtifactSpec) -> Any:
+        def attach(draft: WriteContext, artifact_spec: artifact_pb2.ArtifactSpec) -> Any:
             spec = artifact_pb2.ArtifactSpec()
-            spec.CopyFrom(held)
+            spec.CopyFrom(artifact_spec)
             _attach(spec, request.envelope, request.name)
             check_envelopes(spec)
             return spec
@@ -135,10 +135,10 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         verdict = await self._verifier.verdict_of(
             domain, artifact.spec, wall_clock_ms(), trust_domain
         )
-        standing = artifact.verdict if artifact.HasField("verdict") else None
-        return artifact_pb2.VerifyArtifactResponse(verdict=verdict, standing=standing)
+        artifact_verdict = artifact.verdict if artifact.HasField("verdict") else None
+        return artifact_pb2.VerifyArtifactResponse(verdict=verdict, standing=artifact_verdict)
 
-    async def _hand_down(
+    async def _grant_to_domain(
         self, request: Any, caller: Caller, domain: str, digests: set[str]
     ) -> None:
         """Gives content to a domain below, if the caller who declares it there has all that this controller holds.
@@ -249,16 +249,20 @@ class SbomUploads(Part):
         is_needed = record is not None and (
             me in (record.master_of_record, delivering_controller(table, domain))
         )
-        gate = self._replica.authorizer
-        if not (is_needed and gate.allows(Role.OPERATOR, caller, domain)):
+        supply_policy = self._replica.authorizer
+        if not (is_needed and supply_policy.allows(Role.OPERATOR, caller, domain)):
             action = (
                 "storing an SBOM here, and not at the master-of-record of the artifact's domain,"
             )
-            gate.require(Role.OPERATOR, f"{_UPLOAD} for {action}", caller, self._own_domain)
+            supply_policy.require(
+                Role.OPERATOR, f"{_UPLOAD} for {action}", caller, self._own_domain
+            )
         return owner_of_upload(self._replica, domain)
 
     async def _keep(self, content: bytes) -> observation_pb2.BlobRef:
-        pieces = [content[at : at + CHUNK_BYTES] for at in range(0, len(content), CHUNK_BYTES)]
+        pieces = [
+            content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)
+        ]
         reference = observation_pb2.BlobRef(
             name="sbom",
             media_type=MEDIA_TYPE,
@@ -282,11 +286,13 @@ def _attach(
     spec: artifact_pb2.ArtifactSpec, envelope: artifact_pb2.SignedEnvelope, name: str
 ) -> None:
     """Adds an envelope, or replaces the certificates of an existing one. Raises `AlreadyExists` if nothing changes."""
-    held = next((each for each in spec.envelopes if each.document == envelope.document), None)
-    if held is None:
+    signed_envelope = next(
+        (each for each in spec.envelopes if each.document == envelope.document), None
+    )
+    if signed_envelope is None:
         spec.envelopes.append(envelope)
-    elif envelope.certificates and held.certificates != envelope.certificates:
-        held.CopyFrom(envelope)
+    elif envelope.certificates and signed_envelope.certificates != envelope.certificates:
+        signed_envelope.CopyFrom(envelope)
     else:
         raise AlreadyExists(
             f"{name} has this envelope already; given with other certificates it takes these",

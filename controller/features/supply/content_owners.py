@@ -51,7 +51,7 @@ class ContentOwners:
                     await asyncio.to_thread(set_adopted, directory, True)
         except OSError as error:
             _log.error(
-                "stored content got no owners, so some is refused; make room and start again",
+                "failed to assign owners to stored content; free disk space and restart",
                 extra={"error": str(error)},
             )
         finally:
@@ -75,9 +75,11 @@ class ContentOwners:
         """Gives stored payloads to the domains that declare them now, and uploaded ones to the own domain."""
         stored = frozenset(await on_disk(self._payloads.complete))
         own_domain = self._replica.config.controller.domain
-        kept = [Owned(own_domain, digest) for digest in await on_disk(self._payloads.kept)]
+        stored_payloads = [
+            Owned(own_domain, digest) for digest in await on_disk(self._payloads.kept)
+        ]
         declared = [Owned(d, spec.digest) for d, spec in self._artifacts() if spec.digest in stored]
-        await self._owners.uploaded.add([*kept, *declared])
+        await self._owners.uploaded.add([*stored_payloads, *declared])
 
     async def _adopt_blobs(self) -> None:
         """Gives stored blobs to the domains whose artifacts and nodes name them now."""
@@ -89,8 +91,8 @@ class ContentOwners:
         )
         nodes = list(self._state.subjects_everywhere("nodes")) if chunks else []
         reported = set[Owned]()
-        for at in range(0, len(nodes), NODES_A_SLICE):
-            reported.update(self._reported(nodes[at : at + NODES_A_SLICE], chunks))
+        for start in range(0, len(nodes), NODES_A_SLICE):
+            reported.update(self._reported(nodes[start : start + NODES_A_SLICE], chunks))
             await asyncio.sleep(0)
         await self._owners.reported.add(reported)
 
@@ -108,8 +110,8 @@ class ContentOwners:
             for write in scan.siblings(Key(domain, subject, INVENTORY)):
                 for blob in write.body().blobs:
                     stored = [digest for digest in chunks_in(blob) if digest in chunks]
-                    whole = [blob.digest] if stored == chunks_in(blob) else []
-                    yield from (Owned(domain, digest) for digest in (*stored, *whole))
+                    complete = [blob.digest] if stored == chunks_in(blob) else []
+                    yield from (Owned(domain, digest) for digest in (*stored, *complete))
             lineage = NODE_SBOM.read(scan, domain, subject)
             earlier = lineage.versions if lineage is not None else ()
             yield from (Owned(domain, each.digest) for each in earlier if each.digest in chunks)
@@ -117,4 +119,4 @@ class ContentOwners:
 
 def _log_failure(shared: Future[None]) -> None:
     if (error := shared.exception()) is not None:
-        _log.warning("blobs did not follow a moved node", extra={"error": str(error)})
+        _log.warning("failed to reassign the blobs of a moved node", extra={"error": str(error)})

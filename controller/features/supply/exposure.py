@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.supply.sbom_store import Found
+from controller.features.supply.sbom_store import PackageMatches
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.ids import FIRST_ROWS, GROWTH
 
@@ -65,27 +65,27 @@ class NodeDocuments:
         """Returns the document number of a row, or one of the values for "no document"."""
         return int(self._document[row]) if row < len(self._document) else NOT_READ
 
-    def evaluate(self, found: Found, domains: set[str]) -> ExposureRows:
+    def evaluate(self, found: PackageMatches, domains: set[str]) -> ExposureRows:
         """Returns the result for the nodes of some domains."""
         rows = len(self._columns)
         self._reserve(rows)
-        asked = self._columns.in_domains(domains)
+        selected = self._columns.in_domains(domains)
         document = self._document[:rows]
         read = document >= 0
         # Documents that were added after the index was queried count as not read.
         late = document >= found.documents
-        at = np.where(read & ~late, document, 0)
-        held = asked & read & ~late
+        indexes = np.where(read & ~late, document, 0)
+        current = selected & read & ~late
         affected, unknown, uncovered = (
-            held & of[at] if found.documents else np.zeros(rows, np.bool_)
+            current & of[indexes] if found.documents else np.zeros(rows, np.bool_)
             for of in (found.affected, found.unknown, found.uncovered)
         )
         return ExposureRows(
-            asked,
+            selected,
             affected,
-            asked & (document == NO_SBOM),
-            asked & ((document == NOT_READ) | late),
-            asked & (document == INVALID),
+            selected & (document == NO_SBOM),
+            selected & ((document == NOT_READ) | late),
+            selected & (document == INVALID),
             unknown,
             uncovered & ~affected & ~unknown,
         )

@@ -132,10 +132,10 @@ def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:
         names = ", ".join(name for name in artifact_pb2.SignerUse.keys()[1:])
         raise InvalidField(f"{field}.uses", f"says what it is believed about: some of {names}")
     for list_name in ("components", "builder_ids"):
-        given = getattr(signer, list_name)
-        if len(given) > MAX_SIGNER_LIST_ITEMS:
+        entries = getattr(signer, list_name)
+        if len(entries) > MAX_SIGNER_LIST_ITEMS:
             raise InvalidField(f"{field}.{list_name}", f"holds more than {MAX_SIGNER_LIST_ITEMS}")
-        for number, word in enumerate(given):
+        for number, word in enumerate(entries):
             check_text(word, f"{field}.{list_name}[{number}]")
     if signer.slsa_build_level > MAX_BUILD_LEVEL:
         raise InvalidField(f"{field}.slsa_build_level", f"is 0 to {MAX_BUILD_LEVEL}")

@@ -87,8 +87,8 @@ class PayloadMethods(Part):
             except PayloadError as error:
                 self._payloads.remember(request.digest, error)
                 raise
-        asked = (request.digest, request.offset, request.piece_bytes)
-        async with aclosing(self._payloads.read(*asked)) as pieces:
+        arguments = (request.digest, request.offset, request.piece_bytes)
+        async with aclosing(self._payloads.read(*arguments)) as pieces:
             async for piece in pieces:
                 yield _encoded(piece)
 

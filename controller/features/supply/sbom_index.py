@@ -71,7 +71,7 @@ class LiveSboms:
 
     def __init__(self, replica: Replica, blobs: BlobStore, path: Path) -> None:
         self.nodes = NodeDocuments(replica.nodes.columns)
-        self.lineage = Lineage(replica, self._look_at_all)
+        self.lineage = Lineage(replica, self._requeue_all)
         self._replica = replica
         self._blobs = blobs
         self._path = path
@@ -101,13 +101,13 @@ class LiveSboms:
     async def run(self) -> None:
         """Checks all nodes, then follows the log, until cancelled."""
         await self._replica.replayed()
-        self._look_at_all()
+        self._requeue_all()
         try:
             with self._replica.changes.listen(self._take_note):
                 while True:
                     for key in self._queue.due():
                         with self._queue.attempt(key):
-                            await (self._read_some() if key == DOCUMENTS else self._look(key))
+                            await (self._read_some() if key == DOCUMENTS else self._index_node(key))
                             is_over = key != DOCUMENTS or not self._waiting
                             self._queue.done(key, None if is_over else RETRY_S)
                     await self._queue.wait()
@@ -127,14 +127,16 @@ class LiveSboms:
     def claim_of(self, subject: str) -> tuple[str, Named | None]:
         """Returns the domain of a node, and the SBOM that its inventory names."""
         state = self._replica.state
-        if not any(may_be(state, at, subject, NAMES_VALUES) for at in domains_of(state, subject)):
+        if not any(
+            may_be(state, domain, subject, NAMES_VALUES) for domain in domains_of(state, subject)
+        ):
             return "", None
         facts = Scan(state)
         home = home_of(facts, subject)
         winner = facts.winner(Key(home.domain, subject, INVENTORY)) if home else None
         return (home.domain, named_by(winner.body())) if home and winner is not None else ("", None)
 
-    def _look_at_all(self) -> None:
+    def _requeue_all(self) -> None:
         self._queue.scan(self._subjects)
 
     def _subjects(self) -> Iterator[str]:
@@ -148,7 +150,7 @@ class LiveSboms:
         row = self._replica.nodes.columns.ids.row_of(subject.partition("/")[2])
         return row if row is not None else self._replica.nodes.read_now(subject)
 
-    async def _look(self, subject: str) -> None:
+    async def _index_node(self, subject: str) -> None:
         domain, named = self.claim_of(subject)
         document = await self._indexed(Owned(domain, named.digest)) if named is not None else None
         row = self._row_of(subject)
@@ -159,7 +161,7 @@ class LiveSboms:
         elif document is not None:
             number = INVALID if document.reason else document.number
             self.nodes.put(row, number, named.observed_ms)
-            self.lineage.saw(subject, named.digest, named.observed_ms, document)
+            self.lineage.observe(subject, named.digest, named.observed_ms, document)
         else:
             self.nodes.put(row, NOT_READ, named.observed_ms)
             claim = (domain, named.reference)
@@ -227,4 +229,4 @@ class LiveSboms:
                 self._remember(owned, added[owned.digest])
                 self._queue.add_all(self._waiting.pop(claim, ()))
         if len(added) < len({digest for digest, _ in documents}):
-            _log.error("the index of SBOMs is full", extra={"path": str(self._path)})
+            _log.error("SBOM index is full", extra={"path": str(self._path)})

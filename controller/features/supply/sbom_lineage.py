@@ -22,57 +22,63 @@ MAX_VERSIONS: Final = 32
 MAX_SEEN: Final = 100_000
 
 
-class _Seen(NamedTuple):
+class _Observed(NamedTuple):
     digest: str
     observed_ms: int
     document: Document
 
 
 class Lineage(Reconciler[str]):
-    """The SBOM histories of the nodes ("nodes/{id}") that this controller decides about. `see_all` has `saw` called."""
+    """The SBOM histories of the nodes ("nodes/{id}") that this controller decides about. `see_all` has `observe`
+    called.
+    """
 
     def __init__(self, replica: Replica, see_all: Callable[[], None]) -> None:
         super().__init__(replica)
         self._see_all = see_all
-        self._seen: dict[str, _Seen] = {}
+        self._seen: dict[str, _Observed] = {}
 
     def begin(self) -> None:
         """Has all nodes looked at, to write histories that no master has written."""
         self._seen.clear()
         self._see_all()
 
-    def saw(self, subject: str, digest: str, observed_ms: int, document: Document) -> None:
+    def observe(self, subject: str, digest: str, observed_ms: int, document: Document) -> None:
         """Takes the current document of a node. It is written if the recorded one differs."""
         if self.replica.is_master and len(self._seen) < MAX_SEEN:
-            self._seen[subject] = _Seen(digest, observed_ms, document)
+            self._seen[subject] = _Observed(digest, observed_ms, document)
             self.queue.add(subject)
 
     async def reconcile(self, key: str) -> Outcome:
         """See `Reconciler.reconcile`."""
-        seen = self._seen.get(key)
-        if seen is not None and self._due_in(self.state, key, seen) is not None:
-            return partial(self._write, subject=key, seen=seen)
+        observed = self._seen.get(key)
+        if observed is not None and self._due_in(self.state, key, observed) is not None:
+            return partial(self._write, subject=key, observed=observed)
         self._seen.pop(key, None)
         return None
 
-    def _due_in(self, facts: Facts, subject: str, seen: _Seen) -> str | None:
+    def _due_in(self, facts: Facts, subject: str, observed: _Observed) -> str | None:
         """Returns the node's domain if this controller must write the document into its history there, else None."""
         home = home_of(facts, subject)
         if home is None or not self.decides(home.domain) or not exists(facts, home.domain, subject):
             return None
-        held = NODE_SBOM.read(facts, home.domain, subject)
-        is_latest = held is not None and held.versions and held.versions[0].digest == seen.digest
+        node_sbom = NODE_SBOM.read(facts, home.domain, subject)
+        is_latest = (
+            node_sbom is not None
+            and node_sbom.versions
+            and node_sbom.versions[0].digest == observed.digest
+        )
         return None if is_latest else home.domain
 
-    def _write(self, proposal: Proposal, subject: str, seen: _Seen) -> None:
-        domain = self._due_in(proposal, subject, seen)
+    def _write(self, proposal: Proposal, subject: str, observed: _Observed) -> None:
+        domain = self._due_in(proposal, subject, observed)
         if domain is None:
             return
-        held = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()
+        node_sbom = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()
         actual = ACTUAL_STATE.read(proposal, domain, subject)
-        document = seen.document
+        document = observed.document
         version = artifact_pb2.SbomVersion(
-            digest=seen.digest,
+            digest=observed.digest,
             state=artifact_pb2.SBOM_STATE_INVALID
             if document.reason
             else artifact_pb2.SBOM_STATE_VALID,
@@ -82,7 +88,7 @@ class Lineage(Reconciler[str]):
             software_version=actual.reported_version if actual is not None else "",
             record_time=timestamp(proposal.wall_ms),
         )
-        if seen.observed_ms:
-            version.observe_time.CopyFrom(timestamp(seen.observed_ms))
-        lineage = facts_pb2.NodeSbom(versions=[version, *held.versions[: MAX_VERSIONS - 1]])
+        if observed.observed_ms:
+            version.observe_time.CopyFrom(timestamp(observed.observed_ms))
+        lineage = facts_pb2.NodeSbom(versions=[version, *node_sbom.versions[: MAX_VERSIONS - 1]])
         proposal.write(domain, subject, NODE_SBOM, lineage, principal=self.principal)

@@ -100,7 +100,7 @@ class Document(NamedTuple):
     unidentified_count: int
 
 
-class Held(NamedTuple):
+class VersionMatch(NamedTuple):
     """A version that is in the range, or may be, and the documents that contain it."""
 
     purl: str
@@ -114,12 +114,12 @@ class Held(NamedTuple):
         if len(members) == MAP_BYTES:
             return bool(members[place >> 3] >> (place & 7) & 1)
         numbers = memoryview(members).cast("H")
-        at = bisect_left(numbers, place)
-        return at < len(numbers) and numbers[at] == place
+        index = bisect_left(numbers, place)
+        return index < len(numbers) and numbers[index] == place
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class PackageMatches:
     """The result of a query for a package and a range of versions. The arrays are indexed by document number."""
 
     affected: Bits
@@ -127,7 +127,7 @@ class Found:
     unknown: Bits
     #: Documents that do not cover this type of package, so they would not list it.
     uncovered: Bits
-    held: Sequence[Held]
+    held: Sequence[VersionMatch]
     documents: int
 
 
@@ -158,8 +158,8 @@ class SbomStore:
         wanted = list(dict.fromkeys(digests))
         found: dict[str, Document] = {}
         with self._turn:
-            for at in range(0, len(wanted), ASKED_AT_ONCE):
-                some = wanted[at : at + ASKED_AT_ONCE]
+            for start in range(0, len(wanted), ASKED_AT_ONCE):
+                some = wanted[start : start + ASKED_AT_ONCE]
                 marks = ",".join("?" * len(some))
                 rows = self._db.execute(
                     f"SELECT digest, id, reason, components, unidentified FROM document WHERE digest IN ({marks})",  # noqa: S608 marks only
@@ -175,14 +175,14 @@ class SbomStore:
         index. Raises `sqlite3.Error`.
         """
         added: dict[str, Document] = {}
-        held = self.known(digest for digest, _ in documents)
+        existing = self.known(digest for digest, _ in documents)
         with self._turn, self._db:
             if self._size_bytes() >= self._max_bytes:
-                return held
+                return existing
             number = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
             filling: dict[int, bytearray] = {}
             for digest, read in documents:
-                if digest in held or digest in added:
+                if digest in existing or digest in added:
                     continue
                 if number % SEGMENT == 0:
                     self._write(number - 1, filling)
@@ -192,7 +192,7 @@ class SbomStore:
                     self._note(number, _notes(read), filling)
                 number += 1
             self._write(number - 1, filling)
-        return held | added
+        return existing | added
 
     def find(
         self,
@@ -201,14 +201,14 @@ class SbomStore:
         *,
         maybe: Iterable[Package] = (),
         by_source: bool = False,
-    ) -> Found:
+    ) -> PackageMatches:
         """Returns the documents that contain a package in a range of versions.
 
         A package also matches if it was built from a source of that name. `maybe` are packages that may be the
         same. With `by_source`, only the name of the source is compared.
         """
-        affected: dict[int, Held] = {}
-        unknown: dict[int, Held] = {}
+        affected: dict[int, VersionMatch] = {}
+        unknown: dict[int, VersionMatch] = {}
         with self._turn:
             count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
             evaluate = functools.cache(range_.evaluate)
@@ -216,15 +216,17 @@ class SbomStore:
                 result = evaluate(version)
                 if result is not InRange.NO and row.id not in affected:
                     into = affected if result is InRange.YES and is_certain else unknown
-                    into[row.id] = Held(Package(*row[:3]).purl(row.version), self._members(row.id))
+                    into[row.id] = VersionMatch(
+                        Package(*row[:3]).purl(row.version), self._members(row.id)
+                    )
             covered = [self._noted(type_, _COVERED, count) for type_ in (package.type, EVERY_KIND)]
             uncovered = ~(covered[0] | covered[1])
             if by_source:
                 uncovered |= self._noted(package.type, _SOURCELESS, count)
         certain = _documents((each.members for each in affected.values()), count)
         doubtful = _documents((each.members for each in unknown.values()), count)
-        held = (*affected.values(), *unknown.values())
-        return Found(certain, doubtful & ~certain, uncovered, held, count)
+        matches = (*affected.values(), *unknown.values())
+        return PackageMatches(certain, doubtful & ~certain, uncovered, matches, count)
 
     def _candidates(
         self, package: Package, maybe: tuple[Package, ...], by_source: bool
@@ -351,16 +353,16 @@ class SbomStore:
         if found is not None:
             return int(found[0])
         marks = ", ".join("?" * len(values))
-        made = self._db.execute(f"INSERT INTO {table} VALUES ({marks})", values)  # noqa: S608
-        return int(made.lastrowid or 0)
+        cursor = self._db.execute(f"INSERT INTO {table} VALUES ({marks})", values)  # noqa: S608
+        return int(cursor.lastrowid or 0)
 
     def _map_of(self, component: int, segment: int) -> bytearray:
-        held = self._db.execute(
+        stored = self._db.execute(
             "SELECT members FROM posting WHERE component = ? AND segment = ?", (component, segment)
         ).fetchone()
-        if held is None:
+        if stored is None:
             return bytearray(MAP_BYTES)
-        return bytearray(np.packbits(_bits(held[0]), bitorder="little").tobytes())
+        return bytearray(np.packbits(_bits(stored[0]), bitorder="little").tobytes())
 
     def _write(self, last: int, filling: Mapping[int, bytearray]) -> None:
         """Writes the bitmaps of the segment that contains the document `last`."""
@@ -407,11 +409,11 @@ def _documents(stored: Iterable[Mapping[int, bytes]], count: int) -> Bits:
     found = np.zeros(count + SEGMENT, np.bool_)
     for members in stored:
         for segment, some in members.items():
-            at = segment * SEGMENT
+            offset = segment * SEGMENT
             if len(some) == MAP_BYTES:
-                found[at : at + SEGMENT] |= _bits(some)
+                found[offset : offset + SEGMENT] |= _bits(some)
             else:
-                found[at + np.frombuffer(some, np.uint16).astype(np.int64)] = True
+                found[offset + np.frombuffer(some, np.uint16).astype(np.int64)] = True
     return found[:count]
 
 

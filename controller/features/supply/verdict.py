@@ -65,7 +65,7 @@ class _Proved:
 
 
 @dataclass(slots=True)
-class _Case:
+class _Evaluation:
     """The state of one evaluation."""
 
     spec: artifact_pb2.ArtifactSpec
@@ -128,7 +128,7 @@ def verify_artifact(
     domain and those above: their verification summaries count like their own verdicts. `policies` maps the policy URIs
     of these domains to trust digests, as far as known: a summary made under another digest is outdated.
     """
-    case = _Case(spec, trust, sbom, now_ms, summary_keys, policies)
+    case = _Evaluation(spec, trust, sbom, now_ms, summary_keys, policies)
     _verify_sbom(case)
     for number, signed in enumerate(spec.envelopes):
         _verify_envelope(case, f"envelopes[{number}]", signed)
@@ -137,7 +137,7 @@ def verify_artifact(
     return _conclude(case)
 
 
-def _conclude(case: _Case) -> Verification:
+def _conclude(case: _Evaluation) -> Verification:
     trust, spec = case.trust, case.spec
     missing = sorted(trust.requirements - case.fulfilled)
     if missing:
@@ -168,7 +168,7 @@ def _conclude(case: _Case) -> Verification:
     )
 
 
-def _verify_sbom(case: _Case) -> None:
+def _verify_sbom(case: _Evaluation) -> None:
     """Checks that the SBOM is valid and matches its digest. The envelopes show who signed it."""
     if not case.spec.HasField("sbom"):
         return
@@ -186,7 +186,7 @@ def _verify_sbom(case: _Case) -> None:
         case.accept("sbom", "", _Proved(), ())
 
 
-def _verify_envelope(case: _Case, evidence: str, signed: artifact_pb2.SignedEnvelope) -> None:
+def _verify_envelope(case: _Evaluation, evidence: str, signed: artifact_pb2.SignedEnvelope) -> None:
     try:
         envelope = read_envelope(signed.document)
         certificates = signed.certificates or envelope.certificates
@@ -218,7 +218,7 @@ def _verify_envelope(case: _Case, evidence: str, signed: artifact_pb2.SignedEnve
 
 
 def _signers_of(
-    case: _Case,
+    case: _Evaluation,
     usable: Sequence[Signer],
     certificates: Sequence[bytes],
     signed: Callable[[PublicKey], bool],
@@ -232,7 +232,7 @@ def _signers_of(
     if not certificates:
         return found
     try:
-        led, key = _led_to(case, usable, certificates)
+        led, key = _signers_for_chain(case, usable, certificates)
         if led and not signed(key):
             message = "its certificates lead to a root that is believed, and its signature is not their key's"
             raise BadDocument("SIGNATURE_BROKEN", message)
@@ -244,8 +244,8 @@ def _signers_of(
     return found + led
 
 
-def _led_to(
-    case: _Case, usable: Sequence[Signer], certificates: Sequence[bytes]
+def _signers_for_chain(
+    case: _Evaluation, usable: Sequence[Signer], certificates: Sequence[bytes]
 ) -> tuple[list[_Signed], Any]:
     """Returns the signers whose roots issued the certificates, and the certified key. Raises `BadChain`."""
     found: list[_Signed] = []
@@ -267,7 +267,7 @@ def _led_to(
 
 
 def _verify_statement(
-    case: _Case, evidence: str, statement: Statement, signers: Sequence[_Signed], name: str
+    case: _Evaluation, evidence: str, statement: Statement, signers: Sequence[_Signed], name: str
 ) -> None:
     use, prove = _reading(statement)
     problems: list[tuple[str, str]] = []
@@ -288,7 +288,7 @@ def _verify_statement(
     case.reject(evidence, reason, message, name)
 
 
-_Proof = Callable[[_Case, Statement, Signer], _Proved]
+_Proof = Callable[[_Evaluation, Statement, Signer], _Proved]
 
 
 def _reading(statement: Statement) -> tuple[int, _Proof]:
@@ -300,7 +300,7 @@ def _reading(statement: Statement) -> tuple[int, _Proof]:
     return artifact_pb2.SIGNER_USE_PAYLOAD, _other
 
 
-def _provenance(case: _Case, statement: Statement, signer: Signer) -> _Proved:
+def _provenance(case: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
     predicate = statement.predicate
     run = predicate.get("runDetails")
     builder = (run if isinstance(run, dict) else predicate).get("builder")
@@ -317,7 +317,7 @@ def _provenance(case: _Case, statement: Statement, signer: Signer) -> _Proved:
     return _Proved(frozenset(proved), signer.slsa_build_level)
 
 
-def _bom(case: _Case, statement: Statement, signer: Signer) -> _Proved:
+def _bom(case: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
     if not case.sbom_is_valid or case.sbom is None:
         raise BadDocument("SBOM_NOT_HELD", "it is about an SBOM that the artifact does not have")
     if statement.predicate_type == BOM_TYPE:
@@ -339,12 +339,12 @@ def _bom(case: _Case, statement: Statement, signer: Signer) -> _Proved:
     raise BadDocument("SBOM_MISMATCH", "it refers to another SBOM than the artifact has")
 
 
-def _other(case: _Case, statement: Statement, signer: Signer) -> _Proved:
+def _other(case: _Evaluation, statement: Statement, signer: Signer) -> _Proved:
     return _Proved(frozenset({_SIGNATURE}))
 
 
 def _verify_summary(
-    case: _Case,
+    case: _Evaluation,
     evidence: str,
     statement: Statement,
     signers: Sequence[_Signed],
@@ -379,7 +379,7 @@ def _verify_summary(
     case.accept(evidence, name, proved, (end, summary.expire_ms))
 
 
-def _verify_payload_signature(case: _Case, signature: artifact_pb2.PayloadSignature) -> None:
+def _verify_payload_signature(case: _Evaluation, signature: artifact_pb2.PayloadSignature) -> None:
     evidence, digest = "payload_signature", bytes.fromhex(case.digest)
     usable = [s for s in case.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
 

@@ -21,8 +21,8 @@ from controller.fleet.supply.admission_policy import (
     is_same_verdict,
     is_stale,
     policy_name,
+    recorded_verdict,
     spec_digest,
-    standing_verdict,
     trust_above,
     verdict_of,
 )
@@ -67,7 +67,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         """See `Reconciler.reconcile`."""
         domain, subject = key
         spec = _artifact(self.state, domain, subject)
-        verdict = standing_verdict(self.state, domain, subject, spec) if spec is not None else None
+        verdict = recorded_verdict(self.state, domain, subject, spec) if spec is not None else None
         now_ms = wall_clock_ms()
         if verdict is None or is_stale(self.state, domain, verdict, now_ms):
             return await self._verify(domain, subject)
@@ -100,8 +100,8 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         if spec is None or not self.decides(domain):
             return None
         verdict = await self.verdict_of(domain, spec, wall_clock_ms())
-        standing = standing_verdict(self.state, domain, subject, spec)
-        if standing is not None and is_same_verdict(standing, verdict):
+        artifact_verdict = recorded_verdict(self.state, domain, subject, spec)
+        if artifact_verdict is not None and is_same_verdict(artifact_verdict, verdict):
             return LONGEST_WAIT_S
         if verdict.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
             uri = f"souverix:{policy_name(domain)}"
@@ -114,8 +114,8 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         present = _artifact(proposal, domain, subject)
         if present is None or spec_digest(present) != verdict.spec_digest:
             return
-        standing = standing_verdict(proposal, domain, subject, present)
-        if standing is None or not is_same_verdict(standing, verdict):
+        artifact_verdict = recorded_verdict(proposal, domain, subject, present)
+        if artifact_verdict is None or not is_same_verdict(artifact_verdict, verdict):
             key = Key(domain, subject, ARTIFACT_VERDICT)
             proposal.write(*key, verdict, principal=self.principal)
 

@@ -192,7 +192,7 @@ def parse_constraints(text: str, scheme: Scheme) -> VersionRange:
     found: list[Conjunction] = [(c,) for c in rest if c.comparator == "="]
     if bounds and bounds[0].comparator in _UPPER:
         found.append((bounds.pop(0),))
-    found.extend(tuple(bounds[at : at + 2]) for at in range(0, len(bounds), 2))
+    found.extend(tuple(bounds[index : index + 2]) for index in range(0, len(bounds), 2))
     return VersionRange(scheme, tuple((*each, *excluded) for each in found or [()]))
 
 
@@ -215,8 +215,8 @@ class _Reader:
 
     def intervals(self, text: str) -> Iterator[Conjunction]:
         """Parses intervals, separated by commas: "[1.0,2.0)", "(,1.5]", "[1.2]"."""
-        at = 0
-        while found := _INTERVAL.match(text, at):
+        position = 0
+        while found := _INTERVAL.match(text, position):
             opening, low, comma, high, closing = found.groups()
             if not comma:
                 if not low or high or (opening, closing) != ("[", "]"):
@@ -231,13 +231,13 @@ class _Reader:
                 if high:
                     bounds.append(self._bound("<=" if closing == "]" else "<", high))
                 yield _possible(tuple(bounds))
-            at = found.end()
-            separator = re.compile(r"\s*(,|\|\|)\s*(?=[\[(])").match(text, at)
+            position = found.end()
+            separator = re.compile(r"\s*(,|\|\|)\s*(?=[\[(])").match(text, position)
             if separator is None:
                 break
-            at = separator.end()
-        if text[at:].strip():
-            raise BadRange(f"{text[at:].strip()[:80]!r} is no interval, such as '[1.0,2.0)'")
+            position = separator.end()
+        if text[position:].strip():
+            raise BadRange(f"{text[position:].strip()[:80]!r} is no interval, such as '[1.0,2.0)'")
 
     def alternative(self, text: str) -> Conjunction:
         """Parses comparators that must all hold, separated by spaces or commas."""
@@ -246,19 +246,19 @@ class _Reader:
             low, high = hyphens.groups()
             return _possible((*self._comparator(">=", low), *self._up_to(high)))
         bounds: list[Constraint] = []
-        at = 0
+        position = 0
         while True:
-            found = _CONSTRAINT.match(text, at)
+            found = _CONSTRAINT.match(text, position)
             if found is None:
-                raise BadRange(f"{text[at:][:80]!r} is no constraint, such as '<1.2.3'")
+                raise BadRange(f"{text[position:][:80]!r} is no constraint, such as '<1.2.3'")
             bounds.extend(self._comparator(found[1] or "", found[2]))
-            at = found.end()
-            if at == len(text):
+            position = found.end()
+            if position == len(text):
                 break
-            separator = _SEPARATOR.match(text, at)
+            separator = _SEPARATOR.match(text, position)
             if separator is None:
-                raise BadRange(f"{text[at:][:80]!r} does not belong in a range")
-            at = separator.end()
+                raise BadRange(f"{text[position:][:80]!r} does not belong in a range")
+            position = separator.end()
         if self._notation.bare and _VERSION_ALONE.fullmatch(text):
             raise BadRange(
                 f"{text[:80]!r} alone is no single version to {self._scheme.name}; "
@@ -294,11 +294,11 @@ class _Reader:
             text = _joined(numbers) + (notation.lowest if comparator == "<" else "")
         return (self._bound(comparator, text),)
 
-    def _series(self, text: str, kept: int) -> Conjunction:
-        """Returns the bounds from a version to the last one that begins with the same `kept` numbers."""
+    def _series(self, text: str, length: int) -> Conjunction:
+        """Returns the bounds from a version to the last one that begins with the same `length` numbers."""
         numbers = _numbers(text)
         low = _joined(numbers) if self._notation.partial and _is_partial(text) else text
-        return (self._bound(">=", low), self._below(_next(numbers, kept)))
+        return (self._bound(">=", low), self._below(_next(numbers, length)))
 
     def _up_to(self, text: str) -> Conjunction:
         """Returns the upper bound of a version. For a partial version, this is the last one that begins with it."""
@@ -342,9 +342,9 @@ def _is_partial(version: str) -> bool:
     return re.fullmatch(r"v?\d+(\.\d+)?", version) is not None
 
 
-def _next(numbers: list[int], kept: int) -> list[int]:
-    """Returns the first `kept` numbers, with the last of them increased by one."""
-    return [*numbers[: kept - 1], numbers[kept - 1] + 1]
+def _next(numbers: list[int], length: int) -> list[int]:
+    """Returns the first `length` numbers, with the last of them increased by one."""
+    return [*numbers[: length - 1], numbers[length - 1] + 1]
 
 
 def _joined(numbers: list[int]) -> str:

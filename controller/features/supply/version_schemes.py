@@ -174,7 +174,7 @@ def _composer(version: str) -> Any:
 
 def _caret(numbers: list[int]) -> int:
     """Keeps the numbers up to the first that is not zero."""
-    return next((at for at, number in enumerate(numbers, 1) if number), len(numbers))
+    return next((position for position, number in enumerate(numbers, 1) if number), len(numbers))
 
 
 def _tilde(numbers: list[int]) -> int:

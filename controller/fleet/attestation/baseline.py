@@ -101,12 +101,12 @@ def _with_installed_of(
     component: str, baseline: Baseline, reported: node_pb2.ActualState, now_ms: int
 ) -> Baseline:
     sent = baseline.updates_of(component)
-    found = [at for at, each in enumerate(sent) if _is_installed(each, reported)]
+    found = [index for index, each in enumerate(sent) if _is_installed(each, reported)]
     if not found or sent[found[-1]].HasField("accept_time"):
         return baseline
     registers, files = dict(baseline.registers), dict(baseline.files)
     # More than one, if the version and the configuration were sent separately.
-    new = [sent[at] for at in found if not sent[at].HasField("accept_time")]
+    new = [sent[index] for index in found if not sent[index].HasField("accept_time")]
     for installed in (each.measurements for each in new):
         registers |= {e.register: e.value for e in installed.registers if e.register in registers}
         files |= {each.name: each.digest for each in installed.files if each.name in files}
@@ -125,13 +125,13 @@ def _with_installed_of(
     )
 
 
-def is_expected(baseline: Baseline, register: str, said: Measurements) -> bool:
+def is_expected(baseline: Baseline, register: str, measurements: Measurements) -> bool:
     """Returns whether a pinned register has its accepted value, or one that an open update leads to."""
-    value = said.registers[register]
+    value = measurements.registers[register]
     if value == baseline.registers.get(register, value):
         return True
     if register == FILES and baseline.files:
-        return unexpected_files(baseline, said.parts_of(FILES)) == []
+        return unexpected_files(baseline, measurements.parts_of(FILES)) == []
     return any(
         (each.register, each.value) == (register, value)
         for update in baseline.open_updates
@@ -190,13 +190,15 @@ def _previous(
 
 def _completed(update: Update, known: attestation_pb2.ExpectedMeasurements) -> Update:
     """Returns an update with the known measurements that it does not state itself."""
-    whole = Update()
-    whole.CopyFrom(update)
+    planned_update = Update()
+    planned_update.CopyFrom(update)
     files = {each.name for each in update.measurements.files}
     registers = {each.register for each in update.measurements.registers}
-    whole.measurements.files.extend(e for e in known.files if e.name not in files)
-    whole.measurements.registers.extend(e for e in known.registers if e.register not in registers)
-    return whole
+    planned_update.measurements.files.extend(e for e in known.files if e.name not in files)
+    planned_update.measurements.registers.extend(
+        e for e in known.registers if e.register not in registers
+    )
+    return planned_update
 
 
 def _is_installed(update: Update, reported: node_pb2.ActualState) -> bool:

@@ -50,7 +50,7 @@ class Expected:
     on_failure: int
 
     @property
-    def is_anything(self) -> bool:
+    def has_expectations(self) -> bool:
         """Returns whether anything is expected. Only then must nodes attest."""
         return bool(self.rules or self.pinned)
 
@@ -58,7 +58,9 @@ class Expected:
 def expected_in(facts: Facts, domain: str) -> Expected:
     """Returns the effective policy for the nodes of a domain."""
     path = state_of(facts).authority.path_of(domain) or (domain,)
-    winners = (facts.winner(Key(at, f"domains/{at}", ATTESTATION_POLICY)) for at in path)
+    winners = (
+        facts.winner(Key(ancestor, f"domains/{ancestor}", ATTESTATION_POLICY)) for ancestor in path
+    )
     return _joined(tuple(winner.raw for winner in winners if winner is not None))
 
 
@@ -127,35 +129,41 @@ class Verdict:
     updated: tuple[str, ...] = ()
 
 
-def appraise(said: Measurements, expected: Expected, baseline: Baseline) -> Verdict:
+def appraise(measurements: Measurements, expected: Expected, baseline: Baseline) -> Verdict:
     """Compares a statement with the policy and the baseline. New values are accepted at first use only if everything
     else holds. So a node that breaks a rule cannot set its baseline.
     """
-    if not expected.is_anything and not baseline.public_key:
-        return Verdict(Evidence.NOT_EVALUATED, said)
-    findings = _findings(said, expected, baseline)
+    if not expected.has_expectations and not baseline.public_key:
+        return Verdict(Evidence.NOT_EVALUATED, measurements)
+    findings = _findings(measurements, expected, baseline)
     if findings:
-        return Verdict(Evidence.CONTRADICTS, said, findings)
-    if not expected.is_anything:
-        return Verdict(Evidence.NOT_EVALUATED, said)
-    new = {name: said.registers[name] for name in expected.pinned if name not in baseline.registers}
-    files = baseline.files or _files_in(said, expected, {**baseline.registers, **new})
+        return Verdict(Evidence.CONTRADICTS, measurements, findings)
+    if not expected.has_expectations:
+        return Verdict(Evidence.NOT_EVALUATED, measurements)
+    new = {
+        name: measurements.registers[name]
+        for name in expected.pinned
+        if name not in baseline.registers
+    }
+    files = baseline.files or _files_in(measurements, expected, {**baseline.registers, **new})
     new_baseline = replace(
         baseline,
         registers={**baseline.registers, **new},
-        public_key=baseline.public_key or said.public_key,
+        public_key=baseline.public_key or measurements.public_key,
         files=files,
     )
-    return Verdict(Evidence.HOLDS, said, (), new_baseline if new_baseline != baseline else None)
+    return Verdict(
+        Evidence.HOLDS, measurements, (), new_baseline if new_baseline != baseline else None
+    )
 
 
 def _files_in(
-    said: Measurements, expected: Expected, accepted: Mapping[str, str]
+    measurements: Measurements, expected: Expected, accepted: Mapping[str, str]
 ) -> dict[str, str]:
     """Returns the digests of the measured files, if their register is pinned and has its accepted value."""
-    if FILES not in expected.pinned or said.registers[FILES] != accepted[FILES]:
+    if FILES not in expected.pinned or measurements.registers[FILES] != accepted[FILES]:
         return {}
-    parts = said.parts_of(FILES)
+    parts = measurements.parts_of(FILES)
     return dict(parts) if len(parts) <= MAX_FILES else {}
 
 
@@ -166,10 +174,10 @@ def accepted(
 
     If the files have changed, their digests follow with the next statement, which the acceptance demands.
     """
-    kept = {n: v for n, v in baseline.registers.items() if n not in expected.pinned}
+    retained = {n: v for n, v in baseline.registers.items() if n not in expected.pinned}
     new = {name: registers[name] for name in expected.pinned if name in registers}
     files = baseline.files if new.get(FILES) == baseline.registers.get(FILES) else {}
-    return replace(baseline, registers={**kept, **new}, public_key=public_key, files=files)
+    return replace(baseline, registers={**retained, **new}, public_key=public_key, files=files)
 
 
 def forbidden(registers: Mapping[str, str], expected: Expected) -> list[str]:
@@ -178,27 +186,31 @@ def forbidden(registers: Mapping[str, str], expected: Expected) -> list[str]:
     return sorted(broken | {name for name in expected.pinned if name not in registers})
 
 
-def _findings(said: Measurements, expected: Expected, baseline: Baseline) -> tuple[Finding, ...]:
+def _findings(
+    measurements: Measurements, expected: Expected, baseline: Baseline
+) -> tuple[Finding, ...]:
     findings: dict[str, Finding] = {}
 
     def add(name: str, reason: attestation_pb2.FindingReason, wanted: str = "") -> None:
-        measured = said.public_key.hex() if name == KEY else said.registers.get(name, "")
+        measured = (
+            measurements.public_key.hex() if name == KEY else measurements.registers.get(name, "")
+        )
         findings[name] = Finding(register=name, reason=reason, measured=measured, expected=wanted)
 
-    if baseline.public_key and baseline.public_key != said.public_key:
+    if baseline.public_key and baseline.public_key != measurements.public_key:
         add(KEY, _R.FINDING_REASON_OTHER_KEY, baseline.public_key.hex())
     for name, allowed in expected.rules:
-        if name not in said.registers:
+        if name not in measurements.registers:
             add(name, _R.FINDING_REASON_MISSING)
-        elif said.registers[name] not in allowed:
+        elif measurements.registers[name] not in allowed:
             add(name, _R.FINDING_REASON_NOT_ALLOWED, *(allowed if len(allowed) == 1 else ()))
     for name in sorted(expected.pinned - findings.keys()):
         pinned = baseline.registers.get(name, "")
-        if name not in said.registers:
+        if name not in measurements.registers:
             add(name, _R.FINDING_REASON_MISSING, pinned)
-        elif not is_expected(baseline, name, said):
+        elif not is_expected(baseline, name, measurements):
             add(name, _R.FINDING_REASON_NOT_AS_PINNED, pinned)
             if name == FILES:
-                wrong = unexpected_files(baseline, said.parts_of(FILES)) or ()
+                wrong = unexpected_files(baseline, measurements.parts_of(FILES)) or ()
                 findings[name].parts.extend(MeasuredPart(name=n, digest=d) for n, d in wrong)
     return tuple(findings[name] for name in sorted(findings))

@@ -15,7 +15,7 @@ from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import Evidence, Integrity, moved
 from controller.fleet.facts import Facts, exists, home_of, some_of
 from controller.fleet.lifecycle.stages import TRANSITIONS, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import Asked
+from controller.fleet.lifecycle.transitions import TransitionRequest
 from federation.events.aspects import (
     ACTUAL_STATE,
     ATTESTATION,
@@ -94,7 +94,7 @@ def next_record(
             entry.initial_time.FromMilliseconds(now_ms)
     # An expiry also changes the state, although it was not recorded.
     has_moved = after is not before or after is not state_in(old) or bool(verdict.updated)
-    is_news = has_moved or _wrong(entry) != _wrong(old)
+    is_news = has_moved or _findings_of(entry) != _findings_of(old)
     entry.renewal = not is_news
     if is_news:
         if has_moved:
@@ -119,7 +119,7 @@ def quarantine(
     *,
     is_fresh: bool,
     principal: str,
-) -> Asked | None:
+) -> TransitionRequest | None:
     """Returns the lifecycle transition to quarantine, if a failure requires it.
 
     Returns None if the domain's policy does not require it, or if the node cannot enter quarantine from its present
@@ -132,7 +132,7 @@ def quarantine(
         return None
     if (stage_of(lifecycle), Trigger.QUARANTINE) not in TRANSITIONS:
         return None
-    return Asked(
+    return TransitionRequest(
         Trigger.QUARANTINE,
         f"attestation failed: {format_findings(entry)}",
         exit_condition=EXIT_CONDITION,
@@ -176,17 +176,21 @@ _REASONS: Final = {
 
 
 def _fill_statement(
-    entry: attestation_pb2.NodeAttestation, said: Measurements, now_ms: int
+    entry: attestation_pb2.NodeAttestation, measurements: Measurements, now_ms: int
 ) -> None:
     del entry.registers[:]
-    for name, value in sorted(said.registers.items()):
+    for name, value in sorted(measurements.registers.items()):
         entry.registers.add(register=name, value=value)
-    entry.measurements_digest = said.digest
+    entry.measurements_digest = measurements.digest
     entry.statement_time.FromMilliseconds(now_ms)
     entry.ClearField("node_time")
-    if said.node_ms is not None:
-        entry.node_time.FromMilliseconds(said.node_ms)
-    entry.scheme, entry.public_key, entry.run = said.scheme, said.public_key, said.run
+    if measurements.node_ms is not None:
+        entry.node_time.FromMilliseconds(measurements.node_ms)
+    entry.scheme, entry.public_key, entry.run = (
+        measurements.scheme,
+        measurements.public_key,
+        measurements.run,
+    )
 
 
 def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: Verdict) -> None:
@@ -204,12 +208,12 @@ def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: Verdict) -> 
         left -= len(message.parts)
 
 
-def _wrong(entry: attestation_pb2.NodeAttestation) -> list[tuple[str, int, str]]:
+def _findings_of(entry: attestation_pb2.NodeAttestation) -> list[tuple[str, int, str]]:
     return [(each.register, each.reason, each.measured) for each in entry.findings]
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class Submission:
     """Evidence for one node: a statement, or evidence without one, such as a missing answer."""
 
     node: str
@@ -241,22 +245,22 @@ class Decision:
         return self.attestation is not None and state_in(self.attestation) is Integrity.FAILED
 
 
-def decide(facts: Facts, given: Given, now_ms: int, verifier: str) -> Decision | None:
+def decide(facts: Facts, submission: Submission, now_ms: int, verifier: str) -> Decision | None:
     """Returns what to record, or None if nothing is new or the node no longer belongs to this domain."""
-    subject, domain = given.subject, given.domain
+    subject, domain = submission.subject, submission.domain
     home = home_of(facts, subject)
     if home is None or home.domain != domain or not exists(facts, domain, subject):
         return None
     expected = expected_in(facts, domain)
-    if given.said is Evidence.SILENT and not expected.is_anything:
+    if submission.said is Evidence.SILENT and not expected.has_expectations:
         return None
     recorded = ATTESTATION.read(facts, domain, subject)
     verdict = (
-        Verdict(given.said)
-        if isinstance(given.said, Evidence)
-        else _appraise(facts, domain, subject, given.said, expected, now_ms)
+        Verdict(submission.said)
+        if isinstance(submission.said, Evidence)
+        else _appraise(facts, domain, subject, submission.said, expected, now_ms)
     )
-    demand_ms = given.demand_ms
+    demand_ms = submission.demand_ms
     if recorded is not None and demand_ms is not None:
         demand_ms = demand_ms if demand_ms > recorded.demand_time.ToMilliseconds() else None
     entry = next_record(recorded, verdict, expected, now_ms, verifier, demand_ms)
@@ -267,12 +271,17 @@ def decide(facts: Facts, given: Given, now_ms: int, verifier: str) -> Decision |
 
 
 def _appraise(
-    facts: Facts, domain: str, subject: str, said: Measurements, expected: Expected, now_ms: int
+    facts: Facts,
+    domain: str,
+    subject: str,
+    measurements: Measurements,
+    expected: Expected,
+    now_ms: int,
 ) -> Verdict:
     """Judges a statement, with what the node's updates may have changed."""
     before = baseline_of(facts, domain, subject)
     present = installed_baseline(facts, domain, subject, now_ms)
-    verdict = appraise(said, expected, present)
+    verdict = appraise(measurements, expected, present)
     if verdict.evidence is not Evidence.HOLDS or present == before:
         return verdict
     updated = (n for n, v in present.registers.items() if v != before.registers.get(n))
@@ -292,17 +301,17 @@ def installed_baseline(facts: Facts, domain: str, subject: str, now_ms: int) -> 
 
 def baseline_of(facts: Facts, domain: str, subject: str) -> Baseline:
     """Returns the accepted measurements and key of a node."""
-    held: attestation_pb2.AttestationBaseline | None = ATTESTATION_BASELINE.read(
+    attestation_baseline: attestation_pb2.AttestationBaseline | None = ATTESTATION_BASELINE.read(
         facts, domain, subject
     )
-    if held is None:
+    if attestation_baseline is None:
         return Baseline()
     return Baseline(
-        {each.register: each.value for each in held.registers},
-        held.public_key,
-        {each.name: each.digest for each in held.files},
-        tuple(held.updates),
-        tuple(held.previous),
+        {each.register: each.value for each in attestation_baseline.registers},
+        attestation_baseline.public_key,
+        {each.name: each.digest for each in attestation_baseline.files},
+        tuple(attestation_baseline.updates),
+        tuple(attestation_baseline.previous),
     )
 
 

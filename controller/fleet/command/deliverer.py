@@ -198,22 +198,22 @@ class Deliverer:
         """Returns when `tick` must be called next, in milliseconds since the epoch; None if no timer is set."""
         return self._timers[0][0] if self._timers else None
 
-    def step(self, given: Input, now_ms: int) -> list[Effect]:
+    def step(self, event: Input, now_ms: int) -> list[Effect]:
         """Handles an input and returns its effects."""
-        match given:
+        match event:
             case CommandSeen():
-                return list(self._command_seen(given, now_ms))
+                return list(self._command_seen(event, now_ms))
             case CancelSeen():
-                return list(self._cancel_seen(given, now_ms))
+                return list(self._cancel_seen(event, now_ms))
             case LinkOpened():
-                return list(self._link_opened(given, now_ms))
+                return list(self._link_opened(event, now_ms))
             case LinkClosed():
-                self._linked.pop(given.node, None)
-                for held in self._by_node.get(given.node, {}).values():
-                    held.on_this_link = False
+                self._linked.pop(event.node, None)
+                for delivery in self._by_node.get(event.node, {}).values():
+                    delivery.on_this_link = False
                 return []
             case Answered():
-                return list(self._answered(given, now_ms))
+                return list(self._answered(event, now_ms))
 
     def tick(self, now_ms: int) -> list[Effect]:
         """Expires deliveries and repeats sendings that are due. Returns the effects."""
@@ -221,41 +221,41 @@ class Deliverer:
         nodes: dict[str, None] = {}
         while self._timers and self._timers[0][0] <= now_ms:
             _, target = heapq.heappop(self._timers)
-            held = self._open.get(target)
-            if held is None:
+            delivery = self._open.get(target)
+            if delivery is None:
                 continue
-            if now_ms >= held.command.expire_ms:
-                is_forbidden = held.delivery.reason == MUST_NOT_CHANGE
+            if now_ms >= delivery.command.expire_ms:
+                is_forbidden = delivery.delivery.reason == MUST_NOT_CHANGE
                 trigger = Trigger.EXPIRY_FORBIDDEN if is_forbidden else Trigger.EXPIRY
-                effects.extend(self._move(held, trigger, now_ms))
+                effects.extend(self._move(delivery, trigger, now_ms))
             nodes[target.node] = None
         for node in nodes:
             effects.extend(self._pump(node, now_ms))
         return effects
 
-    def _command_seen(self, seen: CommandSeen, now_ms: int) -> Iterator[Effect]:
-        command = seen.command
+    def _command_seen(self, command_seen: CommandSeen, now_ms: int) -> Iterator[Effect]:
+        command = command_seen.command
         for node in command.nodes:
             target = Target(command.domain, command.command_id, node)
-            recorded = seen.recorded.get(node)
+            recorded = command_seen.recorded.get(node)
             if target in self._open or (recorded is not None and recorded.delivery.is_terminal):
                 continue
             if not self._knows_past and self._may_have_lost(command, recorded):
                 continue
             delivery = recorded.delivery if recorded else Delivery(target, update_ms=now_ms)
-            held = _Open(command, delivery, recorded is not None, seen.cancel_requested)
-            self._enter(held)
+            tracked = _Open(command, delivery, recorded is not None, command_seen.cancel_requested)
+            self._enter(tracked)
             if self._is_unconfirmed(command, recorded):
-                yield from self._move(held, Trigger.DISPATCH_UNCONFIRMED, now_ms)
+                yield from self._move(tracked, Trigger.DISPATCH_UNCONFIRMED, now_ms)
             elif now_ms >= command.expire_ms:
-                yield from self._move(held, Trigger.EXPIRY, now_ms)
-            elif seen.cancel_requested and delivery.state is DeliveryState.PENDING:
-                yield from self._move(held, Trigger.CANCEL, now_ms)
-            elif self._is_blocked(held):
-                yield from self._move(held, Trigger.NODE_ISOLATED, now_ms)
+                yield from self._move(tracked, Trigger.EXPIRY, now_ms)
+            elif command_seen.cancel_requested and delivery.state is DeliveryState.PENDING:
+                yield from self._move(tracked, Trigger.CANCEL, now_ms)
+            elif self._is_blocked(tracked):
+                yield from self._move(tracked, Trigger.NODE_ISOLATED, now_ms)
             else:
                 yield from self._pump(node, now_ms)
-                yield from self._note_waiting(held)
+                yield from self._note_waiting(tracked)
 
     def _is_unconfirmed(self, command: CommandForNodes, recorded: Recorded | None) -> bool:
         """Tells whether an at-most-once command may have been sent without a record by this mastership."""
@@ -271,138 +271,146 @@ class Deliverer:
             return False
         return recorded is None or not recorded.by_this_incarnation
 
-    def _is_blocked(self, held: _Open) -> bool:
+    def _is_blocked(self, delivery: _Open) -> bool:
         """Tells whether a command that was not sent yet must not be sent any more."""
-        if held.delivery.state is not DeliveryState.PENDING:
+        if delivery.delivery.state is not DeliveryState.PENDING:
             return False
-        target = held.delivery.target
-        action = held.command.action.WhichOneof("action") or ""
+        target = delivery.delivery.target
+        action = delivery.command.action.WhichOneof("action") or ""
         return not self._takes(target.domain, target.node, action)
 
-    def _note_waiting(self, held: _Open) -> Iterator[Effect]:
+    def _note_waiting(self, delivery: _Open) -> Iterator[Effect]:
         """Records a command that cannot be sent at once, so that its issuer sees why it waits."""
-        if held.is_recorded or held.delivery.state is not DeliveryState.PENDING:
+        if delivery.is_recorded or delivery.delivery.state is not DeliveryState.PENDING:
             return
-        if self._is_linked(held.delivery.target):
-            yield from self._wait(held, "WAITS_FOR_EARLIER_COMMANDS")
-        elif self._is_returning(held.delivery.target.node):
-            yield from self._wait(held, "NODE_RETURNING")
+        if self._is_linked(delivery.delivery.target):
+            yield from self._wait(delivery, "WAITS_FOR_EARLIER_COMMANDS")
+        elif self._is_returning(delivery.delivery.target.node):
+            yield from self._wait(delivery, "NODE_RETURNING")
         else:
-            yield from self._wait(held, "NODE_NOT_LINKED")
+            yield from self._wait(delivery, "NODE_NOT_LINKED")
 
-    def _wait(self, held: _Open, reason: str) -> Iterator[Effect]:
-        if held.delivery.reason != reason:
-            held.delivery = replace(held.delivery, reason=reason)
-            held.is_recorded = True
-            yield Record(held.delivery)
+    def _wait(self, delivery: _Open, reason: str) -> Iterator[Effect]:
+        if delivery.delivery.reason != reason:
+            delivery.delivery = replace(delivery.delivery, reason=reason)
+            delivery.is_recorded = True
+            yield Record(delivery.delivery)
 
-    def _cancel_seen(self, seen: CancelSeen, now_ms: int) -> Iterator[Effect]:
-        for held in list(self._by_command.get((seen.domain, seen.command_id), {}).values()):
-            held.cancel_requested = True
-            target = held.delivery.target
-            if held.delivery.state is DeliveryState.PENDING:
-                yield from self._move(held, Trigger.CANCEL, now_ms)
+    def _cancel_seen(self, cancel_seen: CancelSeen, now_ms: int) -> Iterator[Effect]:
+        for delivery in list(
+            self._by_command.get((cancel_seen.domain, cancel_seen.command_id), {}).values()
+        ):
+            delivery.cancel_requested = True
+            target = delivery.delivery.target
+            if delivery.delivery.state is DeliveryState.PENDING:
+                yield from self._move(delivery, Trigger.CANCEL, now_ms)
             elif self._is_linked(target):
                 yield SendCancel(target)
 
     def _link_opened(self, opened: LinkOpened, now_ms: int) -> Iterator[Effect]:
         self._linked[opened.node] = opened.domain
-        for held in self._by_node.get(opened.node, {}).values():
-            held.on_this_link = False
-            dispatched = held.delivery.state is DeliveryState.DISPATCHED
-            if not dispatched or not self._is_linked(held.delivery.target):
+        for delivery in self._by_node.get(opened.node, {}).values():
+            delivery.on_this_link = False
+            dispatched = delivery.delivery.state is DeliveryState.DISPATCHED
+            if not dispatched or not self._is_linked(delivery.delivery.target):
                 continue
-            if held.cancel_requested:
-                yield SendCancel(held.delivery.target)
-            elif held.command.semantics is Semantics.AT_LEAST_ONCE:
-                held.due_ms = max(now_ms, held.delivery.update_ms + RESEND_AFTER_RELINK_MS)
-                self._wake_at(held.due_ms, held.delivery.target)
+            if delivery.cancel_requested:
+                yield SendCancel(delivery.delivery.target)
+            elif delivery.command.semantics is Semantics.AT_LEAST_ONCE:
+                delivery.due_ms = max(now_ms, delivery.delivery.update_ms + RESEND_AFTER_RELINK_MS)
+                self._wake_at(delivery.due_ms, delivery.delivery.target)
         yield from self._pump(opened.node, now_ms)
 
     def _is_linked(self, target: Target) -> bool:
         return self._linked.get(target.node) == target.domain
 
-    def _answered(self, given: Answered, now_ms: int) -> Iterator[Effect]:
-        trigger = ANSWERS.get(given.answer.state)
+    def _answered(self, answered: Answered, now_ms: int) -> Iterator[Effect]:
+        trigger = ANSWERS.get(answered.answer.state)
         if trigger is None:
             return
-        held = self._open.get(given.target)
-        standing = held.delivery if held is not None else self._ended.get(given.target)
-        standing = standing or given.recorded
-        if standing is None:
+        delivery = self._open.get(answered.target)
+        current = delivery.delivery if delivery is not None else self._ended.get(answered.target)
+        current = current or answered.recorded
+        if current is None:
             return
-        moved = advance(standing, trigger, now_ms, answer=given.answer)
+        moved = advance(current, trigger, now_ms, answer=answered.answer)
         if moved is not None:
-            if held is not None:
-                self._leave(held)
-            self._ended[given.target] = moved
+            if delivery is not None:
+                self._leave(delivery)
+            self._ended[answered.target] = moved
             yield Record(moved)
-        yield AcknowledgeAnswer(given.target)
-        yield from self._pump(given.target.node, now_ms)
+        yield AcknowledgeAnswer(answered.target)
+        yield from self._pump(answered.target.node, now_ms)
 
     def _pump(self, node: str, now_ms: int) -> Iterator[Effect]:
         """Sends the commands that are due to a node, oldest first, up to the limit for unanswered commands."""
         waiting = [
             h for h in self._by_node.get(node, {}).values() if self._is_linked(h.delivery.target)
         ]
-        room = MAX_IN_FLIGHT_A_NODE - sum(held.on_this_link for held in waiting)
-        for held in waiting:
-            if held.due_ms > now_ms or held.cancel_requested or now_ms >= held.command.expire_ms:
+        room = MAX_IN_FLIGHT_A_NODE - sum(delivery.on_this_link for delivery in waiting)
+        for delivery in waiting:
+            if (
+                delivery.due_ms > now_ms
+                or delivery.cancel_requested
+                or now_ms >= delivery.command.expire_ms
+            ):
                 continue
-            if self._is_blocked(held):
-                yield from self._move(held, Trigger.NODE_ISOLATED, now_ms)
+            if self._is_blocked(delivery):
+                yield from self._move(delivery, Trigger.NODE_ISOLATED, now_ms)
                 continue
-            if not self._admits(held.command, node):
+            if not self._admits(delivery.command, node):
                 # One that was sent before is not sent again, and waits for its answer.
-                yield from self._move(held, Trigger.NOT_ADMITTED, now_ms)
+                yield from self._move(delivery, Trigger.NOT_ADMITTED, now_ms)
                 continue
-            if held.delivery.state is DeliveryState.PENDING:
-                if held.command.needs_permission and not self._may_change(held.command, node):
+            if delivery.delivery.state is DeliveryState.PENDING:
+                if delivery.command.needs_permission and not self._may_change(
+                    delivery.command, node
+                ):
                     # Not at the same time for all nodes of a command.
-                    held.due_ms = now_ms + int(PERMISSION_LOOK_MS * (0.5 + self._chance()))
-                    self._wake_at(held.due_ms, held.delivery.target)
-                    yield from self._wait(held, MUST_NOT_CHANGE)
+                    delivery.due_ms = now_ms + int(PERMISSION_LOOK_MS * (0.5 + self._chance()))
+                    self._wake_at(delivery.due_ms, delivery.delivery.target)
+                    yield from self._wait(delivery, MUST_NOT_CHANGE)
                     continue
                 trigger = Trigger.DISPATCH
-            elif held.command.semantics is Semantics.AT_LEAST_ONCE:
+            elif delivery.command.semantics is Semantics.AT_LEAST_ONCE:
                 trigger = Trigger.RESEND
             else:
                 continue
-            if not held.on_this_link:
+            if not delivery.on_this_link:
                 if room <= 0:
                     continue
                 room -= 1
-            yield from self._send(held, trigger, now_ms)
+            yield from self._send(delivery, trigger, now_ms)
 
-    def _send(self, held: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
-        yield from self._move(held, trigger, now_ms)
-        held.on_this_link = True
-        attempt = held.delivery.attempts
-        if held.command.semantics is Semantics.AT_LEAST_ONCE:
-            held.due_ms = now_ms + RESEND_BACKOFF.delay_ms(attempt - 1, self._chance())
-            self._wake_at(held.due_ms, held.delivery.target)
-        yield SendCommand(held.delivery.target, held.command, attempt)
+    def _send(self, delivery: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
+        yield from self._move(delivery, trigger, now_ms)
+        delivery.on_this_link = True
+        attempt = delivery.delivery.attempts
+        if delivery.command.semantics is Semantics.AT_LEAST_ONCE:
+            delivery.due_ms = now_ms + RESEND_BACKOFF.delay_ms(attempt - 1, self._chance())
+            self._wake_at(delivery.due_ms, delivery.delivery.target)
+        yield SendCommand(delivery.delivery.target, delivery.command, attempt)
 
-    def _move(self, held: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
-        moved = advance(held.delivery, trigger, now_ms, fencing_token=self._fencing_token)
+    def _move(self, delivery: _Open, trigger: Trigger, now_ms: int) -> Iterator[Effect]:
+        moved = advance(delivery.delivery, trigger, now_ms, fencing_token=self._fencing_token)
         if moved is None or (moved.is_terminal and not self._knows_past):
             return
-        held.delivery = moved
-        held.is_recorded = True
+        delivery.delivery = moved
+        delivery.is_recorded = True
         if moved.is_terminal:
-            self._leave(held)
+            self._leave(delivery)
             self._ended[moved.target] = moved
         yield Record(moved)
 
-    def _enter(self, held: _Open) -> None:
-        target = held.delivery.target
-        self._open[target] = held
-        self._by_node.setdefault(target.node, {})[target] = held
-        self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = held
-        self._wake_at(held.command.expire_ms, target)
+    def _enter(self, delivery: _Open) -> None:
+        target = delivery.delivery.target
+        self._open[target] = delivery
+        self._by_node.setdefault(target.node, {})[target] = delivery
+        self._by_command.setdefault((target.domain, target.command_id), {})[target.node] = delivery
+        self._wake_at(delivery.command.expire_ms, target)
 
-    def _leave(self, held: _Open) -> None:
-        target = held.delivery.target
+    def _leave(self, delivery: _Open) -> None:
+        target = delivery.delivery.target
         command = (target.domain, target.command_id)
         del self._open[target]
         del self._by_node[target.node][target]
@@ -416,9 +424,12 @@ class Deliverer:
         """Sets a timer. Outdated timers are removed in bulk when they become too many."""
         if len(self._timers) > MAX_TIMERS_IDLE + TIMERS_A_DELIVERY * len(self._open):
             self._timers = [
-                (at, held.delivery.target)
-                for held in self._open.values()
-                for at in {held.command.expire_ms, held.due_ms or held.command.expire_ms}
+                (time_ms, delivery.delivery.target)
+                for delivery in self._open.values()
+                for time_ms in {
+                    delivery.command.expire_ms,
+                    delivery.due_ms or delivery.command.expire_ms,
+                }
             ]
             heapq.heapify(self._timers)
         heapq.heappush(self._timers, (due_ms, target))

@@ -52,7 +52,7 @@ class Trigger(enum.Enum):
     EXPIRY_FORBIDDEN = "its time is over, and the node must not be changed yet"
     CANCEL = "a cancel was asked for"
     NODE_ISOLATED = "the node is isolated, and the command would do more than look"
-    NOT_ADMITTED = "the supply gate does not admit the software that the command names"
+    NOT_ADMITTED = "the supply policy does not admit the software that the command names"
     DISPATCH_UNCONFIRMED = (
         "the record of an at-most-once dispatch is of an earlier master, or was lost with the log"
     )
@@ -93,7 +93,7 @@ TRANSITIONS: Final[Transitions[DeliveryState, Trigger]] = {
     ),
     (_S.PENDING, _T.NOT_ADMITTED): Transition(
         _S.REJECTED,
-        "the gate can close, and trust can end, while a command waits",
+        "the supply policy can change, and trust can end, while a command waits",
         reason="VERSION_NOT_VERIFIED",
     ),
     (_S.PENDING, _T.DISPATCH_UNCONFIRMED): Transition(

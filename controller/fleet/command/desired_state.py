@@ -44,7 +44,7 @@ RECHECK_MS = 60_000
 _NOTHING = command_pb2.ApplyConfig()
 
 
-class Kept(NamedTuple):
+class MaintainedState(NamedTuple):
     """What a node should keep to without a command."""
 
     #: Empty: the node is not to change by itself.
@@ -78,13 +78,13 @@ class DesiredStates:
     def __init__(self, facts: Facts) -> None:
         self._facts = facts
         #: Without the time: an expired verdict counts until the artifact is verified again, which is a change.
-        self._gate = AdmissionPolicy(facts, 0)
+        self._supply_policy = AdmissionPolicy(facts, 0)
         self._policies: dict[str, list[PolicyAt]] = {}
         self._corrects: dict[str, bool] = {}
         self._levels: dict[str, list[Level]] = {}
         self._artifacts: dict[tuple[str, str, str], StandingArtifact | None] = {}
 
-    def kept_to(self, domain: str, node: str, now_ms: int) -> Kept:
+    def maintained_state(self, domain: str, node: str, now_ms: int) -> MaintainedState:
         """Returns what a node should keep to without a command.
 
         A node whose update a rollout has begun gets it also if its domain does not correct drift. While a node must not
@@ -93,7 +93,7 @@ class DesiredStates:
         subject = f"nodes/{node}"
         rollout = rollout_updating(self._facts, domain, subject)
         if rollout is None and not self._is_corrected(domain, subject):
-            return Kept(_NOTHING)
+            return MaintainedState(_NOTHING)
         effective = self._effective(domain, subject)
         emergency = emergency_of(self._facts, rollout, domain) if rollout is not None else None
         if emergency is None:
@@ -103,18 +103,18 @@ class DesiredStates:
         else:
             verdict = check_levels(emergency, now_ms)
         if verdict.reasons:
-            return Kept(_NOTHING, verdict.until_ms or now_ms + RECHECK_MS)
+            return MaintainedState(_NOTHING, verdict.until_ms or now_ms + RECHECK_MS)
         awaits = self._awaits_component(domain, subject, effective.desired.target_version)
         # A version without its content would fail, and the first report is about to name the component.
         if awaits and not self._facts.siblings(Key(domain, subject, ACTUAL_STATE)):
-            return Kept(_NOTHING, awaits_component=True)
-        return Kept(self._apply(domain, subject, effective), verdict.until_ms, awaits)
+            return MaintainedState(_NOTHING, awaits_component=True)
+        return MaintainedState(self._apply(domain, subject, effective), verdict.until_ms, awaits)
 
     def _awaits_component(self, domain: str, subject: str, version: str) -> bool:
         """Tells whether the node would get a content for its version, if its component were known."""
         if not version or self._artifact(domain, version, "") is not None:
             return False
-        has_artifact = self._gate.standing(domain, version).artifact
+        has_artifact = self._supply_policy.coverage(domain, version).artifact
         return bool(has_artifact) and not component_type_of(self._facts, domain, subject)
 
     def check_change(self, domain: str, node: str, now_ms: int) -> Verdict:
@@ -127,7 +127,7 @@ class DesiredStates:
         if not names_software(action):
             return True
         own = component_type_of(self._facts, domain, f"nodes/{node}")
-        return not why_not_admitted(self._gate, domain, own, action.apply_config)
+        return not why_not_admitted(self._supply_policy, domain, own, action.apply_config)
 
     def of(self, domain: str, node: str) -> command_pb2.ApplyConfig:
         """Returns the effective desired state of a node and its components, with the content of each version."""
@@ -170,7 +170,7 @@ class DesiredStates:
         along = self._policies.get(domain)
         if along is None:
             along = self._policies[domain] = policies_along(self._facts, domain)
-        return effective_state(self._facts, domain, subject, along, self._gate)
+        return effective_state(self._facts, domain, subject, along, self._supply_policy)
 
     def _fill(
         self,
@@ -224,8 +224,8 @@ class DesiredStates:
         update = PlannedUpdate(version=apply.target_version)
         found = self._artifact(domain, apply.target_version, component)
         if found is not None and found[0].state != artifact_pb2.VERIFICATION_STATE_FAILED:
-            standing, spec, _ = found
-            update.artifact = standing.artifact
+            coverage, spec, _ = found
+            update.artifact = coverage.artifact
             if spec.HasField("measurements"):
                 update.measurements.CopyFrom(spec.measurements)
         if apply.HasField("document"):
@@ -239,5 +239,5 @@ class DesiredStates:
             return None
         key = (domain, version, component)
         if key not in self._artifacts:
-            self._artifacts[key] = self._gate.artifact(*key)
+            self._artifacts[key] = self._supply_policy.artifact(*key)
         return self._artifacts[key]

@@ -265,11 +265,11 @@ def listed_commands(facts: Facts, covers: Callable[[str], bool]) -> list[tuple[i
     state = state_of(facts)
     domains = [d for d, kind in state.table.subjects if kind == "commands" and covers(d)]
     newest: dict[str, int] = {}
-    for at in domains:
-        for subject in state.subjects_of(at, "commands"):
+    for each_domain in domains:
+        for subject in state.subjects_of(each_domain, "commands"):
             if subject.count("/") != 1:
                 continue
-            write = facts.winner(Key(at, subject, COMMAND))
+            write = facts.winner(Key(each_domain, subject, COMMAND))
             if write is not None:
                 command_id = subject.partition("/")[2]
                 newest[command_id] = max(newest.get(command_id, 0), write.stamp)

@@ -22,8 +22,8 @@ MAX_IDS_NAMED = 10
 
 def delivering_controller(table: AuthorityTable, domain: str) -> str | None:
     """Returns the controller of the domain or of the nearest domain above that has one; None if none is known."""
-    for at in reversed(table.path_of(domain) or (domain,)):
-        record = table.records.get(at)
+    for ancestor in reversed(table.path_of(domain) or (domain,)):
+        record = table.records.get(ancestor)
         if record is not None and record.controller:
             return record.controller
     return None
@@ -112,14 +112,14 @@ def _nodes_of_domain(
         )
     placed = {}
     scan = Scan(state)
-    for at in state.authority.subtree_of(domain) if include_subtree else [domain]:
+    for below in state.authority.subtree_of(domain) if include_subtree else [domain]:
         nodes = sorted(
             subject.partition("/")[2]
-            for subject in state.subjects_of(at, "nodes")
-            if _lives_in(scan, at, subject)
+            for subject in state.subjects_of(below, "nodes")
+            if _lives_in(scan, below, subject)
         )
         if nodes:
-            placed[at] = tuple(nodes)
+            placed[below] = tuple(nodes)
     if not placed:
         raise NotFound(f"domain {domain} has no nodes as known here", domain=domain)
     return placed

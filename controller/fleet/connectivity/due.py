@@ -54,7 +54,7 @@ def evidence_due(
     )
 
 
-def measurement_behind(
+def format_measurement(
     evidence: Evidence, columns: Columns, row: int, limits: Thresholds, gone: str, now_s: float
 ) -> str:
     """Returns the measurement behind the evidence for a row, as text for operators. `gone` tells why its link ended."""

@@ -105,54 +105,56 @@ class PeerLinks:
     def __contains__(self, peer: str) -> bool:
         return peer in self._peers
 
-    def look(self, peer: str, contact: Contact, limit_s: float, now_s: float) -> PeerChange | None:
+    def update(
+        self, peer: str, contact: Contact, limit_s: float, now_s: float
+    ) -> PeerChange | None:
         """Updates the state of one link. Returns the change to record, or None. `limit_s` is how long a link may be
         without a session until it counts as down.
 
         The time without a session is measured from the call that first noticed it. So a process that was itself
         suspended first finds out whether its sessions still work.
         """
-        held = self._peers.get(peer)
-        if held is None:
-            held = self._peers[peer] = _Peer(PeerLinkState.UP, None, None, _rate(now_s))
-        evidence, detail = _evidence(held, contact, limit_s, now_s)
-        transition = TRANSITIONS.get((held.state, evidence)) if evidence is not None else None
-        if transition is None or held.heard_s is None or not held.rate.take(now_s):
+        link = self._peers.get(peer)
+        if link is None:
+            link = self._peers[peer] = _Peer(PeerLinkState.UP, None, None, _rate(now_s))
+        evidence, detail = _evidence(link, contact, limit_s, now_s)
+        transition = TRANSITIONS.get((link.state, evidence)) if evidence is not None else None
+        if transition is None or link.heard_s is None or not link.rate.take(now_s):
             return None
         # For a link that is up again, report the time before the outage: the state behind the link is not known yet.
-        reported_s = held.reported_s if transition.to is PeerLinkState.UP else None
-        held.state = transition.to
-        held.reported_s = held.heard_s
+        reported_s = link.reported_s if transition.to is PeerLinkState.UP else None
+        link.state = transition.to
+        link.reported_s = link.heard_s
         return PeerChange(
-            peer, transition.to, transition.reason, detail, reported_s or held.heard_s
+            peer, transition.to, transition.reason, detail, reported_s or link.heard_s
         )
 
 
 def _evidence(
-    held: _Peer, contact: Contact, limit_s: float, now_s: float
+    link: _Peer, contact: Contact, limit_s: float, now_s: float
 ) -> tuple[PeerEvidence | None, str]:
     """Returns the evidence from the present contact, if any, and the measurement behind it."""
     if contact.heard_s is not None:
-        held.heard_s = contact.heard_s
+        link.heard_s = contact.heard_s
     if contact.in_sync is not None:
-        held.absent_from_s = None
-        if held.linked_from_s is None:
-            held.linked_from_s = now_s
-        stood_s = now_s - held.linked_from_s
+        link.absent_from_s = None
+        if link.linked_from_s is None:
+            link.linked_from_s = now_s
+        stood_s = now_s - link.linked_from_s
         # On a busy link the two sides may rarely be in sync at the same moment. So a session that lasts counts, too.
         if contact.in_sync or stood_s >= limit_s:
             return PeerEvidence.IN_SYNC, f"a session has stood for {stood_s:.1f} s"
         return None, ""
-    held.linked_from_s = None
-    if held.absent_from_s is None:
-        held.absent_from_s = now_s
-    absent_s = now_s - held.absent_from_s
+    link.linked_from_s = None
+    if link.absent_from_s is None:
+        link.absent_from_s = now_s
+    absent_s = now_s - link.absent_from_s
     if absent_s < limit_s:
         return None, ""
-    detail = f"no session for {absent_s:.1f} s, limit {limit_s:g} s"
-    if held.state is PeerLinkState.UP:
+    detail = f"no sync session for {absent_s:.1f} s, limit {limit_s:g} s"
+    if link.state is PeerLinkState.UP:
         return PeerEvidence.LOST, detail
-    if held.reported_s is None or (held.heard_s is not None and held.heard_s > held.reported_s):
+    if link.reported_s is None or (link.heard_s is not None and link.heard_s > link.reported_s):
         return PeerEvidence.VISITED, detail
     return None, ""
 
@@ -179,8 +181,8 @@ class InSyncPeriod(NamedTuple):
 
 def with_latest(spans: Iterable[InSyncPeriod], latest: InSyncPeriod) -> list[InSyncPeriod]:
     """Returns the periods that are still useful: a later one that lasted as long replaces an earlier one."""
-    kept = [span for span in spans if span.lasted_s > latest.lasted_s]
-    return [*kept[: MAX_SPANS - 1], latest]
+    longer = [span for span in spans if span.lasted_s > latest.lasted_s]
+    return [*longer[: MAX_SPANS - 1], latest]
 
 
 def known_until_s(spans: Iterable[InSyncPeriod], report_delay_s: float) -> float | None:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.connectivity.due import MIN_VISITS, evidence_due, measurement_behind
+from controller.fleet.connectivity.due import MIN_VISITS, evidence_due, format_measurement
 from controller.fleet.connectivity.spectrum import TRANSITIONS, Evidence, Mode, Thresholds
 
 
@@ -215,8 +215,12 @@ class ConnectivityTable:
         columns = self._columns
         columns["last_seen"][row] = now_s
         if rtt_s is not None:
-            held = columns["rtt"][row]
-            columns["rtt"][row] = rtt_s if math.isnan(held) else held + RTT_WEIGHT * (rtt_s - held)
+            previous_rtt = columns["rtt"][row]
+            columns["rtt"][row] = (
+                rtt_s
+                if math.isnan(previous_rtt)
+                else previous_rtt + RTT_WEIGHT * (rtt_s - previous_rtt)
+            )
         self._note_backlog(row, waiting, now_s)
 
     def rows_of(self, nodes: Iterable[str]) -> npt.NDArray[np.int64]:
@@ -236,9 +240,9 @@ class ConnectivityTable:
         measured = ~np.isnan(rtts_s)
         if measured.any():
             fresh, measured_rows = rtts_s[measured], rows[measured]
-            held = columns["rtt"][measured_rows]
-            smoothed = held + RTT_WEIGHT * (fresh - held)
-            columns["rtt"][measured_rows] = np.where(np.isnan(held), fresh, smoothed)
+            previous_rtts = columns["rtt"][measured_rows]
+            smoothed = previous_rtts + RTT_WEIGHT * (fresh - previous_rtts)
+            columns["rtt"][measured_rows] = np.where(np.isnan(previous_rtts), fresh, smoothed)
         columns["backlog"][rows] = waiting
         columns["level_at"][rows[waiting == 0]] = now_s
 
@@ -323,7 +327,7 @@ class ConnectivityTable:
                 row = first + at
                 profile = self._profiles[columns["profile"][at]]
                 gone = self._gone[row].evidence
-                text = measurement_behind(evidence, columns, at, profile, gone, now_s)
+                text = format_measurement(evidence, columns, at, profile, gone, now_s)
                 change = self._move(row, evidence, text, now_s)
                 if change is not None:
                     changes.append(change)
@@ -411,9 +415,11 @@ class ConnectivityTable:
         columns = self._columns
         earlier = columns["visit_at"][row]
         if not math.isnan(earlier):
-            gap_s, held = now_s - earlier, columns["interval"][row]
+            gap_s, previous_interval = now_s - earlier, columns["interval"][row]
             columns["interval"][row] = (
-                gap_s if math.isnan(held) else held + INTERVAL_WEIGHT * (gap_s - held)
+                gap_s
+                if math.isnan(previous_interval)
+                else previous_interval + INTERVAL_WEIGHT * (gap_s - previous_interval)
             )
         columns["visit_at"][row] = now_s
         columns["visits"][row] += 1

@@ -88,7 +88,7 @@ def admit(
         )
     earlier: Record | None = ENROLLMENT.read(facts, own_domain, newcomer.subject)
     if token.used_by:
-        return _again(token, earlier, newcomer, now_ms, certificate)
+        return _admit_repeated(token, earlier, newcomer, now_ms, certificate)
     tokens.check_open(token, presented, now_ms)
     if not token.spec.node:
         _check_name_is_free(facts, newcomer, earlier, now_ms)
@@ -115,7 +115,7 @@ def admit(
     return Outcome(Stage(record.stage), record, used)
 
 
-def _again(
+def _admit_repeated(
     token: tokens.Record,
     earlier: Record | None,
     newcomer: Newcomer,
@@ -202,7 +202,7 @@ def certificate_of(facts: Facts, domain: str, node: str) -> bytes:
     return record.certificate if record is not None else b""
 
 
-class Waiting:
+class OpenCounts:
     """The counts for one state. `note` must be called after every commit."""
 
     def __init__(self, state: State) -> None:
@@ -211,42 +211,42 @@ class Waiting:
         self._tokens: dict[str, dict[str, int]] = {}
         self._pending: dict[str, dict[str, int]] = {}
         for domain, subject in state.subjects_everywhere(tokens.COLLECTION):
-            self._look_at(Key(domain, subject, JOIN_TOKEN))
+            self._update_counts(Key(domain, subject, JOIN_TOKEN))
         for domain, subject in state.subjects_everywhere(COLLECTION):
-            self._look_at(Key(domain, subject, ENROLLMENT))
+            self._update_counts(Key(domain, subject, ENROLLMENT))
 
     def note(self, applied: Applied) -> None:
         """Updates the counts after a commit."""
         for key in applied.of(JOIN_TOKEN, ENROLLMENT):
-            self._look_at(key)
+            self._update_counts(key)
 
     def open_tokens(self, domain: str, now_ms: int) -> int:
         """Returns the number of usable tokens of a domain."""
-        return _standing(self._tokens.get(domain, {}), now_ms)
+        return _count_open(self._tokens.get(domain, {}), now_ms)
 
     def pending(self, domain: str, now_ms: int) -> int:
         """Returns the number of machines that wait for approval in a domain."""
-        return _standing(self._pending.get(domain, {}), now_ms)
+        return _count_open(self._pending.get(domain, {}), now_ms)
 
-    def _look_at(self, key: Key) -> None:
+    def _update_counts(self, key: Key) -> None:
         winner = self._state.winner(key)
         if winner is None:
             return
         record = winner.body()
         if key.aspect == JOIN_TOKEN:
-            standing, ends = not (record.used_by or record.revoked), record.spec.expire_time
-            held = self._tokens.setdefault(key.domain, {})
+            is_open, ends = not (record.used_by or record.revoked), record.spec.expire_time
+            expiries = self._tokens.setdefault(key.domain, {})
         else:
-            standing, ends = record.stage == Stage.PENDING, record.expire_time
-            held = self._pending.setdefault(key.domain, {})
-        if standing:
-            held[key.subject] = ends.ToMilliseconds()
+            is_open, ends = record.stage == Stage.PENDING, record.expire_time
+            expiries = self._pending.setdefault(key.domain, {})
+        if is_open:
+            expiries[key.subject] = ends.ToMilliseconds()
         else:
-            held.pop(key.subject, None)
+            expiries.pop(key.subject, None)
 
 
-def _standing(held: dict[str, int], now_ms: int) -> int:
+def _count_open(expiries: dict[str, int], now_ms: int) -> int:
     """Removes expired entries, and returns the number of the others."""
-    for subject in [subject for subject, ends_ms in held.items() if ends_ms <= now_ms]:
-        del held[subject]
-    return len(held)
+    for subject in [subject for subject, ends_ms in expiries.items() if ends_ms <= now_ms]:
+        del expiries[subject]
+    return len(expiries)

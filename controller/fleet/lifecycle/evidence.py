@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.facts import Facts, state_of
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import Asked
+from controller.fleet.lifecycle.transitions import TransitionRequest
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.clock import stamp_of
 from federation.events.codec import Write
@@ -134,7 +134,7 @@ def facts_of(
     return NodeFacts(*lifecycle, max(provisioned), *link, *report)
 
 
-def is_at_rest(recorded: lifecycle_pb2.LifecycleState, report: node_pb2.ActualState) -> bool:
+def is_stable(recorded: lifecycle_pb2.LifecycleState, report: node_pb2.ActualState) -> bool:
     """Tells whether evidence cannot change the stage of a node until the node or its link reports something else."""
     stage = stage_of(recorded)
     return stage not in MOVED_STAGES or (
@@ -142,7 +142,7 @@ def is_at_rest(recorded: lifecycle_pb2.LifecycleState, report: node_pb2.ActualSt
     )
 
 
-class Leaning(NamedTuple):
+class PendingTransition(NamedTuple):
     """A transition that is due if its evidence lasts for `after_s` seconds."""
 
     transition: Trigger
@@ -150,9 +150,9 @@ class Leaning(NamedTuple):
     reason: str
 
 
-def moves_at_once(facts: NodeFacts, automation: Automation) -> list[Asked]:
+def immediate_transitions(facts: NodeFacts, automation: Automation) -> list[TransitionRequest]:
     """Returns the transitions that are due now, in order: enrollment, activation."""
-    moves: list[Asked] = []
+    moves: list[TransitionRequest] = []
     stage, link = stage_of(facts.recorded), facts.link
     provisioned = facts.provisioned_stamp
     if stage is Stage.PROVISIONING:
@@ -163,7 +163,7 @@ def moves_at_once(facts: NodeFacts, automation: Automation) -> list[Asked]:
         reason = f"{Mode(link.mode).name}, {link.reason or 'no reason was recorded'}"[
             :MAX_REASON_CHARS
         ]
-        moves.append(Asked(Trigger.ENROLL, f"its agent was admitted: {reason}"))
+        moves.append(TransitionRequest(Trigger.ENROLL, f"its agent was admitted: {reason}"))
         stage = Stage.ENROLLED
     if (
         stage is Stage.ENROLLED
@@ -174,11 +174,11 @@ def moves_at_once(facts: NodeFacts, automation: Automation) -> list[Asked]:
         version = facts.report.reported_version
         reason = f"health {_health_word(facts)}"
         reason += f", version {version}"[:MAX_REASON_CHARS] if version else ""
-        moves.append(Asked(Trigger.ACTIVATE, f"its agent reports: {reason}"))
+        moves.append(TransitionRequest(Trigger.ACTIVATE, f"its agent reports: {reason}"))
     return moves
 
 
-def leaning(facts: NodeFacts, automation: Automation) -> Leaning | None:
+def pending_transition(facts: NodeFacts, automation: Automation) -> PendingTransition | None:
     """Returns the transition that the node's health suggests, or None. Good health only ends a degradation that was
     caused by health. It does not undo a failed update, or a degradation that an operator declared.
     """
@@ -198,7 +198,7 @@ def leaning(facts: NodeFacts, automation: Automation) -> Leaning | None:
         return None
     reason = f"health {_health_word(facts)} for {after_s:g} s"
     reason += f": {runtime.health_reason[:MAX_REASON_CHARS]}" if runtime.health_reason else ""
-    return Leaning(transition, after_s, reason)
+    return PendingTransition(transition, after_s, reason)
 
 
 def reports_now(facts: NodeFacts, stamp: int) -> bool:
@@ -209,7 +209,7 @@ def reports_now(facts: NodeFacts, stamp: int) -> bool:
 def counts_later(facts: NodeFacts) -> bool:
     """Tells whether the last report does not count yet, but will if nothing changes."""
     is_older = 0 < facts.report_stamp <= facts.recorded_stamp
-    return is_older and facts.link.mode in LINKED and not is_at_rest(facts.recorded, facts.report)
+    return is_older and facts.link.mode in LINKED and not is_stable(facts.recorded, facts.report)
 
 
 def _health_word(facts: NodeFacts) -> str:

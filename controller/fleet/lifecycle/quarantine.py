@@ -10,7 +10,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from controller.fleet.lifecycle.evidence import MAX_REASON_CHARS, NodeFacts, reports_now
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import Asked
+from controller.fleet.lifecycle.transitions import TransitionRequest
 from souverix.v1 import domain_pb2, node_pb2
 
 #: How long a drift score must last if the rules do not say it. A change of policy raises the score of all nodes at
@@ -37,7 +37,7 @@ def tolerated_s(rules: domain_pb2.QuarantineRules, breach: Breach) -> float:
 
 def quarantine(
     facts: NodeFacts, rules: domain_pb2.QuarantineRules, breach: Breach, drift_score: float
-) -> Asked | None:
+) -> TransitionRequest | None:
     """Returns the transition to quarantine for a breach that was tolerated for long enough, or None if the facts do not
     show the breach. What an operator already knew does not undo the operator's decision, such as a release.
     """
@@ -51,11 +51,11 @@ def quarantine(
     if breach is Breach.HEALTH_FAILED and runtime.health == node_pb2.RUNTIME_HEALTH_FAILED:
         reason = f"health FAILED {lasted}"
         reason += f": {runtime.health_reason[:MAX_REASON_CHARS]}" if runtime.health_reason else ""
-        return Asked(Trigger.QUARANTINE, reason, exit_condition="its health is OK")
+        return TransitionRequest(Trigger.QUARANTINE, reason, exit_condition="its health is OK")
     if breach is Breach.DRIFT_TOO_HIGH and 0 < rules.drift_score <= drift_score:
         reason = f"drift score {rules.drift_score} or more {lasted}, now {drift_score:g}"
         left = f"its drift score is below {rules.drift_score}"
-        return Asked(Trigger.QUARANTINE, reason, exit_condition=left)
+        return TransitionRequest(Trigger.QUARANTINE, reason, exit_condition=left)
     return None
 
 

@@ -59,7 +59,7 @@ _ENDS_QUARANTINE: Final = frozenset({_T.RELEASE_FROM_QUARANTINE, _T.REPLACE_HARD
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class TransitionRequest:
     """A requested transition."""
 
     transition: Trigger
@@ -80,44 +80,44 @@ class Asked:
 
 
 def transit(
-    recorded: lifecycle_pb2.LifecycleState | None, asked: Asked, now_ms: int
+    recorded: lifecycle_pb2.LifecycleState | None, request: TransitionRequest, now_ms: int
 ) -> lifecycle_pb2.LifecycleState:
     """Returns the state after a transition. Raises `InvalidWrite` if a field is missing or not allowed, and
     `WrongState` if the transition is not possible now.
     """
-    _check_details(asked, now_ms)
+    _check_details(request, now_ms)
     before = stage_of(recorded)
-    transition = TRANSITIONS.get((before, asked.transition))
+    transition = TRANSITIONS.get((before, request.transition))
     if transition is None:
         legal = ", ".join(t.name for t in legal_from(before)) or "none"
         raise WrongState(
-            f"{asked.transition.name} does not lead on from {before.name}; legal there: {legal}",
+            f"{request.transition.name} does not lead on from {before.name}; legal there: {legal}",
             phase=before.value[0],
             state=before.name,
             legal=legal,
         )
-    if asked.transition in _ENDS_QUARANTINE:
-        _check_attested(recorded, asked)
+    if request.transition in _ENDS_QUARANTINE:
+        _check_attested(recorded, request)
     entered = lifecycle_pb2.LifecycleState(
         phase=transition.to.phase,
         state=transition.to.state,
         last_transition_time=timestamp(now_ms),
-        reason=asked.reason,
-        decided_by=asked.decided_by,
+        reason=request.reason,
+        decided_by=request.decided_by,
     )
     if recorded is not None:
         entered.previous_phase = recorded.phase
         entered.previous_state = recorded.state
-    if asked.expire_ms is not None:
-        entered.expire_time.FromMilliseconds(asked.expire_ms)
-    entered.exit_condition = asked.exit_condition
-    entered.requires_attestation = asked.requires_attestation
-    if asked.transition is _T.REPLACE_HARDWARE and asked.old_hardware is not None:
-        entered.replaced_hardware.CopyFrom(asked.old_hardware)
+    if request.expire_ms is not None:
+        entered.expire_time.FromMilliseconds(request.expire_ms)
+    entered.exit_condition = request.exit_condition
+    entered.requires_attestation = request.requires_attestation
+    if request.transition is _T.REPLACE_HARDWARE and request.old_hardware is not None:
+        entered.replaced_hardware.CopyFrom(request.old_hardware)
     if recorded is not None and before is Stage.DECOMMISSIONING_GRACEFUL:
-        _go_through_checklist(entered, recorded, asked)
+        _go_through_checklist(entered, recorded, request)
     if recorded is not None and before in (Stage.DECOMMISSIONING_EMERGENCY, Stage.RETIRED):
-        _note_wipe(entered, recorded, asked)
+        _note_wipe(entered, recorded, request)
     elif transition.to is Stage.DECOMMISSIONING_EMERGENCY:
         entered.wipe_not_confirmed = True
     return entered
@@ -132,7 +132,7 @@ def expired(
     if not recorded.HasField("expire_time") or now_ms < recorded.expire_time.ToMilliseconds():
         return None
     reason = "maintenance expired: nobody ended or extended it"
-    return transit(recorded, Asked(_T.LEAVE_MAINTENANCE, reason), now_ms)
+    return transit(recorded, TransitionRequest(_T.LEAVE_MAINTENANCE, reason), now_ms)
 
 
 def takes_command(recorded: lifecycle_pb2.LifecycleState | None, action: str) -> bool:
@@ -145,44 +145,46 @@ def takes_desired_state(recorded: lifecycle_pb2.LifecycleState | None) -> bool:
     return stage_of(recorded) not in LEFT_AS_IT_IS
 
 
-def _check_details(asked: Asked, now_ms: int) -> None:
-    if not asked.reason and asked.transition in NEEDS_REASON:
-        raise InvalidWrite(f"{asked.transition.name} needs a reason", field="reason")
-    given = {
-        "expire_time": asked.expire_ms is not None,
-        "exit_condition": bool(asked.exit_condition),
-        "step": bool(asked.step),
-        "hardware": asked.hardware is not None,
+def _check_details(request: TransitionRequest, now_ms: int) -> None:
+    if not request.reason and request.transition in NEEDS_REASON:
+        raise InvalidWrite(f"{request.transition.name} needs a reason", field="reason")
+    details = {
+        "expire_time": request.expire_ms is not None,
+        "exit_condition": bool(request.exit_condition),
+        "step": bool(request.step),
+        "hardware": request.hardware is not None,
     }
-    for name, is_given in given.items():
-        is_needed = name == _DETAIL.get(asked.transition)
+    for name, is_given in details.items():
+        is_needed = name == _DETAIL.get(request.transition)
         if is_needed != is_given:
             text = f"needs {name}" if is_needed else f"takes no {name}; leave it out"
-            raise InvalidWrite(f"{asked.transition.name} {text}", field=name)
-    if asked.overrides_attestation and asked.transition not in _ENDS_QUARANTINE:
+            raise InvalidWrite(f"{request.transition.name} {text}", field=name)
+    if request.overrides_attestation and request.transition not in _ENDS_QUARANTINE:
         raise InvalidWrite(
-            f"{asked.transition.name} takes no override_attestation; leave it out",
+            f"{request.transition.name} takes no override_attestation; leave it out",
             field="override_attestation",
         )
-    if asked.overrides_attestation and not asked.reason:
+    if request.overrides_attestation and not request.reason:
         raise InvalidWrite("override_attestation needs a reason", field="reason")
-    if asked.step and asked.step not in (*CHECKLIST, _WIPED):
-        raise InvalidWrite(f"step {asked.step} is none of the checklist", field="step")
-    if asked.expire_ms is None:
+    if request.step and request.step not in (*CHECKLIST, _WIPED):
+        raise InvalidWrite(f"step {request.step} is none of the checklist", field="step")
+    if request.expire_ms is None:
         return
-    if not now_ms < asked.expire_ms <= now_ms + MAX_MAINTENANCE_S * 1000:
+    if not now_ms < request.expire_ms <= now_ms + MAX_MAINTENANCE_S * 1000:
         days = MAX_MAINTENANCE_S // 86_400
         raise InvalidWrite(
             f"expire_time must be ahead, by at most {days} days", field="expire_time"
         )
 
 
-def _check_attested(recorded: lifecycle_pb2.LifecycleState | None, asked: Asked) -> None:
+def _check_attested(
+    recorded: lifecycle_pb2.LifecycleState | None, request: TransitionRequest
+) -> None:
     """Checks that a node whose attestation failed has been verified since, unless the caller overrides this."""
-    if recorded is None or not recorded.requires_attestation or asked.overrides_attestation:
+    if recorded is None or not recorded.requires_attestation or request.overrides_attestation:
         return
     since_ms = recorded.last_transition_time.ToMilliseconds()
-    if asked.verified_ms is None or asked.verified_ms <= since_ms:
+    if request.verified_ms is None or request.verified_ms <= since_ms:
         raise WrongState(
             "its attestation failed, and it was not verified since: put right what is wrong, have it attest with "
             "'souverixctl create attestation NODE --wait', and release it then; or override that "
@@ -194,23 +196,25 @@ def _check_attested(recorded: lifecycle_pb2.LifecycleState | None, asked: Asked)
 
 
 def _go_through_checklist(
-    entered: lifecycle_pb2.LifecycleState, recorded: lifecycle_pb2.LifecycleState, asked: Asked
+    entered: lifecycle_pb2.LifecycleState,
+    recorded: lifecycle_pb2.LifecycleState,
+    request: TransitionRequest,
 ) -> None:
     """Copies the completed steps and adds the new one. Raises `WrongState` if a step is confirmed twice, or if a node
     is retired before all steps are completed.
     """
     done = list(recorded.completed_steps)
     names = lifecycle_pb2.DecommissionStep
-    if asked.step:
-        if asked.step == _WIPED:
+    if request.step:
+        if request.step == _WIPED:
             raise WrongState("only a node that is decommissioned in an emergency wipes itself")
-        if asked.step in done:
+        if request.step in done:
             raise WrongState(
-                f"{names.Name(asked.step)} is confirmed already", step=names.Name(asked.step)
+                f"{names.Name(request.step)} is confirmed already", step=names.Name(request.step)
             )
-        done.append(asked.step)
+        done.append(request.step)
     left = [names.Name(step) for step in CHECKLIST if step not in done]
-    if asked.transition is _T.RETIRE and left:
+    if request.transition is _T.RETIRE and left:
         raise WrongState(
             f"steps are left before it may be retired: {', '.join(left)}; confirm them with "
             "CONFIRM_DECOMMISSION_STEP",
@@ -222,16 +226,18 @@ def _go_through_checklist(
 
 
 def _note_wipe(
-    entered: lifecycle_pb2.LifecycleState, recorded: lifecycle_pb2.LifecycleState, asked: Asked
+    entered: lifecycle_pb2.LifecycleState,
+    recorded: lifecycle_pb2.LifecycleState,
+    request: TransitionRequest,
 ) -> None:
     """Keeps whether a node must still wipe itself, until this is confirmed. Raises `WrongState` if another step is
     confirmed, or if no wipe is pending.
     """
     entered.completed_steps.extend(recorded.completed_steps)
     entered.wipe_not_confirmed = recorded.wipe_not_confirmed
-    if not asked.step:
+    if not request.step:
         return
-    if asked.step != _WIPED or not recorded.wipe_not_confirmed:
+    if request.step != _WIPED or not recorded.wipe_not_confirmed:
         raise WrongState(
             "after an emergency, only DECOMMISSION_STEP_WIPED is confirmed, once; the checklist is for a graceful "
             "decommissioning"

@@ -161,15 +161,15 @@ def read_request(
     certificates = revocation_pb2.RevokedCertificates()
     expire_ms: int | None = None
     principal, is_renewed = "", False
-    given = request.WhichOneof("target")
+    target_field = request.WhichOneof("target")
     if request.HasField("certificate_expire_time"):
-        if given not in ("fingerprint", "serial_number"):
+        if target_field not in ("fingerprint", "serial_number"):
             raise InvalidWrite(
                 "certificate_expire_time goes with a fingerprint or a serial_number only",
                 field="certificate_expire_time",
             )
         expire_ms = request.certificate_expire_time.ToMilliseconds()
-    match given:
+    match target_field:
         case "certificate":
             certificate = _read(request.certificate, domain, parent_of)
             identity = identity_of(certificate)
@@ -190,16 +190,16 @@ def read_request(
 
 
 def spec_of(
-    asked: RevocationRequest, reason: str, earlier_s: int, now_ms: int
+    revocation_request: RevocationRequest, reason: str, earlier_s: int, now_ms: int
 ) -> revocation_pb2.RevocationSpec:
     """Returns the fact to write. Raises `InvalidWrite`, `WrongState`. `earlier_s` is the time, in seconds, before which
     the identity's certificates are already revoked.
     """
-    spec = revocation_pb2.RevocationSpec(reason=reason, principal=asked.principal)
-    spec.certificates.CopyFrom(asked.certificates)
+    spec = revocation_pb2.RevocationSpec(reason=reason, principal=revocation_request.principal)
+    spec.certificates.CopyFrom(revocation_request.certificates)
     spec.revoke_time.FromMilliseconds(now_ms)
-    expire_ms = asked.expire_ms
-    if asked.certificates.HasField("identity"):
+    expire_ms = revocation_request.expire_ms
+    if revocation_request.certificates.HasField("identity"):
         identity = spec.certificates.identity
         before_s = max(earlier_s, _whole_seconds(identity, now_ms))
         identity.issued_before.CopyFrom(Timestamp(seconds=before_s))
@@ -210,7 +210,7 @@ def spec_of(
                 f"the certificate has expired more than {MAX_RECOVERY.days} days ago: it admits nobody any more, and "
                 "is recovered nowhere"
             )
-        if asked.is_renewed:
+        if revocation_request.is_renewed:
             expire_ms = max(expire_ms, now_ms) + _LEAF_LIFE_MS
         spec.expire_time.FromMilliseconds(expire_ms)
     return spec

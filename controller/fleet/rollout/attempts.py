@@ -43,7 +43,7 @@ class State(enum.IntEnum):
     STUCK = 6
 
 
-class Seen(enum.Enum):
+class Observation(enum.Enum):
     """What the facts about a node show."""
 
     TARGET_IN_FORCE = "the node has the target, and is healthy"
@@ -59,47 +59,51 @@ class Seen(enum.Enum):
 _REPAIRED = Transition(State.SOAKING, "it was repaired, or came back late")
 _FAILED = Transition(State.FAILED, "it does not get this target again")
 _OVERRULED = Transition(State.FAILED, "the node will never report the target")
-_STUCK = Transition(State.STUCK, "its place in the budget stays taken until it is healthy")
-_SILENT = Transition(State.SILENT, "it may be down, so its place in the budget stays taken")
+_STUCK = Transition(State.STUCK, "its slot in the budget stays taken until it is healthy")
+_SILENT = Transition(State.SILENT, "it may be down, so its slot in the budget stays taken")
 
-TRANSITIONS: Final[Transitions[State, Seen]] = {
-    (State.UPDATING, Seen.TARGET_IN_FORCE): Transition(
+TRANSITIONS: Final[Transitions[State, Observation]] = {
+    (State.UPDATING, Observation.TARGET_IN_FORCE): Transition(
         State.SOAKING, "some faults show only later"
     ),
-    (State.UPDATING, Seen.FELL_BACK): _FAILED,
-    (State.UPDATING, Seen.OVERRULED): _OVERRULED,
-    (State.UPDATING, Seen.DONE): Transition(State.SOAKING, "some faults show only later"),
-    (State.UPDATING, Seen.NOT_DONE): Transition(State.FAILED, "a rollout asks a node only once"),
-    (State.UPDATING, Seen.UNHEALTHY): _STUCK,
-    (State.UPDATING, Seen.OVERDUE): _SILENT,
-    (State.SOAKING, Seen.SOAKED): Transition(
-        State.SUCCEEDED, "its place in the budget is free again"
+    (State.UPDATING, Observation.FELL_BACK): _FAILED,
+    (State.UPDATING, Observation.OVERRULED): _OVERRULED,
+    (State.UPDATING, Observation.DONE): Transition(State.SOAKING, "some faults show only later"),
+    (State.UPDATING, Observation.NOT_DONE): Transition(
+        State.FAILED, "a rollout asks a node only once"
     ),
-    (State.SOAKING, Seen.FELL_BACK): _FAILED,
-    (State.SOAKING, Seen.OVERRULED): _OVERRULED,
-    (State.SOAKING, Seen.UNHEALTHY): _STUCK,
-    (State.SOAKING, Seen.OVERDUE): _SILENT,
-    (State.SILENT, Seen.TARGET_IN_FORCE): _REPAIRED,
-    (State.SILENT, Seen.FELL_BACK): _FAILED,
-    (State.SILENT, Seen.OVERRULED): _OVERRULED,
-    (State.SILENT, Seen.DONE): _REPAIRED,
-    (State.SILENT, Seen.NOT_DONE): Transition(State.FAILED, "a rollout asks a node only once"),
-    (State.SILENT, Seen.UNHEALTHY): _STUCK,
-    (State.STUCK, Seen.TARGET_IN_FORCE): _REPAIRED,
-    (State.STUCK, Seen.FELL_BACK): _FAILED,
-    (State.STUCK, Seen.OVERRULED): _OVERRULED,
+    (State.UPDATING, Observation.UNHEALTHY): _STUCK,
+    (State.UPDATING, Observation.OVERDUE): _SILENT,
+    (State.SOAKING, Observation.SOAKED): Transition(
+        State.SUCCEEDED, "its slot in the budget is free again"
+    ),
+    (State.SOAKING, Observation.FELL_BACK): _FAILED,
+    (State.SOAKING, Observation.OVERRULED): _OVERRULED,
+    (State.SOAKING, Observation.UNHEALTHY): _STUCK,
+    (State.SOAKING, Observation.OVERDUE): _SILENT,
+    (State.SILENT, Observation.TARGET_IN_FORCE): _REPAIRED,
+    (State.SILENT, Observation.FELL_BACK): _FAILED,
+    (State.SILENT, Observation.OVERRULED): _OVERRULED,
+    (State.SILENT, Observation.DONE): _REPAIRED,
+    (State.SILENT, Observation.NOT_DONE): Transition(
+        State.FAILED, "a rollout asks a node only once"
+    ),
+    (State.SILENT, Observation.UNHEALTHY): _STUCK,
+    (State.STUCK, Observation.TARGET_IN_FORCE): _REPAIRED,
+    (State.STUCK, Observation.FELL_BACK): _FAILED,
+    (State.STUCK, Observation.OVERRULED): _OVERRULED,
 }
 
-#: States in which a node takes a place for unavailable nodes.
+#: States in which a node takes a slot for unavailable nodes.
 UNAVAILABLE: Final = frozenset({State.UPDATING, State.SOAKING, State.SILENT, State.STUCK})
 
 #: States in which the node is left alone: it may still end well.
 IN_PROGRESS: Final = frozenset({State.UPDATING, State.SOAKING})
 
-#: States in which it keeps its place until it is repaired or back. Another target can take this place over.
+#: States in which it keeps its slot until it is repaired or back. Another target can take this slot over.
 HELD: Final = UNAVAILABLE - IN_PROGRESS
 
-#: States in which it takes a place for failed updates. An update that has not ended may fail.
+#: States in which it takes a slot for failed updates. An update that has not ended may fail.
 MAY_FAIL: Final = UNAVAILABLE | {State.FAILED}
 
 _FELL_BACK = (node_pb2.UPDATE_STATE_ROLLED_BACK, node_pb2.UPDATE_STATE_FAILED)
@@ -152,7 +156,7 @@ def observe(
     limits: Limits,
     now_ms: int,
     live_since_ms: int | None,
-) -> Seen | None:
+) -> Observation | None:
     """Returns what the last report of a node shows about its attempt, or None if it shows nothing new. `live_since_ms`
     is since when the node is linked; None: it is not.
     """
@@ -160,33 +164,35 @@ def observe(
     if _is_evidence(report, attempt, now_ms, live_since_ms):
         update = _update_in(report, target, attempt)
         if update is not None and update.state in _FELL_BACK:
-            return Seen.FELL_BACK
+            return Observation.FELL_BACK
         if update is not None and update.state in _NOT_KEPT:
-            return Seen.UNHEALTHY
+            return Observation.UNHEALTHY
         is_done = update is None or update.state == node_pb2.UPDATE_STATE_SUCCEEDED
         if is_done and has_target(report, target) and report.runtime.health in _HEALTH:
             if _is_worse(report.runtime.health, attempt.known_health):
-                return Seen.UNHEALTHY
+                return Observation.UNHEALTHY
             if int(attempt.state) != State.SOAKING:
-                return Seen.TARGET_IN_FORCE
+                return Observation.TARGET_IN_FORCE
             is_live = live_since_ms is not None
             if is_live and now_ms - attempt.update_time.ToMilliseconds() >= limits.soak_ms:
-                return Seen.SOAKED
+                return Observation.SOAKED
     if now_ms - attempt.begin_time.ToMilliseconds() >= limits.timeout_ms + limits.soak_ms:
-        return Seen.OVERDUE
+        return Observation.OVERDUE
     return None
 
 
 def observe_command(
     attempt: facts_pb2.RolloutAttempt,
     delivery: command_pb2.Delivery,
-    seen: Seen | None,
+    observation: Observation | None,
     *,
     is_live: bool,
-) -> Seen | None:
-    """Returns what a delivery shows about an attempt to carry out a command. `seen` is what the node's report shows."""
+) -> Observation | None:
+    """Returns what a delivery shows about an attempt to carry out a command. `observation` is what the node's report
+    shows.
+    """
     if State(attempt.state) not in (State.UPDATING, State.SILENT):
-        return seen
+        return observation
     is_waiting = delivery.state in (
         command_pb2.DELIVERY_STATE_PENDING,
         command_pb2.DELIVERY_STATE_DISPATCHED,
@@ -194,14 +200,14 @@ def observe_command(
     # A node that got the command and did not come back may be down because of it.
     is_lost = delivery.HasField("dispatch_time") and not delivery.late_result and not is_live
     if is_waiting or (delivery.state == command_pb2.DELIVERY_STATE_EXPIRED and is_lost):
-        return Seen.OVERDUE if seen is Seen.OVERDUE else None
-    if seen is Seen.UNHEALTHY:
-        return seen
+        return Observation.OVERDUE if observation is Observation.OVERDUE else None
+    if observation is Observation.UNHEALTHY:
+        return observation
     is_done = delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED
-    return Seen.DONE if is_done else Seen.NOT_DONE
+    return Observation.DONE if is_done else Observation.NOT_DONE
 
 
-def is_well(
+def is_healthy(
     report: node_pb2.ActualState,
     attempt: facts_pb2.RolloutAttempt,
     now_ms: int,
@@ -253,9 +259,9 @@ def _is_evidence(
     return now_ms - max(live_since_ms, attempt.begin_time.ToMilliseconds()) >= REACTION_MS
 
 
-def _instant(at: Timestamp) -> tuple[int, int]:
+def _instant(timestamp: Timestamp) -> tuple[int, int]:
     """Returns a time that can be compared. `ToNanoseconds` takes several times as long."""
-    return at.seconds, at.nanos
+    return timestamp.seconds, timestamp.nanos
 
 
 def _update_in(
@@ -263,14 +269,14 @@ def _update_in(
 ) -> node_pb2.ComponentUpdate | None:
     """Returns the newest update to the target that a component made since the attempt began."""
     known = _instant(attempt.known_report_time)
-    made = [
+    updates = [
         update
         for component in report.components
         if any(wanted := _wanted_of(component.name, target))
         for update in component.updates
         if _instant(update.start_time) > known and _fits(wanted, update.version, update.config_hash)
     ]
-    return max(made, key=lambda update: _instant(update.start_time), default=None)
+    return max(updates, key=lambda update: _instant(update.start_time), default=None)
 
 
 def _wanted_of(component: str, target: node_pb2.DesiredState) -> tuple[str, str]:

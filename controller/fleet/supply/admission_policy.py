@@ -35,7 +35,7 @@ def spec_digest(spec: artifact_pb2.ArtifactSpec) -> str:
     return sha256_digest(spec.SerializeToString(deterministic=True))
 
 
-def standing_verdict(
+def recorded_verdict(
     facts: Facts, domain: str, subject: str, spec: artifact_pb2.ArtifactSpec
 ) -> artifact_pb2.ArtifactVerdict | None:
     """Returns the verdict about this spec of an artifact, even an outdated one, or None if there is none."""
@@ -91,7 +91,8 @@ def trust_above(state: State, domain: str) -> tuple[list[SummaryKey], dict[str, 
     """Returns the controllers' keys and the policies' trust digests of a domain and of all domains above it."""
     path = state.authority.path_of(domain) or (domain,)
     policies = {
-        f"souverix:{policy_name(at)}": trust_digest(effective_policy(state, at)) for at in path
+        f"souverix:{policy_name(ancestor)}": trust_digest(effective_policy(state, ancestor))
+        for ancestor in path
     }
     keys = []
     for grant in state.keys.grants():
@@ -115,7 +116,7 @@ def main_component(spec: node_pb2.NodeSpec | None, actual: node_pb2.ActualState 
 REMEMBERED_ARTIFACTS: Final = 65_536
 
 
-class Standing(NamedTuple):
+class Coverage(NamedTuple):
     """The verification state of one version of a component in a domain."""
 
     #: Resource name of the artifact that covers the version. Empty: there is none.
@@ -132,7 +133,7 @@ class Standing(NamedTuple):
 
 
 #: An artifact that covers a version, with its state in a domain and its verdict.
-StandingArtifact = tuple[Standing, artifact_pb2.ArtifactSpec, artifact_pb2.ArtifactVerdict]
+StandingArtifact = tuple[Coverage, artifact_pb2.ArtifactSpec, artifact_pb2.ArtifactVerdict]
 
 
 class _Named(NamedTuple):
@@ -148,7 +149,7 @@ class AdmissionPolicy:
         self._facts = facts
         self._now_ms = now_ms
         self._policies: dict[str, artifact_pb2.SupplyPolicySpec] = {}
-        self._standings: dict[tuple[str, str, str], Standing] = {}
+        self._coverages: dict[tuple[str, str, str], Coverage] = {}
         self._digests: dict[tuple[str, str, str], set[str]] = {}
 
     def mode(self, domain: str) -> int:
@@ -159,34 +160,34 @@ class AdmissionPolicy:
         """Returns whether a version may govern nodes of a domain. `component` is the node's type, if known."""
         if not version or self.mode(domain) != artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
             return True
-        return self.standing(domain, version, component).is_verified
+        return self.coverage(domain, version, component).is_verified
 
-    def standing(self, domain: str, version: str, component: str = "") -> Standing:
+    def coverage(self, domain: str, version: str, component: str = "") -> Coverage:
         """Returns the state of a version, whatever the enforcement mode. Of several artifacts, the best counts."""
         key = (domain, version, component)
-        held = self._standings.get(key)
-        if held is None:
+        coverage = self._coverages.get(key)
+        if coverage is None:
             found = [
-                self._evaluate(domain, at, subject, spec)
-                for at, subject, spec in self._artifacts(domain, version, component)
+                self._evaluate(domain, owner, subject, spec)
+                for owner, subject, spec in self._artifacts(domain, version, component)
             ]
             found.sort(key=lambda each: (not each.is_verified, each.artifact))
-            none = Standing("", 0, f"no artifact stands for version {version}")
-            held = self._standings[key] = found[0] if found else none
-        return held
+            none = Coverage("", 0, f"no artifact stands for version {version}")
+            coverage = self._coverages[key] = found[0] if found else none
+        return coverage
 
     def artifact(self, domain: str, version: str, component: str = "") -> StandingArtifact | None:
         """Returns the artifact that covers a version in a domain, with its verdict, or None if there is none.
 
         Products share version numbers. So if the component is not known, the version must name it.
         """
-        standing = self.standing(domain, version, component)
-        for at, subject, spec in self._artifacts(domain, version, component):
-            if standing.artifact == f"domains/{at}/{subject}" and (
+        coverage = self.coverage(domain, version, component)
+        for owner, subject, spec in self._artifacts(domain, version, component):
+            if coverage.artifact == f"domains/{owner}/{subject}" and (
                 component or version != spec.version
             ):
-                verdict = ARTIFACT_VERDICT.read(self._facts, at, subject)
-                return standing, spec, verdict or artifact_pb2.ArtifactVerdict()
+                verdict = ARTIFACT_VERDICT.read(self._facts, owner, subject)
+                return coverage, spec, verdict or artifact_pb2.ArtifactVerdict()
         return None
 
     def verified_digests(self, domain: str, version: str, component: str = "") -> set[str]:
@@ -195,8 +196,8 @@ class AdmissionPolicy:
         if key not in self._digests:
             self._digests[key] = {
                 spec.digest
-                for at, subject, spec in self._artifacts(*key)
-                if self._evaluate(domain, at, subject, spec).is_verified
+                for owner, subject, spec in self._artifacts(*key)
+                if self._evaluate(domain, owner, subject, spec).is_verified
             }
         return self._digests[key]
 
@@ -214,59 +215,59 @@ class AdmissionPolicy:
         """Returns name, spec and verdict of the firmware for a version on a hardware model, or None. The verdict is
         empty if it does not count in this domain.
         """
-        for at, subject, spec in self._artifacts(domain, version, model, firmware=True):
-            verdict = ARTIFACT_VERDICT.read(self._facts, at, subject)
-            counts = self._evaluate(domain, at, subject, spec).is_verified
+        for owner, subject, spec in self._artifacts(domain, version, model, firmware=True):
+            verdict = ARTIFACT_VERDICT.read(self._facts, owner, subject)
+            counts = self._evaluate(domain, owner, subject, spec).is_verified
             return (
-                f"domains/{at}/{subject}",
+                f"domains/{owner}/{subject}",
                 spec,
                 verdict if verdict and counts else artifact_pb2.ArtifactVerdict(),
             )
         return None
 
     def _policy(self, domain: str) -> artifact_pb2.SupplyPolicySpec:
-        held = self._policies.get(domain)
-        if held is None:
-            held = self._policies[domain] = effective_policy(self._facts, domain)
-        return held
+        supply_policy_spec = self._policies.get(domain)
+        if supply_policy_spec is None:
+            supply_policy_spec = self._policies[domain] = effective_policy(self._facts, domain)
+        return supply_policy_spec
 
     def _artifacts(
         self, domain: str, version: str, component: str, *, firmware: bool = False
     ) -> Iterator[tuple[str, str, artifact_pb2.ArtifactSpec]]:
         state = state_of(self._facts)
-        for at in state.authority.path_of(domain) or (domain,):
-            for subject in state.subjects_of(at, "artifacts"):
-                winner = self._facts.winner(Key(at, subject, ARTIFACT))
+        for ancestor in state.authority.path_of(domain) or (domain,):
+            for subject in state.subjects_of(ancestor, "artifacts"):
+                winner = self._facts.winner(Key(ancestor, subject, ARTIFACT))
                 if (
                     winner is not None
-                    and _stands_for(winner, version, component, firmware=firmware)
-                    and exists(self._facts, at, subject)
+                    and _covers_version(winner, version, component, firmware=firmware)
+                    and exists(self._facts, ancestor, subject)
                 ):
-                    yield at, subject, winner.body()
+                    yield ancestor, subject, winner.body()
 
     def _evaluate(
-        self, domain: str, at: str, subject: str, spec: artifact_pb2.ArtifactSpec
-    ) -> Standing:
+        self, domain: str, owner: str, subject: str, spec: artifact_pb2.ArtifactSpec
+    ) -> Coverage:
         """Returns the state, in `domain`, of an artifact that belongs to this domain or to one above it."""
-        name = f"domains/{at}/{subject}"
-        verdict = standing_verdict(self._facts, at, subject, spec)
+        name = f"domains/{owner}/{subject}"
+        verdict = recorded_verdict(self._facts, owner, subject, spec)
         if verdict is None:
-            return Standing(name, 0, f"{name} was not judged yet")
-        if is_stale(self._facts, at, verdict, self._now_ms, trust_digest(self._policy(at))):
-            return Standing(name, 0, f"{name} is to be judged anew: its domain's trust has changed")
+            return Coverage(name, 0, f"{name} was not judged yet")
+        if is_stale(self._facts, owner, verdict, self._now_ms, trust_digest(self._policy(owner))):
+            return Coverage(name, 0, f"{name} is to be judged anew: its domain's trust has changed")
         state = artifact_pb2.VerificationState.Name(verdict.state)
         word = state.removeprefix("VERIFICATION_STATE_")
         if verdict.state != artifact_pb2.VERIFICATION_STATE_VERIFIED:
-            return Standing(name, verdict.state, f"{name} is {word}")
+            return Coverage(name, verdict.state, f"{name} is {word}")
         own = self._policy(domain)
         missing = set(own.requirements) - set(verdict.fulfilled)
         if missing or verdict.slsa_build_level < own.min_slsa_build_level:
             unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
-            return Standing(name, unverifiable, f"{name} is not VERIFIED by the policy of {domain}")
-        return Standing(name, verdict.state, f"{name} is {word}")
+            return Coverage(name, unverifiable, f"{name} is not VERIFIED by the policy of {domain}")
+        return Coverage(name, verdict.state, f"{name} is {word}")
 
 
-def _stands_for(write: Write, version: str, component: str, *, firmware: bool) -> bool:
+def _covers_version(write: Write, version: str, component: str, *, firmware: bool) -> bool:
     """Returns whether an artifact covers a version. The version may be written "1.4.7" or "souverix-rempart-1.4.7"."""
     named = _named_in(write.raw)
     if firmware:

@@ -20,28 +20,28 @@ def names_software(action: command_pb2.Action) -> bool:
 
 
 def why_not_admitted(
-    gate: AdmissionPolicy, domain: str, own_component: str, apply: command_pb2.ApplyConfig
+    supply_policy: AdmissionPolicy, domain: str, own_component: str, apply: command_pb2.ApplyConfig
 ) -> str:
     """Returns why a node of a domain must not get this, for people; empty if it may. `own_component` is the component
     to which the node's own version belongs; empty if it is not known.
     """
     parts: list[tuple[str, _Part]] = [(own_component, apply), *sorted(apply.components.items())]
-    return next(filter(None, (_why_not(gate, domain, *each) for each in parts)), "")
+    return next(filter(None, (_why_not(supply_policy, domain, *each) for each in parts)), "")
 
 
-def _why_not(gate: AdmissionPolicy, domain: str, component: str, part: _Part) -> str:
+def _why_not(supply_policy: AdmissionPolicy, domain: str, component: str, part: _Part) -> str:
     version, digest = part.target_version, part.payload_digest
-    is_closed = gate.mode(domain) == ENFORCEMENT_MODE_ENFORCE
-    closed = f"the gate of domain {domain} is closed to what is not verified"
+    is_closed = supply_policy.mode(domain) == ENFORCEMENT_MODE_ENFORCE
+    closed = f"the supply policy of domain {domain} admits only verified software"
     if not version:
         return f"{closed}: a payload_digest needs a target_version" if digest and is_closed else ""
-    standing = gate.standing(domain, version, component)
-    if not standing.is_verified:
-        return f"{closed}: {standing.message}" if is_closed else ""
-    contents = gate.verified_digests(domain, version, component)
+    coverage = supply_policy.coverage(domain, version, component)
+    if not coverage.is_verified:
+        return f"{closed}: {coverage.message}" if is_closed else ""
+    contents = supply_policy.verified_digests(domain, version, component)
     if digest in contents or not (digest or is_closed):
         return ""
     return (
         f"version {version} is verified with another content than the payload_digest: name that of "
-        f"{standing.artifact}, or declare the version and use apply_desired_state"
+        f"{coverage.artifact}, or declare the version and use apply_desired_state"
     )

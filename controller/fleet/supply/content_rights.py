@@ -27,7 +27,7 @@ def may_have(
     if any(owner in readers for owner in owners):
         return True
     table = state.authority
-    above = {at for reader in readers for at in table.path_of(reader) or (reader,)}
+    above = {ancestor for reader in readers for ancestor in table.path_of(reader) or (reader,)}
     return any(
         any(table.is_within(holder, domain) for holder in (own_domain, *owners))
         and _declares(state, domain, digest)

@@ -79,7 +79,9 @@ class Trust:
 def effective_policy(facts: Facts, domain: str) -> artifact_pb2.SupplyPolicySpec:
     """Returns the combined policies along a domain's path. The result is cached, so callers must not change it."""
     path = state_of(facts).authority.path_of(domain) or (domain,)
-    winners = (facts.winner(Key(at, f"domains/{at}", SUPPLY_POLICY)) for at in path)
+    winners = (
+        facts.winner(Key(ancestor, f"domains/{ancestor}", SUPPLY_POLICY)) for ancestor in path
+    )
     return _joined(tuple(winner.raw for winner in winners if winner is not None))
 
 

@@ -62,10 +62,10 @@ class Verdict(NamedTuple):
 def levels_above(facts: Facts, domain: str) -> list[Level]:
     """Returns what the domains on a path demand, from the root down."""
     levels = []
-    for at in path_to(facts, domain):
-        spec = DOMAIN_SPEC.read(facts, at, f"domains/{at}")
+    for ancestor in path_to(facts, domain):
+        spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}")
         if spec is not None and (spec.HasField("constraints") or spec.freezes):
-            levels.append(Level(f"domains/{at}", spec.constraints, spec.freezes))
+            levels.append(Level(f"domains/{ancestor}", spec.constraints, spec.freezes))
     return levels
 
 
@@ -78,15 +78,15 @@ def freezes_above(facts: Facts, domain: str, override_domain: str | None = None)
     if override_domain == "":
         return []
     levels = []
-    for at in takewhile(lambda at: at != override_domain, path_to(facts, domain)):
-        spec = DOMAIN_SPEC.read(facts, at, f"domains/{at}") or domain_pb2.DomainSpec()
+    for ancestor in takewhile(lambda ancestor: ancestor != override_domain, path_to(facts, domain)):
+        spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}") or domain_pb2.DomainSpec()
         freezes = [
             each
             for each in spec.freezes
             if override_domain is None or not each.allows_local_emergencies
         ]
         if freezes:
-            levels.append(Level(f"domains/{at}", node_pb2.Constraints(), freezes))
+            levels.append(Level(f"domains/{ancestor}", node_pb2.Constraints(), freezes))
     return levels
 
 

@@ -10,9 +10,9 @@ from controller.fleet.facts import (
     conflicted,
     digest_of,
     effective_time,
-    held_of,
     is_unconfirmed,
     set_time,
+    siblings_by_key,
     state_of,
 )
 from controller.fleet.twin.connectivity import controller_mode
@@ -40,7 +40,7 @@ DOMAIN_ASPECTS = (*ETAG_ASPECTS, AUTHORITY)
 
 def domain_etag(facts: Facts, domain: str) -> str:
     """Returns the etag of a domain. It changes with each write of the domain's spec or existence."""
-    return digest_of(facts, held_of(facts, domain, f"domains/{domain}", ETAG_ASPECTS))
+    return digest_of(facts, siblings_by_key(facts, domain, f"domains/{domain}", ETAG_ASPECTS))
 
 
 def authority_etag(facts: Facts, domain: str) -> str:
@@ -83,14 +83,16 @@ def nodes_in(facts: Facts, domain: str) -> Iterator[NodeAt]:
     for subject in state.subjects_of(domain, "nodes"):
         if not may_be(state, domain, subject, LIVES_HERE):
             continue
-        at = find_node(read, subject, within=domain)
-        if at is not None and at.home.domain == domain:
-            yield at
+        node_at = find_node(read, subject, within=domain)
+        if node_at is not None and node_at.home.domain == domain:
+            yield node_at
 
 
 def live_subtree(facts: Facts, domain: str) -> list[str]:
     """Returns the domain and all domains below it that are not deleted, parents first."""
-    return [at for at in state_of(facts).authority.subtree_of(domain) if is_known(facts, at)]
+    return [
+        below for below in state_of(facts).authority.subtree_of(domain) if is_known(facts, below)
+    ]
 
 
 def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb2.Domain:
@@ -103,7 +105,9 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
         etag=domain_etag(facts, domain),
         parent=record.parent if record is not None else "",
         path=table.path_of(domain),
-        conflicted_aspects=conflicted(facts, held_of(facts, domain, subject, DOMAIN_ASPECTS)),
+        conflicted_aspects=conflicted(
+            facts, siblings_by_key(facts, domain, subject, DOMAIN_ASPECTS)
+        ),
         as_of_time=freshness.as_of(domain),
         controller_mode=controller_mode(domain, freshness),
         effective_drift_correction=drift_correction_in(facts, domain),

@@ -26,7 +26,7 @@ def quarantine_rules_in(facts: Facts, domain: str) -> domain_pb2.QuarantineRules
 
 def demanding_approval(facts: Facts, domains: Iterable[str]) -> list[str]:
     """Returns those of some domains that themselves demand approval for changes of software, in the same order."""
-    return [at for at in domains if _demands_approval(facts, at)]
+    return [domain for domain in domains if _demands_approval(facts, domain)]
 
 
 def approval_domain_of(facts: Facts, domain: str) -> str:
@@ -49,7 +49,7 @@ def _demands_approval(facts: Facts, domain: str) -> bool:
 
 def _specs_upwards(facts: Facts, domain: str) -> Iterator[domain_pb2.DomainSpec]:
     """Yields the descriptions of a domain and of all domains above it."""
-    for at in reversed(path_to(facts, domain)):
-        spec = DOMAIN_SPEC.read(facts, at, f"domains/{at}")
+    for ancestor in reversed(path_to(facts, domain)):
+        spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}")
         if spec is not None:
             yield spec

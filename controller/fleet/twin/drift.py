@@ -201,7 +201,7 @@ class DriftAnalyzer:
         self._along: dict[str, list[PolicyAt]] = {}
         #: Domains with limits for measured values. In the others, nodes need no time for them.
         self._limited: set[str] = set()
-        self._gate = AdmissionPolicy(facts, now_ms)
+        self._supply_policy = AdmissionPolicy(facts, now_ms)
         self._policy_fields: dict[str, dict[Path, Leaf]] = {}
 
     def policies_along(self, domain: str) -> list[PolicyAt]:
@@ -209,16 +209,16 @@ class DriftAnalyzer:
         found = self._along.get(domain)
         if found is None:
             found = self._along[domain] = policies_along(self._facts, domain)
-            if any(at.spec.value_limits for at in found):
+            if any(policy.spec.value_limits for policy in found):
                 self._limited.add(domain)
         return found
 
-    def drift_of(self, at: NodeAt, effective: EffectiveState | None = None) -> NodeDrift:
+    def drift_of(self, node_at: NodeAt, effective: EffectiveState | None = None) -> NodeDrift:
         """Returns the drift of a node. `effective` is its effective desired state, if the caller has it."""
-        facts, domain, subject = self._facts, at.home.domain, at.subject
+        facts, domain, subject = self._facts, node_at.home.domain, node_at.subject
         along = self.policies_along(domain)
         if effective is None:
-            effective = effective_state(facts, domain, subject, along, self._gate)
+            effective = effective_state(facts, domain, subject, along, self._supply_policy)
         policies = effective.policies
         key = Key(domain, subject, ACTUAL_STATE)
         report = facts.winner(key)
@@ -231,7 +231,7 @@ class DriftAnalyzer:
             if actual is None or not actual.reported_version:
                 unknown.append(VERSION_FIELD)
             else:
-                found.extend(self._version(at, effective.desired.target_version, actual))
+                found.extend(self._version(node_at, effective.desired.target_version, actual))
         if effective.desired.HasField("configuration"):
             if actual is None:
                 unknown.append(CONFIGURATION_FIELD)
@@ -277,11 +277,13 @@ class DriftAnalyzer:
             min(next_ms, waivers.next_end_ms()),
         )
 
-    def _version(self, at: NodeAt, desired: str, actual: node_pb2.ActualState) -> list[DriftObject]:
+    def _version(
+        self, node_at: NodeAt, desired: str, actual: node_pb2.ActualState
+    ) -> list[DriftObject]:
         difference = version_difference(desired, actual.reported_version)
         if difference is None:
             return []
-        component = component_type_of(self._facts, at.home.domain, at.subject)
+        component = component_type_of(self._facts, node_at.home.domain, node_at.subject)
         drift = drift_pb2.VersionDrift(
             component=component or component_of(desired, actual.reported_version),
             desired=desired,
@@ -412,9 +414,9 @@ def _compare_components(
 
 def _rules_of(policies: Sequence[PolicyAt]) -> ComparisonRules:
     return join_rules(
-        (at.spec.drift_rules, at.spec.enforced)
-        for at in policies
-        if at.spec.HasField("drift_rules")
+        (policy.spec.drift_rules, policy.spec.enforced)
+        for policy in policies
+        if policy.spec.HasField("drift_rules")
     )
 
 

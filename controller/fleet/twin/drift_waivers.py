@@ -35,10 +35,10 @@ _DAY_MS = 24 * 3600 * 1000
 class Waivers:
     """The waivers of one node that are in force at a given time."""
 
-    def __init__(self, held: facts_pb2.DriftWaivers | None, now_ms: int) -> None:
+    def __init__(self, drift_waivers: facts_pb2.DriftWaivers | None, now_ms: int) -> None:
         self._active = [
             waiver
-            for waiver in (held.waivers if held is not None else ())
+            for waiver in (drift_waivers.waivers if drift_waivers is not None else ())
             if waiver.expire_time.ToMilliseconds() > now_ms
         ]
 
@@ -91,20 +91,22 @@ def check_waiver(field: str, reason: str, expire_ms: int | None, now_ms: int) ->
 
 
 def with_waiver(
-    held: facts_pb2.DriftWaivers | None,
+    drift_waivers: facts_pb2.DriftWaivers | None,
     waiver: drift_pb2.DriftWaiver,
-    standing: Mapping[str, Leaf],
+    actual_values: Mapping[str, Leaf],
     now_ms: int,
 ) -> facts_pb2.DriftWaivers:
     """Returns the waivers with `waiver` added. It replaces an earlier waiver of the same field. Expired waivers are
     removed.
 
-    `standing` holds the actual values of all fields that differ now, also of those that are already waived. The new
-    waiver accepts the present value of its field, unless it accepts any value. Raises `WrongState` if the field does
-    not differ, or if there are too many waivers.
+    `actual_values` holds the actual values of all fields that differ now, also of those that are already waived. The
+    new waiver accepts the present value of its field, unless it accepts any value. Raises `WrongState` if the field
+    does not differ, or if there are too many waivers.
     """
-    kept = [each for each in Waivers(held, now_ms).active() if each.field != waiver.field]
-    if len(kept) >= MAX_WAIVERS:
+    others = [
+        each for each in Waivers(drift_waivers, now_ms).active() if each.field != waiver.field
+    ]
+    if len(others) >= MAX_WAIVERS:
         raise WrongState(
             f"the node has {MAX_WAIVERS} waivers; revoke one, or change what is desired of it"
         )
@@ -112,29 +114,29 @@ def with_waiver(
     accepted.CopyFrom(waiver)
     accepted.time.CopyFrom(timestamp(now_ms))
     if not waiver.any_value:
-        if waiver.field not in standing:
-            known = ", ".join(sorted(standing)[:8]) or "none"
+        if waiver.field not in actual_values:
+            known = ", ".join(sorted(actual_values)[:8]) or "none"
             raise WrongState(
                 f"{waiver.field} does not drift as far as known here (what does: {known}); name one of these, or "
                 "accept any value",
                 field=waiver.field,
             )
-        value = value_of(standing[waiver.field])
+        value = value_of(actual_values[waiver.field])
         if value is not None:
             accepted.accepted_value.CopyFrom(value)
-    return facts_pb2.DriftWaivers(waivers=[*kept, accepted])
+    return facts_pb2.DriftWaivers(waivers=[*others, accepted])
 
 
 def without_waiver(
-    held: facts_pb2.DriftWaivers | None, field: str, now_ms: int
+    drift_waivers: facts_pb2.DriftWaivers | None, field: str, now_ms: int
 ) -> facts_pb2.DriftWaivers:
     """Returns the waivers without the one for `field`. Expired waivers are removed. Raises `NotFound`."""
-    active = Waivers(held, now_ms).active()
-    kept = [each for each in active if each.field != field]
-    if len(kept) == len(active):
+    active = Waivers(drift_waivers, now_ms).active()
+    others = [each for each in active if each.field != field]
+    if len(others) == len(active):
         known = ", ".join(each.field for each in active) or "none"
         raise NotFound(f"there is no waiver of {field[:80]!r}; waived are: {known}", field="field")
-    return facts_pb2.DriftWaivers(waivers=kept)
+    return facts_pb2.DriftWaivers(waivers=others)
 
 
 def covers(scope: str, field: str) -> bool:

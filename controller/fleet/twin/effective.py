@@ -89,11 +89,11 @@ class EffectiveState:
 def policies_along(facts: Facts, domain: str) -> list[PolicyAt]:
     """Returns all policies on the path of a domain, from the root down."""
     found = []
-    for at in state_of(facts).authority.path_of(domain) or (domain,):
-        for subject, _, spec in policies_of(facts, at):
+    for ancestor in state_of(facts).authority.path_of(domain) or (domain,):
+        for subject, _, spec in policies_of(facts, ancestor):
             has_document = spec.HasField("configuration")
             digest = configuration_hash(spec.configuration) if has_document else ""
-            found.append(PolicyAt(at, subject.partition("/")[2], spec, digest))
+            found.append(PolicyAt(ancestor, subject.partition("/")[2], spec, digest))
     return found
 
 
@@ -112,11 +112,13 @@ def policies_of_node(
     bundle = desired.policy if desired is not None else ""
     found = list(along) if along is not None else policies_along(facts, domain)
     if bundle:
-        named = [at for at in found if at.policy == bundle][-1:]
+        named = [policy for policy in found if policy.policy == bundle][-1:]
         return [
-            at for at in found if at in named or (at.spec.enforced and tags >= set(at.spec.tags))
+            policy
+            for policy in found
+            if policy in named or (policy.spec.enforced and tags >= set(policy.spec.tags))
         ]
-    return [at for at in found if tags >= set(at.spec.tags)]
+    return [policy for policy in found if tags >= set(policy.spec.tags)]
 
 
 def effective_state(
@@ -124,26 +126,29 @@ def effective_state(
     domain: str,
     subject: str,
     along: Iterable[PolicyAt] | None = None,
-    gate: AdmissionPolicy | None = None,
+    supply_policy: AdmissionPolicy | None = None,
 ) -> EffectiveState:
     """Merges the policies of a node with its own declaration.
 
     A version that the admission policy does not admit has no effect: the level that declares it is skipped. `along` is
-    as for `policies_of_node`. Callers that already have an admission policy pass it as `gate`; without it, expired
-    verdicts count until the artifact is verified again.
+    as for `policies_of_node`. Callers that already have an admission policy pass it as `supply_policy`; without it,
+    expired verdicts count until the artifact is verified again.
     """
     own: node_pb2.DesiredState = (
         DESIRED_STATE.read(facts, domain, subject) or node_pb2.DesiredState()
     )
     policies = policies_of_node(facts, domain, subject, along)
     held_back: dict[tuple[str, GovernedField], str] = {}
-    gate = gate or AdmissionPolicy(facts, 0)
-    if gate.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
+    supply_policy = supply_policy or AdmissionPolicy(facts, 0)
+    if supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
         own_type = component_type_of(facts, domain, subject)
-        levels: list[tuple[str, Level]] = [(subject, own), *((at.name, at.spec) for at in policies)]
+        levels: list[tuple[str, Level]] = [
+            (subject, own),
+            *((policy.name, policy.spec) for policy in policies),
+        ]
         for source, level in levels:
             for declared, version in versions_in(level).items():
-                if not gate.admits(domain, version, declared.component or own_type):
+                if not supply_policy.admits(domain, version, declared.component or own_type):
                     held_back[source, declared] = version
     return _join(policies, own, subject, held_back)
 
@@ -161,17 +166,19 @@ def policy_to_follow(effective: EffectiveState) -> PolicyAt | None:
     """
     bundle = effective.desired.policy
     fitting = [
-        at
-        for at in effective.policies
-        if (at.policy == bundle if bundle else not _has_only_rules(at.spec))
+        policy
+        for policy in effective.policies
+        if (policy.policy == bundle if bundle else not _has_only_rules(policy.spec))
     ]
-    nearest = [at for at in fitting if at.domain == fitting[-1].domain]
-    return next((at for at in nearest if at.spec.enforced), nearest[-1] if nearest else None)
+    nearest = [policy for policy in fitting if policy.domain == fitting[-1].domain]
+    return next(
+        (policy for policy in nearest if policy.spec.enforced), nearest[-1] if nearest else None
+    )
 
 
 def effective_state_of_all(along: Iterable[PolicyAt]) -> EffectiveState:
     """Returns the desired state that the policies on a domain's path require of all its nodes, whatever their tags."""
-    return _join([at for at in along if not at.spec.tags], node_pb2.DesiredState(), "")
+    return _join([policy for policy in along if not policy.spec.tags], node_pb2.DesiredState(), "")
 
 
 def component_type_of(facts: Facts, domain: str, subject: str) -> str:
@@ -190,22 +197,22 @@ def _join(
 ) -> EffectiveState:
     desired = node_pb2.DesiredState()
     desired.CopyFrom(own)
-    for source, held in held_back:
+    for source, governed_field in held_back:
         if source == subject:
-            held.holder_in(desired).ClearField(held.name)
+            governed_field.holder_in(desired).ClearField(governed_field.name)
     decided_by = dict.fromkeys(map(str, declared_in(desired)), subject)
     enforced: set[GovernedField] = set()
-    for at in policies:
-        for declared in declared_in(at.spec):
-            if declared in enforced or (at.name, declared) in held_back:
+    for policy in policies:
+        for declared in declared_in(policy.spec):
+            if declared in enforced or (policy.name, declared) in held_back:
                 continue
             path = str(declared)
-            if at.spec.enforced:
+            if policy.spec.enforced:
                 enforced.add(declared)
             elif subject and decided_by.get(path) == subject:
                 continue
-            _take(desired, at, declared)
-            decided_by[path] = at.name
+            _take(desired, policy, declared)
+            decided_by[path] = policy.name
     return EffectiveState(desired, decided_by, tuple(policies), held_back)
 
 
@@ -273,13 +280,13 @@ def _has_only_rules(spec: policy_pb2.PolicySpec) -> bool:
 _VERSION, _CONFIGURATION, _CONSTRAINTS = map(GovernedField, GOVERNED_FIELDS)
 
 
-def _take(desired: node_pb2.DesiredState, at: PolicyAt, declared: GovernedField) -> None:
+def _take(desired: node_pb2.DesiredState, policy: PolicyAt, declared: GovernedField) -> None:
     """Sets a field of the desired state to the value that a policy declares."""
-    into, source = declared.holder_in(desired), declared.holder_in(at.spec)
+    into, source = declared.holder_in(desired), declared.holder_in(policy.spec)
     if declared.name == VERSION_FIELD:
         into.target_version = source.target_version
         return
     getattr(into, declared.name).CopyFrom(getattr(source, declared.name))
     if declared == _CONFIGURATION:
-        desired.config_name = at.spec.version
-        desired.config_hash = at.config_hash
+        desired.config_name = policy.spec.version
+        desired.config_hash = policy.config_hash

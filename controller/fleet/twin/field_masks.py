@@ -24,20 +24,20 @@ def check_mask(mask: FieldMask, message: type[Message], field: str) -> None:
             _check_path(path, message, field)
 
 
-def apply_read_mask(mask: FieldMask, whole: M) -> M:
+def apply_read_mask(mask: FieldMask, message: M) -> M:
     """Returns the fields of the message that a checked mask names, or all fields if the mask is empty."""
     if not mask.paths or "*" in mask.paths:
-        return whole
-    part = type(whole)()
-    mask.MergeMessage(whole, part)
+        return message
+    part = type(message)()
+    mask.MergeMessage(message, part)
     return part
 
 
-def keep_masked(mask: FieldMask, whole: Message) -> None:
+def keep_masked(mask: FieldMask, message: Message) -> None:
     """Removes the fields that `apply_read_mask` would leave out, in place."""
-    part = apply_read_mask(mask, whole)
-    if part is not whole:
-        whole.CopyFrom(part)
+    part = apply_read_mask(mask, message)
+    if part is not message:
+        message.CopyFrom(part)
 
 
 def apply_update_mask(mask: FieldMask, old: M, new: M) -> M:

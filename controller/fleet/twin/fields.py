@@ -225,13 +225,13 @@ def check_relationship(spec: graph_pb2.RelationshipSpec) -> None:
     """Checks a declared edge, as far as possible without the state. Raises `InvalidWrite`, which names the field."""
     check_size(spec, "spec")
     for end in ("from", "to"):
-        given = [f for f in (f"{end}_node", f"{end}_domain") if getattr(spec, f)]
-        if len(given) != 1:
+        set_fields = [f for f in (f"{end}_node", f"{end}_domain") if getattr(spec, f)]
+        if len(set_fields) != 1:
             raise InvalidWrite(
                 f"exactly one of spec.{end}_node and spec.{end}_domain is to be given",
                 field=f"spec.{end}_node",
             )
-        check_id(getattr(spec, given[0]), f"spec.{given[0]}")
+        check_id(getattr(spec, set_fields[0]), f"spec.{set_fields[0]}")
     if (spec.from_node, spec.from_domain) == (spec.to_node, spec.to_domain):
         raise InvalidWrite("an edge leads from one end to another, not to itself", field="spec")
     if not graph_pb2.EDGE_TYPE_SIGNALING <= spec.type <= graph_pb2.EDGE_TYPE_MEMBER:

@@ -106,10 +106,10 @@ class Freshness:
 
     def oldest(self, domains: Iterable[str]) -> Timestamp | None:
         """Returns the oldest as-of time of several domains, or None if one of them is not known at all."""
-        asked, oldest_ms = list(domains), self.known_ms
-        if not asked:
+        domain_ids, oldest_ms = list(domains), self.known_ms
+        if not domain_ids:
             return None
-        for domain in self._elsewhere(asked):
+        for domain in self._elsewhere(domain_ids):
             as_of_ms = self.as_of_ms(domain)
             if as_of_ms is None:
                 return None
@@ -257,13 +257,13 @@ class Freshness:
     def _last_heard(self) -> dict[str, int]:
         if self._heard is None:
             heard: dict[str, int] = {}
-            for stream, held in self._state.streams.items():
-                time_ms = held.index.time_ms_of(held.received)
+            for stream, stream_state in self._state.streams.items():
+                time_ms = stream_state.index.time_ms_of(stream_state.received)
                 if time_ms is not None and time_ms > self.now_ms and self._past is None:
                     # This controller's clock was ahead when the event arrived. Use the last event that arrived before
                     # the present time.
-                    before = held.index.first_after(self.now_ms) - 1
-                    time_ms = held.index.time_ms_of(before) if before else None
+                    before = stream_state.index.first_after(self.now_ms) - 1
+                    time_ms = stream_state.index.time_ms_of(before) if before else None
                 if time_ms is not None and time_ms > heard.get(stream.origin.controller, 0):
                     heard[stream.origin.controller] = time_ms
             self._heard = heard

@@ -87,22 +87,22 @@ class Histories:
     def _all(self, subject: str) -> Iterable[tuple[str, Write]]:
         """Yields all known transitions of a subject, each with its domain."""
         for domain in domains_of(self._state, subject):
-            at = (domain, subject)
-            past = self._past(*at) if self._past is not None else []
+            history_key = (domain, subject)
+            past = self._past(*history_key) if self._past is not None else []
             known = {(write.origin, write.sequence, write.aspect) for write in past}
             yield from ((domain, write) for write in past)
-            for write in self._leaving.get(at, ()):
+            for write in self._leaving.get(history_key, ()):
                 if (write.origin, write.sequence, write.aspect) not in known:
                     yield domain, write
-            yield from ((domain, write) for write in self._fresh.get(at, ()))
+            yield from ((domain, write) for write in self._fresh.get(history_key, ()))
 
 
 def newest(writes: Iterable[Write]) -> list[Write]:
     """Returns the last `MAX_TRANSITIONS` writes of each aspect, in their original order."""
-    kept: list[Write] = []
+    stored: list[Write] = []
     count: Counter[str] = Counter()
     for write in reversed(list(writes)):
         count[write.aspect] += 1
         if count[write.aspect] <= MAX_TRANSITIONS:
-            kept.append(write)
-    return kept[::-1]
+            stored.append(write)
+    return stored[::-1]

@@ -30,17 +30,21 @@ class Hop(NamedTuple):
     domain: str
 
 
-def speakers(table: AuthorityTable, domain: str) -> list[tuple[str, str]]:
+def controller_chain(table: AuthorityTable, domain: str) -> list[tuple[str, str]]:
     """Returns the domains from the root to `domain` that have their own controller, each with that controller."""
     path = table.path_of(domain) or ()
-    return [(at, table.records[at].controller) for at in path if table.records[at].controller]
+    return [
+        (ancestor, table.records[ancestor].controller)
+        for ancestor in path
+        if table.records[ancestor].controller
+    ]
 
 
 def hops_between(table: AuthorityTable, own_domain: str, domain: str) -> list[Hop]:
     """Returns the links between the controllers of two domains, nearest first. The list is empty if both have the same
     controller, or if the path is not known here.
     """
-    own, other = speakers(table, own_domain), speakers(table, domain)
+    own, other = controller_chain(table, own_domain), controller_chain(table, domain)
     shared = 0
     for one, another in zip(own, other, strict=False):
         if one != another:
@@ -48,8 +52,14 @@ def hops_between(table: AuthorityTable, own_domain: str, domain: str) -> list[Ho
         shared += 1
     if not shared:
         return []
-    up = [Hop(own[at][1], own[at - 1][1], own[at][0]) for at in range(len(own) - 1, shared - 1, -1)]
-    down = [Hop(other[at - 1][1], other[at][1], other[at][0]) for at in range(shared, len(other))]
+    up = [
+        Hop(own[index][1], own[index - 1][1], own[index][0])
+        for index in range(len(own) - 1, shared - 1, -1)
+    ]
+    down = [
+        Hop(other[index - 1][1], other[index][1], other[index][0])
+        for index in range(shared, len(other))
+    ]
     return up + down
 
 

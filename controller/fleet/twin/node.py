@@ -26,11 +26,11 @@ from controller.fleet.facts import (
     digest_of,
     effective_ms,
     exists,
-    held_of,
     home_of,
     is_unconfirmed,
     set_span,
     set_time,
+    siblings_by_key,
     updated_ms,
     winners_of,
 )
@@ -153,20 +153,20 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
         node.supply_chain.software.sbom_ref = f"cyclonedx:{lineage.versions[0].digest}"
 
 
-def fill_artifacts(node: node_pb2.Node, gate: AdmissionPolicy) -> None:
+def fill_artifacts(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     """Fills the data of the artifacts that match the software and the firmware that the node reports."""
-    _fill_firmware(node, gate)
-    _fill_software(node, gate)
+    _fill_firmware(node, supply_policy)
+    _fill_software(node, supply_policy)
 
 
-def _fill_firmware(node: node_pb2.Node, gate: AdmissionPolicy) -> None:
+def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     hardware, version = node.spec.hardware, node.inventory.firmware_version
     if not version and not hardware.firmware_baseline:
         return
     firmware = node.supply_chain.firmware
     firmware.version = version
     firmware.baseline_version = hardware.firmware_baseline
-    held = gate.firmware(node.domain, version, hardware.model) if version else None
+    held = supply_policy.firmware(node.domain, version, hardware.model) if version else None
     if held is None:
         return
     name, spec, verdict = held
@@ -179,19 +179,19 @@ def _fill_firmware(node: node_pb2.Node, gate: AdmissionPolicy) -> None:
         firmware.provenance_ref = name
 
 
-def _fill_software(node: node_pb2.Node, gate: AdmissionPolicy) -> None:
+def _fill_software(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     version = node.actual_state.reported_version
     if not version:
         return
     component = main_component(node.spec, node.actual_state)
-    held = gate.artifact(node.domain, version, component)
-    if held is None:
+    artifact = supply_policy.artifact(node.domain, version, component)
+    if artifact is None:
         return
-    standing, spec, verdict = held
+    coverage, spec, verdict = artifact
     software = node.supply_chain.software
-    software.artifact = standing.artifact
+    software.artifact = coverage.artifact
     software.attestations.extend(
-        f"{standing.artifact}/envelopes/{number}" for number in range(len(spec.envelopes))
+        f"{coverage.artifact}/envelopes/{number}" for number in range(len(spec.envelopes))
     )
     signers = [f.signer for f in verdict.findings if f.holds and f.signer]
     if signers:
@@ -274,46 +274,46 @@ def find_node(facts: Facts, subject: str, within: str = "") -> NodeAt | None:
 
 def node_etag(facts: Facts, domain: str, subject: str) -> str:
     """Returns the etag of a node. It changes with each client write to the node."""
-    return digest_of(facts, held_of(facts, domain, subject, WRITABLE_ASPECTS))
+    return digest_of(facts, siblings_by_key(facts, domain, subject, WRITABLE_ASPECTS))
 
 
-def compose_node(facts: Facts, at: NodeAt, freshness: Freshness) -> node_pb2.Node:
+def compose_node(facts: Facts, node_at: NodeAt, freshness: Freshness) -> node_pb2.Node:
     """Returns the twin of a node, composed from the facts of the domain it lives in."""
     node = node_pb2.Node()
-    fill_node(node, facts, at, freshness)
+    fill_node(node, facts, node_at, freshness)
     return node
 
 
-def fill_node(node: node_pb2.Node, facts: Facts, at: NodeAt, freshness: Freshness) -> None:
+def fill_node(node: node_pb2.Node, facts: Facts, node_at: NodeAt, freshness: Freshness) -> None:
     """Fills an empty message as `compose_node` does."""
-    held = held_of(facts, at.home.domain, at.subject, NODE_ASPECTS)
-    winners = winners_of(facts, held)
-    fill_written(node, facts, at, held, winners)
+    values = siblings_by_key(facts, node_at.home.domain, node_at.subject, NODE_ASPECTS)
+    winners = winners_of(facts, values)
+    fill_written(node, facts, node_at, values, winners)
     fill_present(node, facts, winners, freshness)
 
 
 def fill_written(
     node: node_pb2.Node,
     facts: Facts,
-    at: NodeAt,
-    held: Sequence[tuple[Key, Siblings]],
+    node_at: NodeAt,
+    values: Sequence[tuple[Key, Siblings]],
     winners: Winners,
 ) -> None:
     """Fills the fields that depend only on the node's own events, unless an aspect has concurrent values."""
-    node.name = at.subject
-    node.id = at.node_id
-    node.domain = at.home.domain
-    node.etag = digest_of(facts, held[: len(WRITABLE_ASPECTS)])
-    node.placement_epoch = at.home.epoch
-    disputed = conflicted(facts, held)
-    if at.home.disputed and PLACEMENT not in disputed:
+    node.name = node_at.subject
+    node.id = node_at.node_id
+    node.domain = node_at.home.domain
+    node.etag = digest_of(facts, values[: len(WRITABLE_ASPECTS)])
+    node.placement_epoch = node_at.home.epoch
+    disputed = conflicted(facts, values)
+    if node_at.home.disputed and PLACEMENT not in disputed:
         disputed.append(PLACEMENT)
     node.conflicted_aspects.extend(disputed)
     _fill_declared(node, winners)
     _fill_reported(node, winners)
     fill_recorded_link(node, winners)
     fill_supply_chain(node, winners)
-    _fill_times(node, facts, at, winners)
+    _fill_times(node, facts, node_at, winners)
 
 
 def fill_present(node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness) -> None:
@@ -387,14 +387,14 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
         node.observations.last_event_ref = observation_id(report)
 
 
-def _fill_times(node: node_pb2.Node, facts: Facts, at: NodeAt, winners: Winners) -> None:
+def _fill_times(node: node_pb2.Node, facts: Facts, node_at: NodeAt, winners: Winners) -> None:
     existence = winners.get(EXISTENCE)
     if existence is not None:
         body = existence.body()
         if body.HasField("time"):
             node.create_time.CopyFrom(body.time)
     if winners:
-        set_time(node.update_time, updated_ms(facts, at.home.domain, at.subject, winners))
+        set_time(node.update_time, updated_ms(facts, node_at.home.domain, node_at.subject, winners))
 
 
 def observation_id(write: Write) -> str:
@@ -406,7 +406,7 @@ def observation_id(write: Write) -> str:
 MAX_KEPT = 4_096
 
 
-class _Kept(NamedTuple):
+class _CachedNode(NamedTuple):
     """A composed node, and the input from which it was composed: the node's domain and the values of its aspects."""
 
     at: NodeAt
@@ -419,27 +419,33 @@ class NodeCache:
     """The cached nodes of one state."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[str, _Kept] = OrderedDict()
+        self._kept: OrderedDict[str, _CachedNode] = OrderedDict()
 
-    def fill(self, node: node_pb2.Node, state: State, at: NodeAt, freshness: Freshness) -> None:
+    def fill(
+        self, node: node_pb2.Node, state: State, node_at: NodeAt, freshness: Freshness
+    ) -> None:
         """Does the same as `controller.fleet.twin.node.fill_node`, for committed facts."""
-        aspects = state.table.hot(at.home.domain, at.subject)
-        kept = self._kept.get(at.subject)
-        if kept is None or kept.at != at or kept.aspects != aspects:
-            if aspects is None or at.home.disputed or any(len(s) > 1 for s in aspects.values()):
+        aspects = state.table.hot(node_at.home.domain, node_at.subject)
+        cached = self._kept.get(node_at.subject)
+        if cached is None or cached.at != node_at or cached.aspects != aspects:
+            if (
+                aspects is None
+                or node_at.home.disputed
+                or any(len(s) > 1 for s in aspects.values())
+            ):
                 # Which concurrent value wins depends on the present authority records, so the result is not cached.
-                fill_node(node, state, at, freshness)
+                fill_node(node, state, node_at, freshness)
                 return
-            kept = self._compose(state, at, aspects)
-        self._kept.move_to_end(at.subject)
-        node.MergeFrom(kept.written)
-        fill_present(node, state, kept.winners, freshness)
+            cached = self._compose(state, node_at, aspects)
+        self._kept.move_to_end(node_at.subject)
+        node.MergeFrom(cached.written)
+        fill_present(node, state, cached.winners, freshness)
 
-    def _compose(self, state: State, at: NodeAt, aspects: Aspects) -> _Kept:
-        held = held_of(state, at.home.domain, at.subject, NODE_ASPECTS)
-        winners, written = winners_of(state, held), node_pb2.Node()
-        fill_written(written, state, at, held, winners)
-        kept = self._kept[at.subject] = _Kept(at, dict(aspects), written, winners)
+    def _compose(self, state: State, node_at: NodeAt, aspects: Aspects) -> _CachedNode:
+        values = siblings_by_key(state, node_at.home.domain, node_at.subject, NODE_ASPECTS)
+        winners, written = winners_of(state, values), node_pb2.Node()
+        fill_written(written, state, node_at, values, winners)
+        cached = self._kept[node_at.subject] = _CachedNode(node_at, dict(aspects), written, winners)
         if len(self._kept) > MAX_KEPT:
             self._kept.popitem(last=False)
-        return kept
+        return cached

@@ -4,7 +4,7 @@ the nodes that it needs.
 
 from __future__ import annotations
 
-from controller.fleet.lifecycle.evidence import is_at_rest
+from controller.fleet.lifecycle.evidence import is_stable
 from federation.events.aspects import (
     ACTUAL_STATE,
     EXISTENCE,
@@ -50,7 +50,7 @@ def mark_of(domain: str, aspects: Aspects) -> int:
     if recorded.HasField("expire_time"):
         mark |= EXPIRES
     report = aspects.get(ACTUAL_STATE)
-    if not is_at_rest(recorded, report[0].body() if report else node_pb2.ActualState()):
+    if not is_stable(recorded, report[0].body() if report else node_pb2.ActualState()):
         mark |= MAY_MOVE
     if inventory and inventory[0].body().blobs:
         mark |= NAMES_VALUES

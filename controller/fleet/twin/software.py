@@ -27,7 +27,7 @@ class Release(NamedTuple):
     version: str
 
 
-class _Rung(NamedTuple):
+class _PolicyLayer(NamedTuple):
     """What a policy contributes to the versions of nodes."""
 
     domain: str
@@ -57,19 +57,21 @@ def may_change_versions(before: Sequence[PolicyAt], after: Sequence[PolicyAt]) -
     It reads no node, so its cost does not grow with the fleet. The weakest policy can lose its versions, because no
     other version takes their place.
     """
-    old, new = _ladder(before), _ladder(after)
+    old, new = _policy_layers(before), _policy_layers(after)
     weakest = next((rung for rung in old if not rung.enforced), None)
     if weakest is None or [rung.policy for rung in old].count(weakest.policy) > 1:
         return new != old
     return new not in (old, [rung for rung in old if rung is not weakest])
 
 
-def _ladder(along: Sequence[PolicyAt]) -> list[_Rung]:
+def _policy_layers(along: Sequence[PolicyAt]) -> list[_PolicyLayer]:
     """Returns the policies that have versions, and those that hide one of these by their id, in order."""
-    rungs: list[_Rung] = []
-    for at in along:
-        releases = releases_in(at.spec)
-        if releases or any(rung.policy == at.policy for rung in rungs):
-            tags = frozenset(at.spec.tags)
-            rungs.append(_Rung(at.domain, at.policy, releases, tags, at.spec.enforced))
+    rungs: list[_PolicyLayer] = []
+    for policy in along:
+        releases = releases_in(policy.spec)
+        if releases or any(rung.policy == policy.policy for rung in rungs):
+            tags = frozenset(policy.spec.tags)
+            rungs.append(
+                _PolicyLayer(policy.domain, policy.policy, releases, tags, policy.spec.enforced)
+            )
     return rungs

@@ -41,11 +41,11 @@ def limits_for(policies: Iterable[PolicyAt]) -> Limits:
     nearer policy wins, unless one above it is enforced.
     """
     found: Limits = {}
-    for at in policies:
-        for limit in at.spec.value_limits:
-            held = found.get(limit.value)
-            if held is None or not held[0].spec.enforced:
-                found[limit.value] = at, limit
+    for policy in policies:
+        for limit in policy.spec.value_limits:
+            earlier = found.get(limit.value)
+            if earlier is None or not earlier[0].spec.enforced:
+                found[limit.value] = policy, limit
     return found
 
 
@@ -110,22 +110,22 @@ def check_value_limits(limits: Sequence[policy_pb2.ValueLimit]) -> None:
         )
     seen = set()
     for number, limit in enumerate(limits):
-        wrong = "is set twice" if limit.value in seen else _wrong_with(limit)
+        wrong = "is set twice" if limit.value in seen else _problem_with(limit)
         if wrong:
             field = f"spec.value_limits[{number}]"
             raise InvalidWrite(f"{field}: the limit of {limit.value[:80]!r} {wrong}", field=field)
         seen.add(limit.value)
 
 
-def _wrong_with(limit: policy_pb2.ValueLimit) -> str:
+def _problem_with(limit: policy_pb2.ValueLimit) -> str:
     """Returns what is wrong with a limit, or an empty text."""
     if not _NAME.fullmatch(limit.value):
         return "names no value; write COMPONENT.VALUE, such as interconnect.certificate_end"
-    given = {field.name for field, _ in limit.ListFields()}
-    kinds = [fields for fields in _KINDS if given & set(fields)]
+    set_fields = {field.name for field, _ in limit.ListFields()}
+    kinds = [fields for fields in _KINDS if set_fields & set(fields)]
     if len(kinds) != 1:
         return "must be for a number (min, max), for words (allowed) or for a date (min_time_left, max_age)"
-    if given >= {"min", "max"} and limit.min > limit.max:
+    if set_fields >= {"min", "max"} and limit.min > limit.max:
         return "allows nothing, since min is larger than max"
     if math.isnan(limit.min) or math.isnan(limit.max):
         return "is not a number"

@@ -123,7 +123,7 @@ class Connections:
         """Opens an empty database in memory."""
         self._writer = self._reader = self._connection(":memory:")
 
-    def look_for_room(self) -> None:
+    def reopen_for_writing(self) -> None:
         """Tries to open a read-only file for writing. Raises `sqlite3.Error` if that is still not possible."""
         if self._reads_only:
             self.open_to_write()

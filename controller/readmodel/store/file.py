@@ -325,8 +325,8 @@ class StoreFile:
     def expect_summaries(self, form: str) -> None:
         """Deletes all summaries that were stored in another format."""
         connection = self._connections.writer
-        held = connection.execute("SELECT value FROM meta WHERE name = 'summaries'").fetchone()
-        if held != (form.encode(),):
+        stored = connection.execute("SELECT value FROM meta WHERE name = 'summaries'").fetchone()
+        if stored != (form.encode(),):
             connection.execute("BEGIN IMMEDIATE")
             connection.execute("DELETE FROM summaries")
             self._put_meta(summaries=form.encode())
@@ -336,7 +336,7 @@ class StoreFile:
 
     def write(self, batch: Batch) -> dict[tuple[str, str], int]:
         """Writes a batch and returns the marks of its subjects. Raises `sqlite3.Error`; then nothing was written."""
-        self._connections.look_for_room()
+        self._connections.reopen_for_writing()
         connection = self._connections.writer
         packed = [pack_aspects(aspects) for _, _, aspects in batch.rows]
         connection.execute("BEGIN IMMEDIATE")
@@ -348,7 +348,9 @@ class StoreFile:
             self._write_rows(_DROP_SUMMARIES, (row[:2] for row in rows))
             summaries = ((self._domain(domain), *rest) for domain, *rest in batch.summaries())
             self._write_rows(_PUT_SUMMARIES, summaries)
-            histories = (self._history(*at, fresh) for at, fresh in batch.histories.items())
+            histories = (
+                self._history(*history_key, fresh) for history_key, fresh in batch.histories.items()
+            )
             self._write_rows(_PUT_HISTORIES, histories)
             encoded = ((name, encode()) for name, encode in batch.parts.encode.items())
             for name, data in chain(batch.parts.put.items(), encoded):
@@ -391,14 +393,14 @@ class StoreFile:
         return (self._domain(domain), subject, pinned, mark, raw_link, packed)
 
     def _history(self, domain: str, subject: str, fresh: Sequence[Write]) -> tuple[Any, ...]:
-        at = (self._domain(domain), subject)
+        history_key = (self._domain(domain), subject)
         row = self._connections.writer.execute(
-            "SELECT history FROM subjects WHERE domain = ? AND subject = ?", at
+            "SELECT history FROM subjects WHERE domain = ? AND subject = ?", history_key
         ).fetchone()
-        held: list[Write] = []
+        writes: list[Write] = []
         if row is not None and row[0] is not None:
-            held = unpack_history(self._writing.unpack(row[0]), self._decoder)
-        return (*at, self._writing.pack(pack_history(newest([*held, *fresh]))))
+            writes = unpack_history(self._writing.unpack(row[0]), self._decoder)
+        return (*history_key, self._writing.pack(pack_history(newest([*writes, *fresh]))))
 
     def _learn(self, samples: Sequence[bytes]) -> None:
         """Trains the compression dictionary, once. From then on, both connections use it."""

@@ -160,17 +160,17 @@ class Store:
         roots = self._state.keys.roots
         provenance = Provenance(nonce, self._state.controller, roots.fingerprint, MEANING)
         cut = await self._blocking(lambda: self._file.open(provenance))
-        why = "" if cut is not None else "there is none that fits"
+        reason = "" if cut is not None else "there is none that fits"
         if cut is not None and not await _is_in_log(cut, hash_before):
-            why = "the log does not go on from it"
+            reason = "the log does not go on from it"
         if anew:
-            why = "the log is folded anew"
-        if not why:
+            reason = "the log is folded anew"
+        if not reason:
             try:
                 await self._restore()
             except (CorruptStore, DecodeError, sqlite3.Error, ValueError) as error:
-                why = f"it cannot be read: {error}"
-        if why:
+                reason = f"it cannot be read: {error}"
+        if reason:
             await self._blocking(lambda: self._file.begin_anew(provenance))
             cut = None
         if self._summaries is not None:
@@ -181,11 +181,11 @@ class Store:
         if cut is not None:
             self._cut, self._written = cut, cut.next_offset
         _log.info(
-            "store is open",
+            "opened the store",
             extra={
                 "commits": self._written,
                 "subjects": sum(map(len, self._state.table.subjects.values())),
-                "anew": why,
+                "anew": reason,
                 "seconds": round(time.monotonic() - began_s, 3),
             },
         )
@@ -201,7 +201,7 @@ class Store:
         await self._blocking(self._file.close)
         self._thread.shutdown(wait=False)
 
-    async def relieve(self) -> None:
+    async def wait_for_writer(self) -> None:
         """Waits while too many changes are unwritten, so that memory does not grow. Needed by replays, which outrun the
         disk. Does not wait for a disk that accepts no writes, because reads would wait too. Raises `StoreDamaged`.
         """
@@ -339,7 +339,7 @@ class Store:
                 break
             except sqlite3.OperationalError as error:
                 _log.error(
-                    "the store was not written",
+                    "failed to write the store",
                     extra={"path": str(self._file.path), "error": str(error)},
                 )
                 if self._closing:
@@ -355,10 +355,10 @@ class Store:
         self._written = batch.cut.next_offset
         self._writing = frozenset()
         self._histories.left()
-        for at, mark in marks.items():
-            if at[1].partition("/")[0] in COOLED_KINDS:
-                self._clean[at] = mark
-                self._clean.move_to_end(at)
+        for subject_key, mark in marks.items():
+            if subject_key[1].partition("/")[0] in COOLED_KINDS:
+                self._clean[subject_key] = mark
+                self._clean.move_to_end(subject_key)
         self._cool()
         return True
 
@@ -367,9 +367,9 @@ class Store:
         self._cooling = False
         table = self._state.table
         while len(self._clean) > self._max_hot:
-            at, mark = self._clean.popitem(last=False)
-            if at not in self._changed and at not in self._writing:
-                table.cool(*at, mark)
+            subject_key, mark = self._clean.popitem(last=False)
+            if subject_key not in self._changed and subject_key not in self._writing:
+                table.cool(*subject_key, mark)
 
     # Starting.
 

@@ -59,12 +59,12 @@ def _check_versions(
     for declared, version in versions_in(new).items() if new is not None else ():
         component = declared.component or own_type
         if kept.get(declared) != version and not supply_policy.admits(domain, version, component):
-            standing = supply_policy.standing(domain, version, component)
+            coverage = supply_policy.coverage(domain, version, component)
             raise NotVerified(
-                f"the gate of domain {domain} is closed to what is not verified: {standing.message}",
+                f"the supply policy of domain {domain} admits only verified software: {coverage.message}",
                 domain=domain,
                 version=version,
-                artifact=standing.artifact,
+                artifact=coverage.artifact,
             )
 
 

@@ -15,10 +15,10 @@ from controller.rpc import watching
 
 #: Intervals that affect only how soon something is noticed.
 PAUSES_S: tuple[tuple[object, str, float], ...] = (
-    (attention, "LOOK_S", 0.1),
+    (attention, "RECHECK_S", 0.1),
     (attention_feed, "PAUSE_S", 0.02),
     (attention_feed, "SWEEP_S", 0.1),
-    (attention_service, "LOOK_INTERVAL_S", 0.02),
+    (attention_service, "UPDATE_INTERVAL_S", 0.02),
     (LifecycleReconciler, "pause_s", 0.05),
     (quarantine, "LOOK_S", 0.05),
     (connectivity, "SWEEP_INTERVAL_S", 0.1),

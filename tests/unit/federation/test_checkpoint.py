@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from controller.fleet.facts import digest_of, held_of
+from controller.fleet.facts import digest_of, siblings_by_key
 from federation.errors import CorruptStore
 from federation.state.applied import Applied
 from federation.state.state import State
@@ -39,7 +39,9 @@ def etags(state: State) -> dict[tuple[str, str], str]:
     for (domain, _), subjects in state.table.subjects.items():
         for subject in subjects:
             aspects = sorted(state.table.peek(domain, subject))
-            found[domain, subject] = digest_of(state, held_of(state, domain, subject, aspects))
+            found[domain, subject] = digest_of(
+                state, siblings_by_key(state, domain, subject, aspects)
+            )
     return found
 
 

@@ -14,7 +14,13 @@ from controller.fleet.set_back import (
     format_dropped_event,
     key_of,
 )
-from controller.fleet.twin.hops import CONTINUOUS, Hop, link_key, recorded_down_since_ms, speakers
+from controller.fleet.twin.hops import (
+    CONTINUOUS,
+    Hop,
+    controller_chain,
+    link_key,
+    recorded_down_since_ms,
+)
 from federation.events import aspects
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Key
@@ -41,7 +47,7 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     nearer to this controller. The item belongs to the domain of that end.
     """
     facts, authority = context.facts, authority_in(context.facts)
-    chain = speakers(authority, domain)
+    chain = controller_chain(authority, domain)
     record = authority.records.get(domain)
     if len(chain) < 2 or chain[-1][0] != domain or record is None:
         return CheckResult()
@@ -61,7 +67,9 @@ def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     nodes = 0
     if not upwards:
         subjects = state_of(facts).table.subjects
-        nodes = sum(len(subjects.get((at, "nodes"), ())) for at in authority.subtree_of(domain))
+        nodes = sum(
+            len(subjects.get((below, "nodes"), ())) for below in authority.subtree_of(domain)
+        )
     condition = Condition(
         CONTROLLER_CUT_OFF,
         domain if upwards else parent_domain,

@@ -30,7 +30,7 @@ def check_placement(node: CheckedNode) -> Iterator[Condition]:
     """Finds a node that two domains claim. The problem began with the later claim."""
     if not node.at.home.disputed:
         return
-    keys = (Key(at, node.subject, PLACEMENT) for at in domains_of(node.facts, node.subject))
+    keys = (Key(domain, node.subject, PLACEMENT) for domain in domains_of(node.facts, node.subject))
     claims_ms = [
         effective_ms(node.facts, key, write)
         for key in keys
@@ -77,17 +77,23 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     own_component = component_type_of(node.facts, domain, node.subject)
     policies = node.analyzer.policies_along(domain)
     effective = effective_state(node.facts, domain, node.subject, policies, supply_policy)
-    held_back = ((version, at.component) for (_, at), version in effective.held_back.items())
-    declared = ((version, at.component) for at, version in versions_in(effective.desired).items())
+    held_back = (
+        (version, governed_field.component)
+        for (_, governed_field), version in effective.held_back.items()
+    )
+    declared = (
+        (version, governed_field.component)
+        for governed_field, version in versions_in(effective.desired).items()
+    )
 
     def first_unverified(versions: Iterable[tuple[str, str]]) -> str:
         """Describes the first version that no verified artifact covers. Each comes with its component."""
-        standings = (
-            supply_policy.standing(domain, version, component or own_component)
+        coverages = (
+            supply_policy.coverage(domain, version, component or own_component)
             for version, component in versions
             if version
         )
-        return next((each.message for each in standings if not each.is_verified), "")
+        return next((each.message for each in coverages if not each.is_verified), "")
 
     running = first_unverified([(node.report.reported_version, "")])
     desired = first_unverified([*sorted(held_back), *declared])
@@ -126,7 +132,10 @@ def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     if recorded is None:
         return
     expected = expected_in(node.facts, node.domain)
-    if not expected.is_anything or expected.on_failure < attestation_pb2.FAILURE_ACTION_ATTENTION:
+    if (
+        not expected.has_expectations
+        or expected.on_failure < attestation_pb2.FAILURE_ACTION_ATTENTION
+    ):
         return
     state = state_at(recorded, node.now_ms)
     since = recorded.transition_time if state is state_in(recorded) else recorded.expire_time

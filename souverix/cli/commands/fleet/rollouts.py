@@ -219,7 +219,7 @@ def status(session: Session, name: str, watch: bool) -> None:
 def explain(session: Session, name: str, page_size: int) -> None:
     """Say whether it is safe to go on, and why nodes are not updated yet.
 
-    The answer is SAFE, WAIT, UNSAFE or UNKNOWN. The table of domains shows who has the places in the budget.
+    The answer is SAFE, WAIT, UNSAFE or UNKNOWN. The table of domains shows who has the slots in the budget.
 
     \b
     souverixctl rollout explain global/gateway-2

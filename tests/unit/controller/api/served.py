@@ -30,7 +30,7 @@ from controller.features.access.monitoring import RevokedCallerMonitor
 from controller.features.access.revocation_api import RevocationService
 from controller.features.attention.api import AttentionService
 from controller.features.attention.feed import AttentionFeed
-from controller.features.attention.reconciler import MarkEnding
+from controller.features.attention.reconciler import MarkCleaner
 from controller.features.attestation.api import AttestationService
 from controller.features.commands.api import CommandService
 from controller.features.domains.api import DomainMethods
@@ -181,7 +181,7 @@ async def served(
     signals = Signals()
     signals.provide(RevokedCaller, revoked.callers.recent)
     feed = AttentionFeed(replica, lambda: peers, signals)
-    replica.run_on_master(MarkEnding(replica, feed).run)
+    replica.run_on_master(MarkCleaner(replica, feed).run)
     lags = LagRecorder(replica, lambda: peers)
     blobs = BlobStore(directory / "values")
     verifier = ArtifactVerifier(replica, blobs)

@@ -90,7 +90,7 @@ async def test_an_override_in_advance_does_not_pass_a_later_freeze(served: Serve
     await start(served, target=V2, override_constraints="just in case")
     await until(lambda: version_of(served, "n1") == "2.0")
     await freeze(served, "region")
-    kept = DesiredStates(served.replica.state).kept_to("zone", "n1", wall_clock_ms())
+    kept = DesiredStates(served.replica.state).maintained_state("zone", "n1", wall_clock_ms())
     assert (kept.apply.target_version, kept.until_ms) == ("", 2**41)
     await add_node(served, "n2")
     await until_shown(served, lambda each: each.waves[0].deferred == 1)

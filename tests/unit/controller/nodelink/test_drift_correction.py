@@ -7,7 +7,7 @@ from typing import Any
 
 from controller.fleet.facts import timestamp
 from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from federation.events.aspects import LIFECYCLE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -27,7 +27,7 @@ async def move(controller: Served, transition: Trigger, **details: Any) -> None:
 
     def decide(proposal: Proposal) -> None:
         winner = proposal.winner(key)
-        asked = Asked(transition, "by hand", **details)
+        asked = TransitionRequest(transition, "by hand", **details)
         entered = transit(winner.body() if winner else None, asked, proposal.wall_ms)
         proposal.write(*key, entered, principal="user:test")
 

@@ -14,7 +14,7 @@ import pytest
 from cryptography import x509
 
 from controller.fleet.lifecycle.stages import Trigger
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, LIFECYCLE, RETURN_INCIDENT
 from federation.events.chain import key_id_of
 from federation.events.identifiers import Aspect
@@ -253,7 +253,9 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
 
     def release(proposal: Proposal) -> None:
         held = LIFECYCLE.read(proposal, ROOT, "nodes/n1")
-        asked = Asked(Trigger.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin")
+        asked = TransitionRequest(
+            Trigger.RELEASE_FROM_QUARANTINE, "looked at", decided_by="user:admin"
+        )
         entered = transit(held, asked, proposal.wall_ms)
         proposal.write(ROOT, "nodes/n1", LIFECYCLE, entered, principal="user:admin")
 

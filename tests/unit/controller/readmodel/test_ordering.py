@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.node_summary import NodeSummary
-from controller.readmodel.ordering import next_rows, parse_order, place_of, read_place
+from controller.readmodel.ordering import cursor_of, next_rows, parse_order, read_cursor
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
 from tests.examples import examples
@@ -72,16 +72,16 @@ def test_pages_joined_are_all_nodes_in_order(
         wanted.sort(key=lambda node_id, key=KEYS[name]: key(held[node_id]), reverse=down)  # type: ignore[misc]
 
     found: list[str] = []
-    place = None
+    cursor = None
     now_ms = 10_000
     while True:
         at = Snapshot(made, now_ms, {})
         mask = np.array([made.ids.id_of(row) in fitting for row in range(len(made))])
-        rows = next_rows(at, mask, fields, place, size)
+        rows = next_rows(at, mask, fields, cursor, size)
         found += [made.ids.id_of(int(row)) for row in rows]
         if len(rows) < size:
             break
-        place = read_place(json.dumps(place_of(at, int(rows[-1]), fields)), fields)
+        cursor = read_cursor(json.dumps(cursor_of(at, int(rows[-1]), fields)), fields)
         now_ms += 500  # ages grow between pages
     if any(down for _, down in order):
         # sorted() keeps the order of equal ones when it is reversed; so do pages.
@@ -96,11 +96,11 @@ def test_place_holds_when_its_row_is_gone_and_others_come() -> None:
     order = parse_order("score desc")
     at = Snapshot(made, 0, {})
     rows = next_rows(at, made.column("present"), order, None, 2)
-    place = place_of(at, int(rows[-1]), order)
+    cursor = cursor_of(at, int(rows[-1]), order)
 
     made.put("b", None)
     made.put("aa", NodeSummary("d", drift_score=1.5))
-    rows = next_rows(at, made.column("present"), order, place, 10)
+    rows = next_rows(at, made.column("present"), order, cursor, 10)
 
     assert [made.ids.id_of(int(row)) for row in rows] == ["aa", "a"]
 
@@ -127,4 +127,4 @@ def test_orders_refused(text: str, told: str) -> None:
 )
 def test_places_of_other_orders_are_refused(told: str) -> None:
     with pytest.raises(InvalidWrite, match="page_token"):
-        read_place(told, parse_order("score"))
+        read_cursor(told, parse_order("score"))

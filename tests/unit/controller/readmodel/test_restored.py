@@ -85,7 +85,7 @@ class Life:
     async def write(self) -> None:
         """Writes a batch, as the store does after an interval."""
         with patch.object(store, "MAX_CHANGED_SUBJECTS", 0):
-            await self.store.relieve()
+            await self.store.wait_for_writer()
 
     async def end(self) -> Path:
         """Ends in order; the store's file."""
@@ -266,7 +266,7 @@ async def test_rows_that_another_release_made_otherwise_are_read_again(
         await stored(path, fleet)
     life = Life(path, fleet.controller)
     await life.begin()
-    assert "stored rows are not what the facts say" in caplog.messages
+    assert "stored node rows are outdated; recomputing them" in caplog.messages
     assert life.live.freshness().pending > 0
     life.settle()
     await life.store.close()
@@ -287,7 +287,7 @@ async def test_waiver_that_ended_while_nothing_ran_is_no_fault_of_its_row(
     fleet.controller.now_ms = max(ends_ms)
     life = Life(path, fleet.controller)
     await life.begin()
-    assert "stored rows are not what the facts say" not in caplog.messages
+    assert "stored node rows are outdated; recomputing them" not in caplog.messages
     life.settle()
     await life.store.close()
     assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
@@ -314,9 +314,11 @@ def test_summary_is_the_same_once_stored(fleet: RandomFleet) -> None:
         assert summary is not None
         assert unpack(summary.domain, pack(summary, basis)) == (summary, basis)
     full = NodeSummary._make(_DISTINCT)
-    assert unpack("d", pack(full, Basis(DomainInputs(b"p", b"a", is_gated=True), b"i"))) == (
+    assert unpack(
+        "d", pack(full, Basis(DomainInputs(b"p", b"a", has_supply_policy=True), b"i"))
+    ) == (
         full,
-        Basis(DomainInputs(b"p", b"a", is_gated=True), b"i"),
+        Basis(DomainInputs(b"p", b"a", has_supply_policy=True), b"i"),
     )
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from controller.fleet.lifecycle.stages import Stage, Trigger, stage_of
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LINK_STATE
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
@@ -59,7 +59,7 @@ def appear(proposal: Proposal, node: str, health: Any = OK) -> None:
 def move(proposal: Proposal, node: str, transition: Trigger, **brought: Any) -> None:
     key = Key(ROOT, f"nodes/{node}", LIFECYCLE)
     winner = proposal.winner(key)
-    asked = Asked(transition, "by hand", decided_by="user:alice", **brought)
+    asked = TransitionRequest(transition, "by hand", decided_by="user:alice", **brought)
     entered = transit(winner.body() if winner else None, asked, proposal.wall_ms)
     proposal.write(*key, entered, principal="user:alice")
 

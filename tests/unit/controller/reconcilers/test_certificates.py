@@ -76,7 +76,7 @@ async def test_a_broken_file_changes_nothing_and_is_told_once(
 ) -> None:
     before = followed.held.current
     followed.held.files.certificate.write_bytes(b"torn")
-    await said(caplog, "certificates cannot be read again")
+    await said(caplog, "failed to reload certificates")
     await asyncio.sleep(0.1)
     assert followed.held.current is before
-    assert caplog.text.count("certificates cannot be read again") == 1
+    assert caplog.text.count("failed to reload certificates") == 1

@@ -83,6 +83,6 @@ async def test_a_full_disk_is_reported_and_measuring_goes_on(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(point_history, "refusal_at", lambda _: "the disk is full")
-    await until(lambda: "the replication lag was not stored" in caplog.text)
+    await until(lambda: "failed to store the replication lag" in caplog.text)
     zone.forwarder.up.add(PARENT)
     await until(lambda: PARENT in lags.latest)

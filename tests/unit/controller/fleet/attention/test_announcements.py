@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from controller.features.alerts import announcements
-from controller.features.alerts.announcements import Announcements, News
+from controller.features.alerts.announcements import Announcements, EventType
 from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
 from controller.features.attention.conditions import Condition
 from controller.features.attention.queue import AttentionQueue, Item
@@ -55,7 +55,7 @@ class Told:
         messages = []
         for news, id_ in due:
             item = self.queue.get(id_)
-            ended = news is News.ENDED or item is None
+            ended = news is EventType.ENDED or item is None
             message = self.announced.open[id_] if ended else message_of(item)  # type: ignore[arg-type]
             messages.append((news, message, f"m{next(self._numbers)}"))
         self.announced.enqueue(messages, 1_000)
@@ -84,13 +84,13 @@ def test_an_item_is_told_when_it_begins_gets_worse_and_ends() -> None:
     messages = Told()
     messages.put(1)
     messages.settle()
-    assert messages.sent() == [(News.BEGAN, "nodes/n1")]
+    assert messages.sent() == [(EventType.BEGAN, "nodes/n1")]
     messages.put(1, severity=Severity.CRITICAL)
     messages.settle()
-    assert messages.sent() == [(News.ESCALATED, "nodes/n1")]
+    assert messages.sent() == [(EventType.ESCALATED, "nodes/n1")]
     messages.put()
     messages.settle()
-    assert messages.sent() == [(News.ENDED, "nodes/n1")]
+    assert messages.sent() == [(EventType.ENDED, "nodes/n1")]
     messages.settle()
     assert messages.sent() == []
 
@@ -122,7 +122,7 @@ def test_a_restart_repeats_nothing_and_misses_no_end() -> None:
     messages.settle(complete=False)
     assert messages.sent() == []
     messages.settle()
-    assert messages.sent() == [(News.ENDED, "nodes/n1")]
+    assert messages.sent() == [(EventType.ENDED, "nodes/n1")]
 
 
 def test_a_message_keeps_its_id_until_it_is_accepted() -> None:
@@ -139,19 +139,19 @@ def test_many_nodes_are_one_message_until_the_last_has_recovered() -> None:
     messages = Told()
     messages.put(1, 2, 3, 4)
     messages.settle()
-    assert messages.sent() == [(News.BEGAN, f"domains/{DOMAIN}")]
+    assert messages.sent() == [(EventType.BEGAN, f"domains/{DOMAIN}")]
     messages.put(1, 2)
     messages.settle()
     assert messages.sent() == []
     messages.put(1, 5, severity=Severity.CRITICAL)
     messages.settle()
-    assert messages.sent() == [(News.BEGAN, "nodes/n1"), (News.BEGAN, "nodes/n5")]
+    assert messages.sent() == [(EventType.BEGAN, "nodes/n1"), (EventType.BEGAN, "nodes/n5")]
     messages.put()
     messages.settle()
     assert sorted(messages.sent()) == [
-        (News.ENDED, f"domains/{DOMAIN}"),
-        (News.ENDED, "nodes/n1"),
-        (News.ENDED, "nodes/n5"),
+        (EventType.ENDED, f"domains/{DOMAIN}"),
+        (EventType.ENDED, "nodes/n1"),
+        (EventType.ENDED, "nodes/n5"),
     ]
 
 
@@ -163,7 +163,10 @@ def test_what_ended_before_the_receiver_heard_of_it_is_not_told() -> None:
     assert tried is not None
     messages.put()
     messages.settle()
-    assert messages.sent() == [(News.BEGAN, tried.item.resource), (News.ENDED, tried.item.resource)]
+    assert messages.sent() == [
+        (EventType.BEGAN, tried.item.resource),
+        (EventType.ENDED, tried.item.resource),
+    ]
     assert messages.announced.record() == receivers_pb2.WebhookRecord()
 
 
@@ -179,9 +182,9 @@ def test_a_postponed_message_lets_other_items_go_first() -> None:
     messages.settle()
     messages.announced.postpone(first)
     assert messages.sent() == [
-        (News.BEGAN, "nodes/n3"),
-        (News.BEGAN, first.item.resource),
-        (News.ENDED, first.item.resource),
+        (EventType.BEGAN, "nodes/n3"),
+        (EventType.BEGAN, first.item.resource),
+        (EventType.ENDED, first.item.resource),
     ]
 
 
@@ -192,12 +195,12 @@ def test_without_room_a_beginning_waits(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(announcements, "MAX_RECORD_BYTES", 10)
     messages.put(1, 2)
     messages.settle()
-    assert messages.sent() == [(News.BEGAN, "nodes/n1")]
+    assert messages.sent() == [(EventType.BEGAN, "nodes/n1")]
     messages.put(2)
     messages.settle()
-    assert messages.sent() == [(News.ENDED, "nodes/n1")]
+    assert messages.sent() == [(EventType.ENDED, "nodes/n1")]
     messages.look()
-    assert messages.sent() == [(News.BEGAN, "nodes/n2")]
+    assert messages.sent() == [(EventType.BEGAN, "nodes/n2")]
 
 
 def test_a_more_severe_item_gets_through_a_full_record() -> None:
@@ -213,7 +216,11 @@ def test_a_more_severe_item_gets_through_a_full_record() -> None:
         ]
         for _ in range(10):  # What was sent leaves room for more.
             announced.enqueue(
-                [(News.BEGAN, each, each.id) for each in items if each.id not in announced.open],
+                [
+                    (EventType.BEGAN, each, each.id)
+                    for each in items
+                    if each.id not in announced.open
+                ],
                 1_000,
             )
             announced.waiting.clear()

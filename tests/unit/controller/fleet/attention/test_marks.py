@@ -13,9 +13,9 @@ from controller.features.attention.marks import (
     MAX_SNOOZE_S,
     MarkState,
     check_mark,
-    ending,
     new_mark,
     state_of,
+    withdrawal,
 )
 from controller.features.attention.queue import Item
 from controller.fleet.attention.rules import Severity
@@ -59,7 +59,7 @@ def test_where_no_fact_dates_the_beginning_a_mark_counts_until_it_is_taken_back(
     hot = replace(ITEM, kind=NODE_UNHEALTHY)
     mark = new_mark(hot, None, ACKNOWLEDGED, "fan ordered", 0, NOW_MS)
     assert state_of(mark, replace(hot, since_ms=NOW_MS + 5), NOW_MS) is ACKNOWLEDGED
-    assert state_of(ending(mark), hot, NOW_MS) is OPEN
+    assert state_of(withdrawal(mark), hot, NOW_MS) is OPEN
 
 
 def test_a_snoozed_item_is_open_again_when_its_time_is_over() -> None:
@@ -71,7 +71,7 @@ def test_a_snoozed_item_is_open_again_when_its_time_is_over() -> None:
 def test_a_mark_is_taken_back_once() -> None:
     mark = new_mark(ITEM, SEEN, OPEN, "wrong node", 0, NOW_MS)
     assert state_of(mark, ITEM, NOW_MS) is OPEN
-    for held in (None, mark, ending(SEEN)):
+    for held in (None, mark, withdrawal(SEEN)):
         with pytest.raises(WrongState):
             new_mark(ITEM, held, OPEN, "", 0, NOW_MS)
 
@@ -82,7 +82,7 @@ def test_a_mark_keeps_what_it_was_made_for() -> None:
         "nodes/n1",
     )
     assert SEEN.occurrence_time.ToMilliseconds() == ITEM.since_ms
-    assert (ending(SEEN).kind, ending(SEEN).subject) == (SEEN.kind, SEEN.subject)
+    assert (withdrawal(SEEN).kind, withdrawal(SEEN).subject) == (SEEN.kind, SEEN.subject)
 
 
 @pytest.mark.parametrize("span_ms", [0, -1, MAX_SNOOZE_S * 1000 + 1])

@@ -59,12 +59,12 @@ def test_a_condition_is_an_item_until_it_ends() -> None:
     (item,) = shown(queue)
     assert item.id == item_id(Cause(NODE_DRIFT, DOMAIN, "nodes/n001"))
     assert (item.message, item.since_ms, item.nodes) == ("words of 1", 10, 1)
-    assert queue.stands(condition(1).cause)
+    assert queue.is_active(condition(1).cause)
     queue.put("nodes/n001", [])
     queue.refresh()
     assert shown(queue) == []
     assert queue.ended_after(0) == {item.id: DOMAIN}
-    assert not queue.stands(condition(1).cause)
+    assert not queue.is_active(condition(1).cause)
 
 
 def test_the_same_again_is_no_change_and_another_is() -> None:
@@ -91,7 +91,7 @@ def test_many_are_one_item_dated_by_the_oldest_and_as_bad_as_the_worst() -> None
     assert group.since_ms == 93
     assert group.examples == tuple(f"nodes/n{n:03}" for n in (7, 6, 5, 4, 3))
     assert "9 nodes of edge-a1 drift" in group.message
-    assert queue.stands(condition(4).cause)
+    assert queue.is_active(condition(4).cause)
 
 
 def test_members_come_and_go_without_making_the_group_wrong() -> None:

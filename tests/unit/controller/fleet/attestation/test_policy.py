@@ -45,7 +45,7 @@ def rule(register: str, *allowed: int) -> Any:
 
 def test_where_nobody_declares_anything_nothing_is_expected() -> None:
     expected = expected_in(tree().state, "region-a")
-    assert not expected.is_anything
+    assert not expected.has_expectations
     assert (expected.interval_ms, expected.max_age_ms) == (
         DEFAULT_INTERVAL_MS,
         3 * DEFAULT_INTERVAL_MS,

@@ -19,7 +19,7 @@ from controller.fleet.attestation.record import (
 from controller.fleet.attestation.statement import Measurements
 from controller.fleet.attestation.states import Evidence, Integrity
 from controller.fleet.lifecycle.stages import Stage, Trigger
-from controller.fleet.lifecycle.transitions import Asked, transit
+from controller.fleet.lifecycle.transitions import TransitionRequest, transit
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import attestation_pb2, lifecycle_pb2
 from tests.unit.controller.fleet.attestation.attestations import (
@@ -180,8 +180,8 @@ def quarantined() -> lifecycle_pb2.LifecycleState:
     return transit(None, asked, NOW_MS + 1)
 
 
-def release(**fields: Any) -> Asked:
-    return Asked(Trigger.RELEASE_FROM_QUARANTINE, "mended", **fields)
+def release(**fields: Any) -> TransitionRequest:
+    return TransitionRequest(Trigger.RELEASE_FROM_QUARANTINE, "mended", **fields)
 
 
 def test_release_needs_a_verification_since_or_an_override() -> None:
@@ -195,14 +195,14 @@ def test_release_needs_a_verification_since_or_an_override() -> None:
 
 
 def test_release_from_another_quarantine_asks_for_no_attestation() -> None:
-    asked = Asked(Trigger.QUARANTINE, "bad seal", exit_condition="a new one")
+    asked = TransitionRequest(Trigger.QUARANTINE, "bad seal", exit_condition="a new one")
     held = transit(None, asked, NOW_MS)
     assert transit(held, release(), NOW_MS + 1).phase == Stage.ACTIVE.phase
 
 
 def test_an_override_belongs_to_a_release() -> None:
     with pytest.raises(InvalidWrite, match="override_attestation"):
-        transit(None, Asked(Trigger.ENROLL, overrides_attestation=True), NOW_MS)
+        transit(None, TransitionRequest(Trigger.ENROLL, overrides_attestation=True), NOW_MS)
 
 
 def test_what_a_node_measured_fills_no_log() -> None:

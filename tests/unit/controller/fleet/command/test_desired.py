@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from controller.fleet.command.desired_state import DesiredStates, Kept, action_for
+from controller.fleet.command.desired_state import DesiredStates, MaintainedState, action_for
 from controller.fleet.supply.admission_policy import spec_digest
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.twin.change_rules import DEFAULT_UPDATE_S
@@ -136,10 +136,10 @@ def test_a_node_without_a_type_gets_the_content_of_its_only_component_or_none() 
 def test_a_node_keeps_to_its_desired_state_only_where_drift_is_corrected() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(target_version="1.4.7"))
-    assert not DesiredStates(root.state).kept_to(ROOT, "n1", SUNDAY_MS).apply.ByteSize()
+    assert not DesiredStates(root.state).maintained_state(ROOT, "n1", SUNDAY_MS).apply.ByteSize()
     correct = domain_pb2.DomainSpec(drift_correction=domain_pb2.DRIFT_CORRECTION_CORRECT)
     write(root, f"domains/{ROOT}", domain_spec=correct)
-    kept = DesiredStates(root.state).kept_to(ROOT, "n1", SUNDAY_MS)
+    kept = DesiredStates(root.state).maintained_state(ROOT, "n1", SUNDAY_MS)
     assert (kept.apply.target_version, kept.until_ms) == ("1.4.7", None)
 
 
@@ -152,11 +152,16 @@ def test_a_node_keeps_to_nothing_while_its_window_is_closed() -> None:
     write(root, f"domains/{ROOT}", domain_spec=spec)
     opens_ms = SUNDAY_MS + 2 * HOUR_MS
     desired = DesiredStates(root.state)
-    assert desired.kept_to(ROOT, "n1", SUNDAY_MS) == Kept(command_pb2.ApplyConfig(), opens_ms)
+    assert desired.maintained_state(ROOT, "n1", SUNDAY_MS) == MaintainedState(
+        command_pb2.ApplyConfig(), opens_ms
+    )
     last_begin_ms = SUNDAY_MS + 4 * HOUR_MS - DEFAULT_UPDATE_S * 1000
-    kept = desired.kept_to(ROOT, "n1", opens_ms)
+    kept = desired.maintained_state(ROOT, "n1", opens_ms)
     assert (kept.apply.target_version, kept.until_ms) == ("1.4.7", last_begin_ms)
-    assert desired.kept_to(ROOT, "n1", last_begin_ms + 1000).apply == command_pb2.ApplyConfig()
+    assert (
+        desired.maintained_state(ROOT, "n1", last_begin_ms + 1000).apply
+        == command_pb2.ApplyConfig()
+    )
 
 
 def test_an_update_by_a_rollout_uses_the_whole_window_and_an_emergency_needs_none() -> None:
@@ -169,10 +174,10 @@ def test_an_update_by_a_rollout_uses_the_whole_window_and_an_emergency_needs_non
     )
     write(root, "attempts/n1", rollout_attempt=updating)
     desired, end_ms = DesiredStates(root.state), SUNDAY_MS + 4 * HOUR_MS
-    assert desired.kept_to(ROOT, "n1", end_ms - 60_000).apply.target_version == "1.4.7"
-    assert desired.kept_to(ROOT, "n1", end_ms).apply == command_pb2.ApplyConfig()
+    assert desired.maintained_state(ROOT, "n1", end_ms - 60_000).apply.target_version == "1.4.7"
+    assert desired.maintained_state(ROOT, "n1", end_ms).apply == command_pb2.ApplyConfig()
     write(root, "rollouts/r1", rollout=rollout_pb2.RolloutSpec(override_constraints="CVE-2026-1"))
-    assert desired.kept_to(ROOT, "n1", end_ms).apply.target_version == "1.4.7"
+    assert desired.maintained_state(ROOT, "n1", end_ms).apply.target_version == "1.4.7"
 
 
 def test_other_components_come_with_the_content_of_their_own_versions() -> None:

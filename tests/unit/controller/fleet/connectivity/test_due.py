@@ -8,7 +8,7 @@ from dataclasses import fields
 import numpy as np
 import pytest
 
-from controller.fleet.connectivity.due import Columns, evidence_due, measurement_behind
+from controller.fleet.connectivity.due import Columns, evidence_due, format_measurement
 from controller.fleet.connectivity.spectrum import Evidence, Mode, Thresholds
 
 LIMITS = Thresholds(autonomous_after_s=10.0, disconnected_after_s=60.0, rtt_settle_s=5.0)
@@ -59,7 +59,7 @@ def test_evidence_is_there_once_its_time_has_come(
     columns = row(**measured)
     assert due(columns, before_s) == []
     assert due(columns, at_s) == [evidence]
-    told = measurement_behind(evidence, columns, 0, LIMITS, "", at_s)
+    told = format_measurement(evidence, columns, 0, LIMITS, "", at_s)
     assert any(letter.isdigit() for letter in told)
 
 

@@ -47,11 +47,11 @@ def watched(state: PeerLinkState = UP, heard_s: float | None = 0.0) -> PeerLinks
 
 
 def linked(links: PeerLinks, now_s: float, *, in_sync: bool = True) -> PeerChange | None:
-    return links.look(CHILD, Contact(now_s, in_sync), LIMIT_S, now_s)
+    return links.update(CHILD, Contact(now_s, in_sync), LIMIT_S, now_s)
 
 
 def gone(links: PeerLinks, now_s: float) -> PeerChange | None:
-    return links.look(CHILD, Contact(None, None), LIMIT_S, now_s)
+    return links.update(CHILD, Contact(None, None), LIMIT_S, now_s)
 
 
 def test_a_link_that_is_gone_for_long_is_down_since_it_was_last_heard() -> None:
@@ -69,8 +69,8 @@ def test_a_link_that_is_gone_for_long_is_down_since_it_was_last_heard() -> None:
 def test_a_session_that_no_look_found_is_lost_as_well() -> None:
     links = watched(heard_s=None)
     assert gone(links, 1.0) is None
-    assert links.look(CHILD, Contact(1.5, None), LIMIT_S, 2.0) is None
-    change = links.look(CHILD, Contact(1.5, None), LIMIT_S, 11.0)
+    assert links.update(CHILD, Contact(1.5, None), LIMIT_S, 2.0) is None
+    change = links.update(CHILD, Contact(1.5, None), LIMIT_S, 11.0)
     assert change is not None
     assert (change.state, change.heard_s) == (DOWN, 1.5)
 

@@ -11,8 +11,8 @@ from controller.fleet.enrollment.enrollments import (
     MAX_PENDING,
     WAITS_MS,
     Newcomer,
+    OpenCounts,
     Outcome,
-    Waiting,
     admit,
     decided,
 )
@@ -38,7 +38,7 @@ class Zone:
         self.controller: MemoryController = root_controller()
         self.state = self.controller.state
         self.now_ms = T0_MS
-        self.waiting = Waiting(self.state)
+        self.waiting = OpenCounts(self.state)
         self.issued: list[Any] = []
 
     def write(self, subject: str, aspect: Aspect, body: Any) -> None:
@@ -206,7 +206,7 @@ def test_what_is_open_is_counted_from_facts_alone(zone: Zone) -> None:
     zone.token("t1")
     zone.comes(zone.token("t2"))
     zone.token("t3")
-    for waiting in (zone.waiting, Waiting(zone.state)):
+    for waiting in (zone.waiting, OpenCounts(zone.state)):
         assert waiting.open_tokens(ROOT, zone.now_ms) == 2
         assert waiting.open_tokens(ROOT, zone.now_ms + HOUR_MS) == 0
 

@@ -14,8 +14,8 @@ from controller.fleet.lifecycle.evidence import (
     CURRENT,
     Automation,
     NodeFacts,
-    leaning,
-    moves_at_once,
+    immediate_transitions,
+    pending_transition,
 )
 from controller.fleet.lifecycle.stages import TRANSITIONS, Stage, Trigger, stage_of
 from souverix.v1 import node_pb2
@@ -28,11 +28,11 @@ BY_HEALTH: dict[str, Any] = {"decided_by": "controller:c", "previous_phase": Sta
 
 
 def at_once(facts: NodeFacts, **automation: Any) -> list[Trigger]:
-    return [asked.transition for asked in moves_at_once(facts, Automation(**automation))]
+    return [asked.transition for asked in immediate_transitions(facts, Automation(**automation))]
 
 
 def lean(facts: NodeFacts, **automation: Any) -> Trigger | None:
-    towards = leaning(facts, Automation(**automation))
+    towards = pending_transition(facts, Automation(**automation))
     return towards.transition if towards is not None else None
 
 
@@ -57,7 +57,7 @@ def test_every_stage_by_every_evidence() -> None:
 
 def test_every_move_is_one_of_the_table() -> None:
     at = stage_of(known(Stage.PROVISIONING).recorded)
-    for asked in moves_at_once(known(Stage.PROVISIONING), Automation()):
+    for asked in immediate_transitions(known(Stage.PROVISIONING), Automation()):
         at = TRANSITIONS[at, asked.transition].to
     assert at is Stage.ACTIVE
     assert (Stage.ACTIVE, T.DEGRADE) in TRANSITIONS
@@ -65,10 +65,10 @@ def test_every_move_is_one_of_the_table() -> None:
 
 
 def test_reasons_tell_the_evidence() -> None:
-    enroll, activate = moves_at_once(known(Stage.PROVISIONING), Automation())
+    enroll, activate = immediate_transitions(known(Stage.PROVISIONING), Automation())
     assert enroll.reason == "its agent was admitted: LIVE, first_contact"
     assert activate.reason == "its agent reports: health OK, version 1.2.3"
-    towards = leaning(known(Stage.ACTIVE, health=FAILED), Automation(degrade_after_s=5))
+    towards = pending_transition(known(Stage.ACTIVE, health=FAILED), Automation(degrade_after_s=5))
     assert towards is not None
     assert (towards.after_s, towards.reason) == (5, "health FAILED for 5 s: disk full")
 

@@ -10,7 +10,7 @@ from controller.fleet.lifecycle.stages import Stage, Trigger
 from controller.fleet.lifecycle.transitions import (
     CHECKLIST,
     MAX_MAINTENANCE_S,
-    Asked,
+    TransitionRequest,
     expired,
     transit,
 )
@@ -28,7 +28,9 @@ def at(stage: Stage, **fields: Any) -> lifecycle_pb2.LifecycleState:
 
 
 def test_a_transition_keeps_where_it_came_from_why_and_who() -> None:
-    asked = Asked(T.QUARANTINE, "bad seal", exit_condition="new firmware", decided_by="user:a")
+    asked = TransitionRequest(
+        T.QUARANTINE, "bad seal", exit_condition="new firmware", decided_by="user:a"
+    )
     entered = transit(at(Stage.MAINTENANCE_SCHEDULED), asked, NOW_MS)
     assert entered.phase == lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED
     assert entered.previous_phase == lifecycle_pb2.LIFECYCLE_PHASE_UPDATING
@@ -40,7 +42,7 @@ def test_a_transition_keeps_where_it_came_from_why_and_who() -> None:
 
 def test_an_illegal_transition_names_the_legal_ones() -> None:
     with pytest.raises(WrongState, match="ENROLL") as refused:
-        transit(at(Stage.PROVISIONING), Asked(T.ACTIVATE), NOW_MS)
+        transit(at(Stage.PROVISIONING), TransitionRequest(T.ACTIVATE), NOW_MS)
     assert refused.value.metadata["state"] == "PROVISIONING"
     assert refused.value.metadata["legal"].split(", ") == [
         "ENROLL",
@@ -50,60 +52,69 @@ def test_an_illegal_transition_names_the_legal_ones() -> None:
         "REPLACE_HARDWARE",
     ]
     with pytest.raises(WrongState, match="legal there: CONFIRM_DECOMMISSION_STEP"):
-        transit(at(Stage.RETIRED), Asked(T.ACTIVATE), NOW_MS)
+        transit(at(Stage.RETIRED), TransitionRequest(T.ACTIVATE), NOW_MS)
 
 
 @pytest.mark.parametrize(
     ("asked", "field"),
     [
-        (Asked(T.QUARANTINE, exit_condition="x"), "reason"),
-        (Asked(T.QUARANTINE, "why"), "exit_condition"),
-        (Asked(T.RELEASE_FROM_QUARANTINE), "reason"),
-        (Asked(T.BEGIN_EMERGENCY_DECOMMISSION), "reason"),
-        (Asked(T.ENTER_MAINTENANCE), "expire_time"),
-        (Asked(T.ENTER_MAINTENANCE, expire_ms=NOW_MS), "expire_time"),
+        (TransitionRequest(T.QUARANTINE, exit_condition="x"), "reason"),
+        (TransitionRequest(T.QUARANTINE, "why"), "exit_condition"),
+        (TransitionRequest(T.RELEASE_FROM_QUARANTINE), "reason"),
+        (TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION), "reason"),
+        (TransitionRequest(T.ENTER_MAINTENANCE), "expire_time"),
+        (TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS), "expire_time"),
         (
-            Asked(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + MAX_MAINTENANCE_S * 1000 + 1),
+            TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + MAX_MAINTENANCE_S * 1000 + 1),
             "expire_time",
         ),
-        (Asked(T.ENROLL, expire_ms=NOW_MS + HOUR_MS), "expire_time"),
-        (Asked(T.CONFIRM_DECOMMISSION_STEP), "step"),
-        (Asked(T.CONFIRM_DECOMMISSION_STEP, step=UNHEARD_STEP), "step"),
-        (Asked(T.REPLACE_HARDWARE), "hardware"),
+        (TransitionRequest(T.ENROLL, expire_ms=NOW_MS + HOUR_MS), "expire_time"),
+        (TransitionRequest(T.CONFIRM_DECOMMISSION_STEP), "step"),
+        (TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=UNHEARD_STEP), "step"),
+        (TransitionRequest(T.REPLACE_HARDWARE), "hardware"),
     ],
 )
-def test_what_a_transition_must_bring_is_named(asked: Asked, field: str) -> None:
+def test_what_a_transition_must_bring_is_named(asked: TransitionRequest, field: str) -> None:
     with pytest.raises(InvalidWrite) as refused:
         transit(at(Stage.ACTIVE), asked, NOW_MS)
     assert refused.value.metadata["field"] == field
 
 
 def test_a_graceful_decommissioning_goes_through_its_checklist() -> None:
-    state = transit(at(Stage.ACTIVE), Asked(T.BEGIN_DECOMMISSION, "old"), NOW_MS)
+    state = transit(at(Stage.ACTIVE), TransitionRequest(T.BEGIN_DECOMMISSION, "old"), NOW_MS)
     for number, step in enumerate(CHECKLIST):
         with pytest.raises(WrongState) as early:
-            transit(state, Asked(T.RETIRE), NOW_MS)
+            transit(state, TransitionRequest(T.RETIRE), NOW_MS)
         assert len(early.value.metadata["missing"].split(",")) == len(CHECKLIST) - number
-        state = transit(state, Asked(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS)
+        state = transit(state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS)
         with pytest.raises(WrongState, match="already"):
-            transit(state, Asked(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS)
-    retired = transit(state, Asked(T.RETIRE), NOW_MS)
+            transit(state, TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=step), NOW_MS)
+    retired = transit(state, TransitionRequest(T.RETIRE), NOW_MS)
     assert retired.phase == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
     assert list(retired.completed_steps) == list(CHECKLIST)
 
 
 def test_an_emergency_needs_no_checklist() -> None:
-    state = transit(at(Stage.ACTIVE), Asked(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"), NOW_MS)
-    assert transit(state, Asked(T.RETIRE), NOW_MS).phase == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
+    state = transit(
+        at(Stage.ACTIVE), TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"), NOW_MS
+    )
+    assert (
+        transit(state, TransitionRequest(T.RETIRE), NOW_MS).phase
+        == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
+    )
 
 
 def test_after_an_emergency_the_wipe_stays_open_until_it_is_confirmed() -> None:
-    wiped = Asked(T.CONFIRM_DECOMMISSION_STEP, step=lifecycle_pb2.DECOMMISSION_STEP_WIPED)
-    moved = Asked(T.CONFIRM_DECOMMISSION_STEP, step=CHECKLIST[0])
-    state = transit(at(Stage.ACTIVE), Asked(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"), NOW_MS)
+    wiped = TransitionRequest(
+        T.CONFIRM_DECOMMISSION_STEP, step=lifecycle_pb2.DECOMMISSION_STEP_WIPED
+    )
+    moved = TransitionRequest(T.CONFIRM_DECOMMISSION_STEP, step=CHECKLIST[0])
+    state = transit(
+        at(Stage.ACTIVE), TransitionRequest(T.BEGIN_EMERGENCY_DECOMMISSION, "stolen"), NOW_MS
+    )
     with pytest.raises(WrongState, match="only DECOMMISSION_STEP_WIPED"):
         transit(state, moved, NOW_MS)
-    retired = transit(state, Asked(T.RETIRE), NOW_MS)
+    retired = transit(state, TransitionRequest(T.RETIRE), NOW_MS)
     for each in (state, retired):
         assert each.wipe_not_confirmed
         after = transit(each, wiped, NOW_MS)
@@ -115,7 +126,7 @@ def test_after_an_emergency_the_wipe_stays_open_until_it_is_confirmed() -> None:
 
 
 def test_maintenance_ends_by_itself_when_its_time_is_over() -> None:
-    asked = Asked(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + HOUR_MS)
+    asked = TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + HOUR_MS)
     state = transit(at(Stage.DEGRADED), asked, NOW_MS)
     assert expired(state, NOW_MS + HOUR_MS - 1) is None
     ended = expired(state, NOW_MS + HOUR_MS)
@@ -130,7 +141,7 @@ def test_maintenance_ends_by_itself_when_its_time_is_over() -> None:
 def test_replaced_hardware_is_kept_in_the_history() -> None:
     old = supply_chain_pb2.HardwareIdentity(serial="HW-1")
     new = supply_chain_pb2.HardwareIdentity(serial="HW-2")
-    asked = Asked(T.REPLACE_HARDWARE, "broken board", hardware=new, old_hardware=old)
+    asked = TransitionRequest(T.REPLACE_HARDWARE, "broken board", hardware=new, old_hardware=old)
     entered = transit(at(Stage.MAINTENANCE_UNSCHEDULED), asked, NOW_MS)
     assert entered.phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
     assert entered.replaced_hardware == old

@@ -9,7 +9,7 @@ from controller.fleet.rollout.attempts import (
     REACTION_MS,
     TRANSITIONS,
     Limits,
-    Seen,
+    Observation,
     State,
     observe,
 )
@@ -63,7 +63,7 @@ def seen(
     after_ms: int = 1000,
     *,
     is_live: bool = True,
-) -> Seen | None:
+) -> Observation | None:
     live_since_ms = BEGAN_MS - 60_000 if is_live else None
     return observe(attempt, report, Limits(SOAK_MS, TIMEOUT_MS), BEGAN_MS + after_ms, live_since_ms)
 
@@ -71,14 +71,17 @@ def seen(
 @pytest.mark.parametrize(
     ("told", "expected"),
     [
-        (report(10), Seen.TARGET_IN_FORCE),
+        (report(10), Observation.TARGET_IN_FORCE),
         (report(-10), None),
         (report(10, version="1.0"), None),
         (report(10, health=UNKNOWN), None),
-        (report(10, health=DEGRADED), Seen.UNHEALTHY),
+        (report(10, health=DEGRADED), Observation.UNHEALTHY),
         (report(10, version="1.0", update=node_pb2.UPDATE_STATE_SUCCEEDED), None),
         (report(10, update=node_pb2.UPDATE_STATE_VERIFYING), None),
-        (report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK), Seen.FELL_BACK),
+        (
+            report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK),
+            Observation.FELL_BACK,
+        ),
     ],
     ids=[
         "the target after the beginning",
@@ -92,44 +95,47 @@ def seen(
     ],
 )
 def test_only_the_measured_target_and_health_are_evidence(
-    told: node_pb2.ActualState, expected: Seen | None
+    told: node_pb2.ActualState, expected: Observation | None
 ) -> None:
     assert seen(attempt(), told) is expected
 
 
 def test_a_node_that_was_degraded_before_may_stay_so() -> None:
-    assert seen(attempt(known=DEGRADED), report(10, health=DEGRADED)) is Seen.TARGET_IN_FORCE
+    assert seen(attempt(known=DEGRADED), report(10, health=DEGRADED)) is Observation.TARGET_IN_FORCE
 
 
 def test_the_soak_time_begins_when_the_node_shows_the_target() -> None:
     soaking = attempt(State.SOAKING, since_ms=50_000)
     assert seen(soaking, report(50_000), SOAK_MS) is None
-    assert seen(soaking, report(50_000), 50_000 + SOAK_MS) is Seen.SOAKED
+    assert seen(soaking, report(50_000), 50_000 + SOAK_MS) is Observation.SOAKED
     assert seen(soaking, report(50_000), 50_000 + SOAK_MS, is_live=False) is None
 
 
 def test_a_linked_node_that_had_the_target_before_need_not_report_again() -> None:
     assert seen(attempt(), report(-10), REACTION_MS - 1) is None
-    assert seen(attempt(), report(-10), REACTION_MS) is Seen.TARGET_IN_FORCE
+    assert seen(attempt(), report(-10), REACTION_MS) is Observation.TARGET_IN_FORCE
     assert seen(attempt(), report(-10), REACTION_MS, is_live=False) is None
     assert seen(attempt(), report(-10, version="1.0"), REACTION_MS) is None
 
 
 def test_a_node_that_has_just_come_back_gets_time_to_report() -> None:
     now_ms, limits = BEGAN_MS + 5 * REACTION_MS, Limits(SOAK_MS, TIMEOUT_MS)
-    for linked_ms, expected in ((REACTION_MS - 1, None), (REACTION_MS, Seen.TARGET_IN_FORCE)):
+    for linked_ms, expected in (
+        (REACTION_MS - 1, None),
+        (REACTION_MS, Observation.TARGET_IN_FORCE),
+    ):
         assert observe(attempt(), report(-10), limits, now_ms, now_ms - linked_ms) is expected
 
 
 def test_an_earlier_update_to_the_target_that_failed_says_nothing_about_this_one() -> None:
     failed_before = report(-10, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
-    assert seen(attempt(), failed_before, REACTION_MS) is Seen.TARGET_IN_FORCE
+    assert seen(attempt(), failed_before, REACTION_MS) is Observation.TARGET_IN_FORCE
 
 
 def test_a_node_that_is_silent_until_the_deadline_is_overdue() -> None:
     away = seen(attempt(), report(-10), TIMEOUT_MS + SOAK_MS, is_live=False)
     unchanged = seen(attempt(), report(-10, version="1.0"), TIMEOUT_MS + SOAK_MS)
-    assert (away, unchanged) == (Seen.OVERDUE, Seen.OVERDUE)
+    assert (away, unchanged) == (Observation.OVERDUE, Observation.OVERDUE)
 
 
 def test_final_states_are_final() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.features.rollouts.accounts import Rollout
-from controller.features.rollouts.run import Own, next_run
+from controller.features.rollouts.run import OwnNodes, next_run
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import rollout_pb2
 
@@ -15,9 +15,9 @@ def test_a_reduced_budget_holds_also_in_the_domains_below() -> None:
     for step in range(20):
         spec.max_unavailable = 10 if step < 10 else 1
         told = [below] if below.holder else []
-        empty = Own([rollout_pb2.RolloutWaveCounts()], none)
+        empty = OwnNodes([rollout_pb2.RolloutWaveCounts()], none)
         top = next_run(top, "top", Rollout(spec, order, None, None, told, 1), empty).run
-        own = Own([rollout_pb2.RolloutWaveCounts(ready=left)], none)
+        own = OwnNodes([rollout_pb2.RolloutWaveCounts(ready=left)], none)
         due = next_run(below, "below", Rollout(spec, order, top, top, [], 0), own)
         below, left = due.run, left - due.may_begin
         updating.append(due.may_begin)

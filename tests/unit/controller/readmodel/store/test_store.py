@@ -194,7 +194,7 @@ async def test_replay_does_not_wait_for_a_disk_that_takes_no_writes(
     monkeypatch.setattr(StoreFile, "write", refuse)
     log.add_nodes(20)
     opened.follow()
-    await asyncio.wait_for(opened.store.relieve(), DEADLINE_S)
+    await asyncio.wait_for(opened.store.wait_for_writer(), DEADLINE_S)
     assert contents(opened.state) == contents(log.controller.state)
 
 
@@ -204,7 +204,7 @@ async def test_replay_waits_for_the_file(
     monkeypatch.setattr(under_test, "MAX_CHANGED_SUBJECTS", 10)
     log.add_nodes(20)
     opened.follow()
-    await asyncio.wait_for(opened.store.relieve(), DEADLINE_S)
+    await asyncio.wait_for(opened.store.wait_for_writer(), DEADLINE_S)
     assert opened.cold() == 15
 
 
