@@ -143,7 +143,6 @@ def test_only_the_nodes_programs_can_read_a_secret(running: Running, tmp_path: P
     [bundle] = (tmp_path / "bundle").iterdir()
     verbs = (
         ("describe", "node"),
-        ("describe", "node", "--all-fields"),
         ("get", "node"),
         ("get", "drift"),
         ("get", "history"),

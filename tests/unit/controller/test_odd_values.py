@@ -57,7 +57,7 @@ ASPECTS = (
 )  # fmt: skip
 
 COMMANDS = (
-    "get nodes", "get nodes -o json", "describe node odd", "describe node odd --all-fields", "get history odd",
+    "get nodes", "get nodes -o json", "describe node odd", "get history odd",
     "get history odd --type events", "get history odd --type connectivity", "get history odd --type lifecycle",
     "get observations odd -o json", "get attention", "get attention -o json", "get overview", f"get drift {ZONE}",
     "get drift nodes/odd",

@@ -191,22 +191,22 @@ HISTORIES: dict[str, tuple[type[Any], Columns]] = {
     default=20,
 )
 @option("--reports", "Include the node's own reports in the timeline.")
-@option("--all-fields", "Show every field of the node instead.")
+@option("--summary", "Leave out the list of all fields.")
 def describe_node(
     session: Session,
     name: str,
     field: str | None,
     events: int,
     reports: bool,
-    all_fields: bool,
+    summary: bool,
     **as_of: Any,
 ) -> None:
-    """Show one node: its desired and reported state, and its newest events.
+    """Show all fields of a node, then its desired beside its reported state, and its newest events.
 
     \b
     souverixctl describe node a1-gw-1
     souverixctl describe node a1-gw-1 --why target_version
-    souverixctl describe node a1-gw-1 --as-of 2h
+    souverixctl describe node a1-gw-1 --summary --as-of 2h
     """
     as_of_time = as_of["as_of_time"]
     if field:
@@ -214,21 +214,21 @@ def describe_node(
         _show_why(session, node_pb2.ExplainNodeRequest(name=name, field=field))
         return
     reply, twin = NODES.fetch(session, name, **as_of)
-    if all_fields:
-        present_details(session, reply, twin)
-        return
     query = node_pb2.ListNodeEventsRequest(
         name=name,
-        page_size=max(1, events),
+        page_size=events,
         aspects=() if reports else TIMELINE_ASPECTS,
         end_time=as_of_time,
     )
-    timeline = session.connection.call(query)
+    timeline = session.connection.call(query) if events else node_pb2.ListNodeEventsResponse()
     if not session.output.is_table:
         session.output.document({"node": as_document(twin), **as_document(timeline)})
         return
     if as_of_time:
         session.output.note(f"state as known at {format_time(as_of_time)}")
+    if not summary:
+        present_details(session, reply, twin)
+        session.output.line()
     show_table(session, NODES.columns, [twin])
     session.output.line()
     session.output.table(("", "DESIRED", "ACTUAL", ""), _side_by_side(twin), "")
