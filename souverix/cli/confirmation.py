@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from souverix.cli.errors import BadInput
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput
 from souverix.formatting import counted
 from souverix.settings.options import option
 

@@ -12,9 +12,9 @@ from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import Message
 from google.protobuf.struct_pb2 import Struct
 
-from souverix.cli.errors import BadInput
 from souverix.cli.output.document_values import Secret
 from souverix.cli.output.json_yaml import read_document_text, read_documents_text, read_flag_value
+from souverix.client.errors import BadInput
 from souverix.trust.bounded_files import read_bounded
 
 # Controllers refuse events above 1 MiB, so a larger file cannot be a valid document.

@@ -11,11 +11,11 @@ import click
 
 from souverix.cli import options, verbs
 from souverix.cli.documents import parse_into, read_document
-from souverix.cli.errors import ETAG_MISMATCH, BadInput, Refused
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.requests import repeat_if_changed
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
+from souverix.client.errors import ETAG_MISMATCH, BadInput, Refused
 
 ABOUT_LABELS = (
     "KEY=VALUE adds or changes a label, and KEY- removes it. Other labels stay, also those that somebody else writes"

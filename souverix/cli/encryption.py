@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli.documents import Encrypt
-from souverix.cli.errors import BadInput
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput
 from souverix.trust.agent_proofs import encryption_key_message
 from souverix.trust.certificates import parse_der, verify_chain
 from souverix.trust.errors import CertificateRefused, Reason

@@ -4,18 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from souverix.cli.exit_codes import ExitCode as ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.client import StatusCode
-from souverix.client.errors import ETAG_MISMATCH as ETAG_MISMATCH
-from souverix.client.errors import POLICIES_NOT_CURRENT as POLICIES_NOT_CURRENT
-from souverix.client.errors import BadInput as BadInput
-from souverix.client.errors import ClientError
-from souverix.client.errors import Refused as Refused
-from souverix.client.errors import WaitedTooLong as WaitedTooLong
+from souverix.client.errors import BadInput, ClientError, Refused, WaitedTooLong
 from souverix.trust.errors import FilesUnusable, KeyUnreadable, NameInvalid, TrustError
-
-CtlError = ClientError
-
 
 _EXIT_CODES: Mapping[object, ExitCode] = {
     BadInput: ExitCode.USAGE,
@@ -34,26 +26,26 @@ _EXIT_CODES: Mapping[object, ExitCode] = {
 }
 
 
-class NotIntact(CtlError):
+class NotIntact(ClientError):
     """Data does not match its digest or its signatures. The operator must investigate before trusting it."""
 
     exit_code = ExitCode.NOT_INTACT
 
 
-def exit_code_of(error: CtlError) -> ExitCode:
+def exit_code_of(error: ClientError) -> ExitCode:
     """Returns the exit code of a run that ends with this error."""
     kind = error.code if isinstance(error, Refused) else type(error)
     own: ExitCode = getattr(error, "exit_code", ExitCode.FAILED)
     return _EXIT_CODES.get(kind, own)
 
 
-def as_ctl_error(error: Exception) -> CtlError | None:
+def as_ctl_error(error: Exception) -> ClientError | None:
     """Converts an error about files, keys and certificates into one of this program, with advice and an exit code.
 
     Returns None for an error that no operator can cause.
     """
     match error:
-        case CtlError():
+        case ClientError():
             return error
         case NameInvalid():
             return BadInput(str(error))
@@ -62,7 +54,7 @@ def as_ctl_error(error: Exception) -> CtlError | None:
         case FilesUnusable():
             return BadInput(str(error), "see --help for the files that are needed")
         case TrustError():
-            return CtlError(str(error))
+            return ClientError(str(error))
         case OSError():
             where = f"{error.filename}: " if error.filename else ""
             return BadInput(f"{where}{error.strerror or error}")

@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 import click
 from google.protobuf.message_factory import GetMessageClass
 
-from souverix.cli.errors import BadInput
 from souverix.cli.global_options import LIST_FORMATS, Format, format_option
 from souverix.cli.options import selector_option, short_name
 from souverix.cli.output.output import Cell
@@ -18,6 +17,7 @@ from souverix.cli.results import Columns, cells, present_rows
 from souverix.cli.selectors import Selector
 from souverix.cli.session import Session
 from souverix.client.client import Unary
+from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
 from souverix.settings.options import Decorator, combined, option
 

@@ -12,9 +12,9 @@ from click.core import ParameterSource
 
 from souverix.cli import completion
 from souverix.cli.documents import read_secret
-from souverix.cli.errors import BadInput
 from souverix.cli.output.times import parse_duration, time_ago
 from souverix.cli.selectors import Selector, parse_selector
+from souverix.client.errors import BadInput
 from souverix.formatting import enum_name
 from souverix.settings.options import Decorator, combined, option
 
@@ -22,10 +22,10 @@ from souverix.settings.options import Decorator, combined, option
 class EnumChoice(click.Choice[str]):
     """The words of an enum of the API, such as edge-zone for DOMAIN_KIND_EDGE_ZONE. EDGE_ZONE is accepted, too."""
 
-    def __init__(self, enum: Any, most: int | None = None, also: Sequence[str] = ()) -> None:
-        """`most` limits the choice to the first words. `also` are further words, which the verb handles itself."""
+    def __init__(self, enum: Any, first_n: int | None = None, also: Sequence[str] = ()) -> None:
+        """`first_n` limits the choice to the first words. `also` are further words, which the verb handles itself."""
         words = [enum_name(enum.DESCRIPTOR, number) for number in enum.values() if number]
-        super().__init__([*map(plain, words[:most]), *also], case_sensitive=False)
+        super().__init__([*map(plain, words[:first_n]), *also], case_sensitive=False)
 
     def normalize_choice(self, choice: object, ctx: click.Context | None) -> str:
         """Returns the form in which words are compared."""

@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from souverix.cli.documents import read_configuration, refuse_secret, split_assignment
-from souverix.cli.errors import ETAG_MISMATCH, Refused
 from souverix.cli.session import Session
 from souverix.client.client import Unary
+from souverix.client.errors import ETAG_MISMATCH, Refused
 from souverix.formatting import enum_name
 
 Reply = TypeVar("Reply")
@@ -104,11 +104,11 @@ def fill_spec(spec: Any, given: Mapping[str, Any]) -> list[str]:
                 del spec.components[name]
         paths.append("components")
     if "assignments" in given:
-        held = spec.configuration if spec.HasField("configuration") else None
+        current = spec.configuration if spec.HasField("configuration") else None
         document = read_configuration(
             given["config_file"],
             given["assignments"],
-            held,
+            current,
             given.get("secrets", ()),
             given.get("encrypt", refuse_secret),
         )

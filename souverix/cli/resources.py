@@ -17,7 +17,6 @@ from google.protobuf.message_factory import GetMessageClass
 from souverix.cli import listing, options, verbs
 from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
 from souverix.cli.documents import read_resource
-from souverix.cli.errors import BadInput, Refused
 from souverix.cli.output.output import as_document
 from souverix.cli.requests import (
     changes_parts,
@@ -29,6 +28,7 @@ from souverix.cli.requests import (
 )
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
+from souverix.client.errors import BadInput, Refused
 from souverix.formatting import whole_numbers
 from souverix.settings.options import Decorator, combined
 from souverix.v1 import node_pb2
@@ -205,8 +205,7 @@ class Resource:
         versions: Callable[[], tuple[Any, Any]],
         given: Mapping[str, Any],
     ) -> None:
-        """Confirms a write. `versions` returns the resource before and after it; most domains are too small for that.
-        """
+        """Confirms a write. `versions` returns the resource before and after it; most domains are too small for that."""
 
         def count_nodes() -> int | None:
             try:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from souverix.cli.errors import BadInput
+from souverix.client.errors import BadInput
 
 # Without `*`, quotes and `\`, which have a meaning in filters.
 _WORD = r"""[^\s,()=!<>*"'\\]"""

@@ -16,11 +16,11 @@ import click
 
 from souverix.cli import completion
 from souverix.cli.connection import Connection, client_context, context_fields
-from souverix.cli.errors import BadInput
 from souverix.cli.global_options import LIST_FORMATS, Format, global_options, settings_of
 from souverix.cli.groups import Group
 from souverix.cli.output.output import Output
 from souverix.client import Refused
+from souverix.client.errors import BadInput
 from souverix.settings.declaration import from_table
 from souverix.telemetry.context import begin, parse
 from souverix.telemetry.port import NO_SPAN, OFF, TelemetryUnavailable
@@ -65,17 +65,17 @@ class Session:
     def trace(self) -> str:
         """The trace context that all calls of this run carry, or empty. Raises BadInput."""
         given = str(self._settings.get("traceparent") or "")
-        held = parse(given)
-        if given not in ("", NEW_TRACE) and not held:
+        inherited = parse(given)
+        if given not in ("", NEW_TRACE) and not inherited:
             raise BadInput(
                 f"{given!r} is not a trace context",
                 'use the W3C format 00-TRACE-SPAN-01, or "new" to start a trace',
             )
         endpoint = str(self._settings.get("otlp_endpoint") or "")
-        trace = begin() if given == NEW_TRACE and not endpoint else held
+        trace = begin() if given == NEW_TRACE and not endpoint else inherited
         if endpoint:
-            trace = self._begin_span(endpoint, held)
-        if trace and not held:
+            trace = self._begin_span(endpoint, inherited)
+        if trace and not inherited:
             self.output.note(f"trace {trace.split('-')[1]}")
         return trace
 

@@ -10,11 +10,11 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 
 from souverix.cli import options, verbs
-from souverix.cli.errors import BadInput, Refused, WaitedTooLong
 from souverix.cli.output.times import seconds_of
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import Client, StatusCode
+from souverix.client.errors import BadInput, Refused, WaitedTooLong
 from souverix.formatting import enum_name, format_duration
 from souverix.settings.options import option
 

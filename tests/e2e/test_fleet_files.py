@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from tests.e2e.ctl import Ctl
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan

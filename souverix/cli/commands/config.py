@@ -11,12 +11,12 @@ from typing import Any
 import click
 import tomlkit
 
-from souverix.cli.errors import BadInput
 from souverix.cli.global_options import complete_context, format_option
 from souverix.cli.output.table import Key, Minor, Wide
 from souverix.cli.session import Session, Verbs
 from souverix.client import Context
 from souverix.client.contexts import ContextsFile, context_in_use
+from souverix.client.errors import BadInput
 from souverix.trust.durable_files import write_durably
 
 #: The fields of a context that are paths.

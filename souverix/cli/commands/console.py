@@ -13,9 +13,9 @@ from pathlib import Path
 
 import click
 
-from souverix.cli.errors import BadInput
 from souverix.cli.session import Session, Verb
 from souverix.client import AsyncClient, Context
+from souverix.client.errors import BadInput
 from souverix.console.settings import is_private
 from souverix.settings.options import option
 from souverix.trust.certificate_tokens import sign_token

@@ -20,8 +20,8 @@ from souverix.cli.commands.fleet.relationships import RELATIONSHIPS
 from souverix.cli.commands.fleet.rollouts import ROLLOUTS
 from souverix.cli.commands.trust.access import BINDINGS
 from souverix.cli.documents import parse_into, placed, read_documents
-from souverix.cli.errors import BadInput, CtlError
 from souverix.cli.resources import COMPUTED, Resource
+from souverix.client.errors import BadInput, ClientError
 
 #: The kinds of resources in files, by their fields. Those that others need come first. Role bindings are last, because
 #: they can take away the caller's own role.
@@ -91,12 +91,12 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
 
 
 def file_of(kind: Resource, resource: Any) -> tuple[Path, dict[str, Any]]:
-    """Returns the file of a resource below the directory of an export, and its document. Raises CtlError."""
+    """Returns the file of a resource below the directory of an export, and its document. Raises ClientError."""
     home = getattr(resource, "domain", resource.id)
     collection = resource.name.split("/")[-2]
     path = Path(home, "domain" if kind is DOMAINS else f"{collection}/{resource.id}")
     if path.is_absolute() or ".." in path.parts:
-        raise CtlError(f"the controller sent a name that is not valid: {resource.name}")
+        raise ClientError(f"the controller sent a name that is not valid: {resource.name}")
     unowned = kind.message()
     unowned.CopyFrom(resource)
     if OWNER_LABEL in unowned.spec.labels:

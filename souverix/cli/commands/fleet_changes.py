@@ -12,12 +12,12 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from souverix.cli import options
 from souverix.cli.commands.declarations import KINDS, OWNER_LABEL, Declaration, declared_fields
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.errors import BadInput, Refused
 from souverix.cli.listing import items_of
 from souverix.cli.requests import fill
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import StatusCode
+from souverix.client.errors import BadInput, Refused
 
 
 @dataclass(frozen=True)

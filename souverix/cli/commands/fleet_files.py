@@ -18,11 +18,12 @@ from souverix.cli.commands.declarations import KINDS, file_of, read_declarations
 from souverix.cli.commands.fleet.rollouts import ENDED
 from souverix.cli.commands.fleet_changes import Change, list_declared, plan
 from souverix.cli.confirmation import FEW_NODES, confirm, yes_option
-from souverix.cli.errors import CtlError, ExitCode, Refused
+from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import styled
 from souverix.cli.results import warn_of_writes
 from souverix.cli.session import Session, Verb
+from souverix.client.errors import ClientError, Refused
 from souverix.formatting import counted
 from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
@@ -105,7 +106,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
                 if change.obstacle:
                     raise change.obstacle
                 receipts.append(session.connection.call(change.request).receipt)
-            except CtlError as refusal:
+            except ClientError as refusal:
                 refusals.append((change, refusal))
     output.note(f"{counted(len(receipts), 'change')} made")
     warn_of_writes(session, receipts)
@@ -113,7 +114,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
         output.note(f"not made: {change.action} {change.subject}", "bold red")
         output.error(error)
     if refusals:
-        raise CtlError(
+        raise ClientError(
             f"{len(refusals)} of {counted(len(changes), 'change')} could not be made",
             "remove the causes above, and repeat the command: it makes only what is missing",
         )
@@ -157,8 +158,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
 
 
 def _count_nodes(session: Session, changes: Sequence[Change]) -> int | None:
-    """Returns an upper bound of the nodes that are changed, or None if it is unknown. Two changes may count one twice.
-    """
+    """Returns an upper bound of the nodes that are changed, or None if it is unknown. Two changes may count one twice."""
     try:
         return sum(change.count_nodes(session) for change in changes if not change.obstacle)
     except Refused:

@@ -6,8 +6,8 @@ import io
 import json
 from typing import Any
 
-from souverix.cli.errors import BadInput
 from souverix.cli.output.document_values import exact_integer
+from souverix.client.errors import BadInput
 
 
 def read_document_text(text: str, source: str) -> Any:

@@ -24,10 +24,10 @@ from rich.console import Console, RenderableType
 from rich.style import Style
 from rich.text import Span, Text
 
-from souverix.cli.errors import CtlError, Refused
 from souverix.cli.global_options import LIST_FORMATS, Format
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.table import NOTHING, RenderedCell, Table, Wide, key_columns
+from souverix.client.errors import ClientError, Refused
 
 if TYPE_CHECKING:
     from rich.progress import Progress, ProgressColumn
@@ -200,7 +200,7 @@ class Output:
         """Prints an important note to stderr, in yellow."""
         self.note(f"note: {text}", "yellow")
 
-    def error(self, error: CtlError) -> None:
+    def error(self, error: ClientError) -> None:
         """Prints an error, its details and the next step to stderr."""
         if isinstance(error, Refused):
             self.note(f"error: {error.code.name}: {error.message}", "bold red")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from souverix.cli.errors import BadInput
+from souverix.client.errors import BadInput
 from souverix.formatting import size_bytes
 
 

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli.errors import BadInput
 from souverix.cli.output.table import NOTHING
+from souverix.client.errors import BadInput
 from souverix.formatting import duration_ms, format_whole_duration
 
 # google.protobuf.Duration can hold about ten thousand years; more than a century is a typing error.

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from souverix.cli.commands.fleet.artifacts import expected_measurements, signature_in
-from souverix.cli.errors import BadInput
+from souverix.client.errors import BadInput
 from souverix.node.host import measurements
 from souverix.node.host.measurements import files_register, program_register
 from souverix.trust.agent_proofs import extended

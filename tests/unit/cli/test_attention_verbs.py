@@ -9,7 +9,7 @@ import grpc
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import attention_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from souverix.cli.commands.trust.attestation import REGISTERS
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.node.host.linux_host import LinuxHost
 from souverix.v1 import attestation_pb2, lifecycle_pb2, node_pb2, receipt_pb2, supply_chain_pb2
 from tests.unit.cli.conftest import Serve

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.trust.certificates import to_der
 from souverix.trust.files import AUTHORITY_FILE, write_authority
 from souverix.trust.identity import Kind

@@ -9,7 +9,7 @@ import sys
 import grpc
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import audit_pb2, command_pb2, node_pb2, policy_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve

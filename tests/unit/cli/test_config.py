@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.client import Context
 from tests.unit.cli.scripted import completions, ctl
 

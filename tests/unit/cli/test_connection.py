@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind

@@ -16,8 +16,8 @@ from souverix.cli.documents import (
     read_document,
     read_resource,
 )
-from souverix.cli.errors import BadInput
 from souverix.cli.output.json_yaml import write_yaml
+from souverix.client.errors import BadInput
 from souverix.trust.errors import FilesUnusable
 from souverix.v1.node_pb2 import Node
 from souverix.v1.policy_pb2 import Policy, PolicySpec

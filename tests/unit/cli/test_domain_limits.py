@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
 from souverix.v1.data_policy_pb2 import DATA_KIND_BLOBS, DATA_KIND_PAYLOADS

@@ -11,7 +11,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.struct_pb2 import Value
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, reads_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve

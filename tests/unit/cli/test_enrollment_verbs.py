@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import enrollment_pb2, receipt_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl

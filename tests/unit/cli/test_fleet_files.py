@@ -12,7 +12,8 @@ import pytest
 import yaml
 
 from souverix.cli.commands.declarations import OWNER_LABEL, read_declarations
-from souverix.cli.errors import BadInput, ExitCode
+from souverix.cli.exit_codes import ExitCode
+from souverix.client.errors import BadInput
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2, receipt_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl

@@ -13,7 +13,7 @@ from google.protobuf.json_format import MessageToDict
 
 from souverix.cli import requests
 from souverix.cli.commands.fleet.rollouts import read_wave
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.times import format_time
 from souverix.cli.program import program
 from souverix.cli.session import Verb

@@ -11,7 +11,7 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.commands.fleet.graph_drawing import dot_lines, quoted
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve

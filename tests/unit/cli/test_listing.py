@@ -10,8 +10,9 @@ import grpc
 import pytest
 
 from souverix.cli import completion, verbs
-from souverix.cli.errors import BadInput, ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.cli.selectors import parse_selector
+from souverix.client.errors import BadInput
 from souverix.v1 import node_pb2, policy_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import (

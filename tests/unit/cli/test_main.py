@@ -14,7 +14,7 @@ from types import MappingProxyType
 import click
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.cli.program import COMPLETION_VARIABLE, PROGRAM, program
 from souverix.v1 import audit_pb2
 from tests.unit.cli.conftest import Serve

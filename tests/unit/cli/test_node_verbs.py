@@ -9,7 +9,7 @@ import time
 import grpc
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import drift_pb2, history_pb2, node_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl

@@ -15,7 +15,7 @@ import pytest
 import yaml
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.cli.global_options import Format
 from souverix.cli.output.describe import describe
 from souverix.cli.output.output import Cell, Output, styled

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.trust.files import TrustFiles
 from tests.unit.cli.scripted import Ran, ctl
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import policy_pb2
 from souverix.v1.receipt_pb2 import WriteReceipt
 from tests.unit.cli.conftest import Serve

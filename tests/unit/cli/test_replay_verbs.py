@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from souverix.cli.commands.fleet import reconnects
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import node_pb2, reconnect_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, ctl
@@ -63,7 +63,7 @@ async def test_returns_are_followed(
         node="n1", state=reconnect_pb2.SESSION_STATE_LIVE, reports_total=2, drift_objects=3
     )
     done.reports_applied = 2
-    monkeypatch.setattr(reconnects, "LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(reconnects, "POLL_INTERVAL_S", 0)
     first, last = (node_pb2.ListReconnectsResponse(reconnects=[r]) for r in (running(), done))
     controller.on(node_pb2.ListReconnectsRequest, first, first, last, NOT_FOUND)
     ran = await ctl("get", "reconnects", "nodes/n1", "--watch", "--server", await serve(controller))

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import availability_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl

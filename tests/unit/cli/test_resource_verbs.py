@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import access_pb2, artifact_pb2, options_pb2, receipt_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl

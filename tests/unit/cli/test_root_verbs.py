@@ -10,7 +10,7 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
 from federation.rules.root_succession import roots_of, succeed
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.formats.bundle.root_chain import read_chain
 from souverix.trust.keys import SigningKey, to_pem
 from souverix.v1 import receipt_pb2, signing_key_pb2

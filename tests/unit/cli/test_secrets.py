@@ -11,7 +11,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.cli.encryption import for_node
-from souverix.cli.errors import BadInput, ExitCode
+from souverix.cli.exit_codes import ExitCode
+from souverix.client.errors import BadInput
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
 from souverix.trust.documents import document_of

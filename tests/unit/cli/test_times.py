@@ -7,8 +7,8 @@ import time
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.cli.errors import BadInput
 from souverix.cli.output.times import format_age, format_time, parse_duration, seconds_of
+from souverix.client.errors import BadInput
 from souverix.formatting import format_duration
 
 

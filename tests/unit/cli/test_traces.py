@@ -6,8 +6,8 @@ from collections import ChainMap
 
 import pytest
 
-from souverix.cli.errors import BadInput
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput
 from souverix.telemetry.context import begin
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import controller_pb2, receipt_pb2, signing_key_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import ScriptedController, ctl

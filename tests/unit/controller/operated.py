@@ -7,7 +7,7 @@ from typing import Any
 from controller.replica.replica import Replica
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from tests.unit.cli.scripted import Ran, ctl
 from tools.lab.layout import DomainPlan
 

@@ -17,7 +17,7 @@ import pytest
 from controller.app import running
 from controller.config.file import load_config
 from controller.fleet.facts import timestamp
-from souverix.cli.errors import ExitCode
+from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2
 from tests.unit.controller.operated import ADMIN, OPERATOR, ROOT, ZONE, Operated
 from tools.lab.federation import LocalFederation

@@ -14,7 +14,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import fetch_export, read_public_key
 from souverix.cli.commands.federation.bundle_inspection import format_chain, not_intact
 from souverix.cli.commands.federation.peers import STREAM
-from souverix.cli.errors import BadInput, CtlError, NotIntact
+from souverix.cli.errors import NotIntact
 from souverix.cli.listing import send_list
 from souverix.cli.options import FILE
 from souverix.cli.output.output import as_document
@@ -23,6 +23,7 @@ from souverix.cli.output.times import format_time
 from souverix.cli.requests import fill
 from souverix.cli.results import Columns, coloured, columns_of, exact_time, present, show_table
 from souverix.cli.session import Session, Verbs
+from souverix.client.errors import BadInput, ClientError
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
 from souverix.formats.bundle.errors import BundleRefused
 from souverix.formats.bundle.root_chain import root_keys
@@ -205,7 +206,9 @@ def verify(session: Session, path: Path | None, root_key: bytes | None, **given:
             "keep this log as evidence, and compare it with the same streams at the parent controller",
         )
     if not summary.streams:
-        raise CtlError("nothing was verified: no stream matches", "see `souverixctl get streams`")
+        raise ClientError(
+            "nothing was verified: no stream matches", "see `souverixctl get streams`"
+        )
 
 
 def _present_verdicts(
@@ -228,7 +231,7 @@ def _present_verdicts(
 
 
 def _verify_file(session: Session, path: Path, root_key: bytes) -> None:
-    """Verifies an export, and shows what it proves. Raises NotIntact and CtlError."""
+    """Verifies an export, and shows what it proves. Raises NotIntact and ClientError."""
     with path.open("rb") as file, session.output.progress() as progress:
         task = progress.add_task("audit events", total=None)
         try:
@@ -248,7 +251,9 @@ def _verify_file(session: Session, path: Path, root_key: bytes) -> None:
             "keep the file as evidence; export the log again, also at the parent controller, and compare",
         )
     if not any(each.stream.lane.name == "AUDIT" for each in report.streams):
-        raise CtlError(f"{path} contains no audit events", "export the log at another controller")
+        raise ClientError(
+            f"{path} contains no audit events", "export the log at another controller"
+        )
 
 
 def _show(session: Session, path: Path, report: AuditReport) -> None:

@@ -9,17 +9,17 @@ import click
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.domains import DOMAINS, fetch_domains
-from souverix.cli.errors import BadInput, WaitedTooLong
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import seconds_of
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, present_rows, present_write, show_table
 from souverix.cli.session import Session, Verb
+from souverix.client.errors import BadInput, WaitedTooLong
 from souverix.formatting import enum_field_name, format_duration
 from souverix.settings.options import option
 from souverix.v1 import authority_pb2, domain_pb2
 
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
 def autonomy(record: authority_pb2.AuthorityRecord) -> str:
@@ -81,8 +81,8 @@ def get_authority(session: Session, domain: str, **as_of: Any) -> None:
     if not domain:
         if as_of["as_of_time"]:
             raise BadInput("--as-of needs a domain", "name the domain")
-        known = fetch_domains(session)
-        present_rows(session, known, COLUMNS, known.domains, "no domains")
+        listed = fetch_domains(session)
+        present_rows(session, listed, COLUMNS, listed.domains, "no domains")
         return
     name = options.full_name("domains/*", domain)
     reply, found = DOMAINS.fetch(session, name, **as_of)
@@ -116,7 +116,9 @@ def transfer(session: Session, domain: str, **given: Any) -> None:
     record = reply.domain.authority.record
     if given["wait"] and record.next_master and not given["validate_only"]:
         with session.output.busy(f"waiting for {record.master_of_record} to release {domain}"):
-            reply.domain.CopyFrom(_settled(session, domain, seconds_of(given["wait_timeout"])))
+            reply.domain.CopyFrom(
+                _wait_for_transfer(session, domain, seconds_of(given["wait_timeout"]))
+            )
         record = reply.domain.authority.record
     done = f"{domain}: master-of-record is {record.master_of_record}, term {record.term}"
     if record.next_master:
@@ -124,7 +126,7 @@ def transfer(session: Session, domain: str, **given: Any) -> None:
     present_write(session, reply, done)
 
 
-def _settled(session: Session, domain: str, limit_s: float) -> domain_pb2.Domain:
+def _wait_for_transfer(session: Session, domain: str, limit_s: float) -> domain_pb2.Domain:
     """Waits until no transfer is in progress, and returns the domain. Raises WaitedTooLong."""
     deadline = time.monotonic() + limit_s
     while True:
@@ -138,4 +140,4 @@ def _settled(session: Session, domain: str, limit_s: float) -> domain_pb2.Domain
                 f"{record.master_of_record} has not released {domain} after {format_duration(limit_s)}",
                 f"the transfer continues; see: souverixctl get authority {domain}; --force does not wait",
             )
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)

@@ -13,10 +13,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import new_file
-from souverix.cli.errors import BadInput, CtlError
 from souverix.cli.output.output import as_document
 from souverix.cli.output.times import format_time, seconds_of
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput, ClientError
 from souverix.formatting import counted, format_duration
 from souverix.settings.options import option
 from souverix.v1 import availability_pb2
@@ -117,7 +117,7 @@ def _fetch(
                 progress.update(task, total=done.nodes_total or None, completed=done.nodes_done)
             elif reply.HasField("summary"):
                 return sorted(nodes, key=lambda each: (each.domain, each.node)), reply.summary
-    raise CtlError("the report ended without a summary; it is not complete", "run it again")
+    raise ClientError("the report ended without a summary; it is not complete", "run it again")
 
 
 def _bounds(month: str | None) -> tuple[Timestamp, Timestamp]:

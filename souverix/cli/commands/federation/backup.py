@@ -15,10 +15,11 @@ from rich.filesize import decimal
 
 from souverix.cli.commands.federation.bundle import FILES, new_file, plain_name, read_public_key
 from souverix.cli.commands.federation.bundle_inspection import write_new_key
-from souverix.cli.errors import BadInput, CtlError, NotIntact
+from souverix.cli.errors import NotIntact
 from souverix.cli.options import FILE
 from souverix.cli.output.times import format_time
 from souverix.cli.session import Session, Verbs
+from souverix.client.errors import BadInput, ClientError
 from souverix.formats.backup.layout import PIECE_BYTES, BackupRefused, file_name
 from souverix.formats.backup.reader import BackupReader
 from souverix.formatting import counted
@@ -79,7 +80,7 @@ def create(session: Session, path: Path, recipient: bytes | None, without_payloa
     replies = session.connection.stream(request)
     first = next(replies, None)
     if first is None or not first.HasField("backup"):
-        raise CtlError("the controller did not begin the backup", "try again")
+        raise ClientError("the controller did not begin the backup", "try again")
     backup = first.backup
     if path.is_dir():
         path /= plain_name(file_name(backup))
@@ -97,7 +98,7 @@ def _write(
     backup: backup_pb2.Backup,
     path: Path,
 ) -> None:
-    """Writes a backup. The file gets its name when it is complete. Raises BadInput, CtlError, NotIntact."""
+    """Writes a backup. The file gets its name when it is complete. Raises BadInput, ClientError, NotIntact."""
     hasher, is_complete = hashlib.sha256(), False
     with (
         new_file(path, private=True, advice="move the file, or choose another --out") as file,
@@ -113,7 +114,7 @@ def _write(
                 if reply.sha256 != hasher.digest():
                     raise NotIntact("the backup was changed on its way", "create it again")
         if not is_complete:
-            raise CtlError("the controller ended the backup before it was complete", "try again")
+            raise ClientError("the controller ended the backup before it was complete", "try again")
 
 
 @group.command("inspect", short_help="Show what backups say about themselves. Works offline.")

@@ -15,7 +15,6 @@ from typing import Any, BinaryIO
 import click
 from rich.filesize import decimal
 
-from souverix.cli.errors import BadInput, CtlError
 from souverix.cli.options import FILE
 from souverix.cli.output.output import Cell
 from souverix.cli.output.sizes import parse_size
@@ -23,6 +22,7 @@ from souverix.cli.output.times import format_time, parse_duration
 from souverix.cli.requests import fill
 from souverix.cli.results import present, word
 from souverix.cli.session import Session, Verbs
+from souverix.client.errors import BadInput, ClientError
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2, payload_pb2
@@ -128,7 +128,7 @@ def export(session: Session, directory: Path, **given: Any) -> None:
 def fetch_export(
     session: Session, request: controller_pb2.ExportBundleRequest, directory: Path, name: str = ""
 ) -> tuple[controller_pb2.ExportSummary, list[Path]]:
-    """Requests an export and writes its files. Raises Refused, BadInput and CtlError.
+    """Requests an export and writes its files. Raises Refused, BadInput and ClientError.
 
     If `name` is given, the single file gets this name instead of the controller's proposal.
     """
@@ -144,28 +144,28 @@ def fetch_export(
                 size = done.payload_bytes_total
                 progress.update(copying, completed=done.payload_bytes, total=size, visible=size > 0)
             elif reply.HasField("volume"):
-                left, path = (
+                remaining_bytes, path = (
                     reply.volume.size,
                     directory / (name or plain_name(reply.volume.suggested_name)),
                 )
                 with new_file(path) as file:
-                    task = progress.add_task(path.name, total=left)
-                    while left and (part := next(replies, None)) is not None:
+                    task = progress.add_task(path.name, total=remaining_bytes)
+                    while remaining_bytes and (part := next(replies, None)) is not None:
                         file.write(part.data)
-                        left -= len(part.data)
+                        remaining_bytes -= len(part.data)
                         progress.advance(task, len(part.data))
-                    if left:
-                        raise CtlError(INCOMPLETE, "export again")
+                    if remaining_bytes:
+                        raise ClientError(INCOMPLETE, "export again")
                 paths.append(path)
             elif reply.HasField("summary"):
                 return reply.summary, paths
-    raise CtlError(INCOMPLETE, "export again")
+    raise ClientError(INCOMPLETE, "export again")
 
 
 def plain_name(name: str) -> str:
-    """Returns the name that a controller proposes for a file. Raises CtlError if it leads to another directory."""
+    """Returns the name that a controller proposes for a file. Raises ClientError if it leads to another directory."""
     if not name or name != Path(name).name or name.startswith("."):
-        raise CtlError(f"the controller proposes {name!r}, which is not a plain file name")
+        raise ClientError(f"the controller proposes {name!r}, which is not a plain file name")
     return name
 
 
@@ -243,7 +243,7 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
         if len(gaps) == len(waiting):
             for path, result in gaps:
                 _show_import(session, path, result)
-            raise CtlError(
+            raise ClientError(
                 f"{len(gaps)} of the files need what none of them contains, such as {_missing(gaps[0][1])[0]}",
                 "import the earlier bundle or volume, or export again with --full; then import these files again",
             )
@@ -266,9 +266,11 @@ def _import_one(session: Session, path: Path, *, check_only: bool) -> controller
             if reply.HasField("result"):
                 return reply.result
             at = reply.progress
-            said = f"{enum_field_name(at, 'phase').lower()} {path.name}"
-            progress.update(task, description=said, completed=at.done, total=at.total or None)
-    raise CtlError(f"the controller did not report the result for {path}", "import it again")
+            description = f"{enum_field_name(at, 'phase').lower()} {path.name}"
+            progress.update(
+                task, description=description, completed=at.done, total=at.total or None
+            )
+    raise ClientError(f"the controller did not report the result for {path}", "import it again")
 
 
 def _show_import(session: Session, path: Path, result: controller_pb2.ImportResult) -> None:
@@ -288,8 +290,8 @@ def _show_import(session: Session, path: Path, result: controller_pb2.ImportResu
         parts += [f"missing {each}" for each in _missing(result)]
     session.output.line(*parts)
     for payload in result.payloads:
-        held = f"{decimal(payload.held_bytes)} of {decimal(payload.size_bytes)} here"
-        session.output.note(f"payload {payload.digest}: {held}")
+        amount = f"{decimal(payload.held_bytes)} of {decimal(payload.size_bytes)} here"
+        session.output.note(f"payload {payload.digest}: {amount}")
 
 
 def _missing(result: controller_pb2.ImportResult) -> list[str]:

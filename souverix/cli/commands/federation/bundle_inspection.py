@@ -13,10 +13,11 @@ import click
 from rich.filesize import decimal
 
 from souverix.cli.commands.federation.bundle import FILES, group, read_public_key
-from souverix.cli.errors import BadInput, NotIntact
+from souverix.cli.errors import NotIntact
 from souverix.cli.options import FILE
 from souverix.cli.output.times import format_time
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput
 from souverix.formats.bundle.encryption import recipient_key_id
 from souverix.formats.bundle.errors import BundleRefused
 from souverix.formats.bundle.reader import BundleReader
@@ -106,8 +107,8 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
     session.output.line(
         f"  set {manifest.set_id}, volume {manifest.volume} of {manifest.volumes}, counter {manifest.counter}"
     )
-    made, until = format_time(manifest.create_time), format_time(manifest.expire_time)
-    session.output.line(f"  created {made}, can be imported until {until}")
+    created, until = format_time(manifest.create_time), format_time(manifest.expire_time)
+    session.output.line(f"  created {created}, can be imported until {until}")
     encrypted = (
         f"encrypted to key {manifest.encryption.recipient_key_id}"
         if manifest.HasField("encryption")

@@ -10,7 +10,6 @@ import click
 from souverix.cli import listing, options, verbs
 from souverix.cli.documents import read_resource
 from souverix.cli.editing import add_edit, add_label
-from souverix.cli.errors import BadInput
 from souverix.cli.output.sizes import parse_size
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration, parse_time
@@ -19,6 +18,7 @@ from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, marks, note_freshness, present_rows
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
+from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
 from souverix.v1 import child_limit_pb2, data_policy_pb2, domain_pb2
 
@@ -240,8 +240,8 @@ def create_domain(session: Session, id: str, file: str | None, **given: Any) -> 
     \b
     souverixctl create domain edge-zone-a3 --parent region-a --kind edge-zone
     """
-    held = read_resource(file, "domain", domain_pb2.Domain) if file else domain_pb2.Domain()
-    request = domain_pb2.CreateDomainRequest(domain_id=id or held.id, spec=held.spec)
+    from_file = read_resource(file, "domain", domain_pb2.Domain) if file else domain_pb2.Domain()
+    request = domain_pb2.CreateDomainRequest(domain_id=id or from_file.id, spec=from_file.spec)
     fill(request.spec, given)
     if not request.domain_id or not request.spec.parent:
         raise BadInput(

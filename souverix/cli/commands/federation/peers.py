@@ -17,7 +17,6 @@ from rich.tree import Tree
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.authority import autonomy, sync_strategy, transfer
 from souverix.cli.commands.federation.domains import fetch_domains
-from souverix.cli.errors import Refused, WaitedTooLong
 from souverix.cli.output.output import as_document, styled
 from souverix.cli.output.table import NOTHING, Key, Minor
 from souverix.cli.output.times import format_time, parse_duration, seconds_of
@@ -25,13 +24,14 @@ from souverix.cli.requests import send
 from souverix.cli.results import Columns, age, columns_of, exact_time, present, present_rows, word
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
+from souverix.client.errors import Refused, WaitedTooLong
 from souverix.formatting import counted, enum_field_name, format_duration, format_size
 from souverix.settings.options import option
 from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2
 
 
-def _origin(held: Any) -> str:
-    return f"{held.stream.controller}#{held.stream.incarnation}"
+def _origin(row: Any) -> str:
+    return f"{row.stream.controller}#{row.stream.incarnation}"
 
 
 def _limit_used(peer: controller_pb2.Peer) -> Text:
@@ -47,7 +47,7 @@ def _limit_used(peer: controller_pb2.Peer) -> Text:
 STREAM: Columns = {
     Key("DOMAIN"): "stream.domain",
     Key("ORIGIN"): _origin,
-    Key("LANE"): lambda held: enum_field_name(held.stream, "lane").lower() or "log",
+    Key("LANE"): lambda row: enum_field_name(row.stream, "lane").lower() or "log",
 }
 PEER_COLUMNS: Columns = {
     **columns_of("controller", "domain", "role", "state"),
@@ -64,12 +64,12 @@ PEER_COLUMNS: Columns = {
 STREAM_COLUMNS: Columns = {
     **STREAM,
     "RECEIVED": "received",
-    "APPLIED": lambda held: styled(
-        str(held.applied), "" if held.applied == held.received else "yellow"
+    "APPLIED": lambda row: styled(
+        str(row.applied), "" if row.applied == row.received else "yellow"
     ),
     "WAITING FOR": "pending_reason",
-    "UNAPPLIED": lambda held: styled(
-        str(held.unapplied_batches), "red" if held.unapplied_batches else ""
+    "UNAPPLIED": lambda row: styled(
+        str(row.unapplied_batches), "red" if row.unapplied_batches else ""
     ),
 }
 LAG_COLUMNS: Columns = {
@@ -168,18 +168,18 @@ def draw(
     return trees
 
 
-def format_storage(held: controller_pb2.LogStorage) -> list[str]:
+def format_storage(storage: controller_pb2.LogStorage) -> list[str]:
     """Describes how much disk space a log uses."""
-    used = held.store_bytes - held.store_free_bytes
+    used = storage.store_bytes - storage.store_free_bytes
     store, used_of_it, archive = (
-        format_size(count) for count in (held.store_bytes, used, held.archive_bytes)
+        format_size(count) for count in (storage.store_bytes, used, storage.archive_bytes)
     )
     parts = [
-        f"store {used_of_it} used of {store} from commit {held.start_offset}",
-        f"archive {archive} in {counted(held.archive_segments, 'file')} before commit {held.archived_offset}",
+        f"store {used_of_it} used of {store} from commit {storage.start_offset}",
+        f"archive {archive} in {counted(storage.archive_segments, 'file')} before commit {storage.archived_offset}",
     ]
-    if held.limit_gib:
-        parts.append(f"{held.limit_used_share:.0%} of the limit of {held.limit_gib:g} GiB")
+    if storage.limit_gib:
+        parts.append(f"{storage.limit_used_share:.0%} of the limit of {storage.limit_gib:g} GiB")
     return parts
 
 
@@ -331,18 +331,25 @@ def sync_now(session: Session, wait_timeout: Duration) -> None:
     """
     request = controller_pb2.SyncNowRequest(timeout=wait_timeout)
     last = controller_pb2.SyncNowResponse()
-    most = 0
+    peak_backlog = 0
     with session.output.progress() as progress:
         task = progress.add_task("opening a session", total=None)
         for last in session.connection.stream(request, seconds_of(wait_timeout) + SYNC_MARGIN_S):
-            left = backlog_of(last.parent.lag)
-            most = max(most, left)
-            said = f"{enum_field_name(last.parent, 'state').lower()}: {lag_text(last.parent.lag)}"
-            progress.update(task, total=most or None, completed=most - left, description=said)
+            backlog = backlog_of(last.parent.lag)
+            peak_backlog = max(peak_backlog, backlog)
+            description = (
+                f"{enum_field_name(last.parent, 'state').lower()}: {lag_text(last.parent.lag)}"
+            )
+            progress.update(
+                task,
+                total=peak_backlog or None,
+                completed=peak_backlog - backlog,
+                description=description,
+            )
     # Some modes close the session after the sync. So the state of the link is shown only if the sync is not complete.
     text = styled("in sync", "green") if last.in_sync else word(last.parent, "state")
-    owed = "both sides have the same events" if last.in_sync else lag_text(last.parent.lag)
-    present(session, last, lambda: session.output.line(text, owed))
+    detail = "both sides have the same events" if last.in_sync else lag_text(last.parent.lag)
+    present(session, last, lambda: session.output.line(text, detail))
     if not last.in_sync:
         raise WaitedTooLong(
             f"both sides were not in sync within {format_duration(seconds_of(wait_timeout))}",

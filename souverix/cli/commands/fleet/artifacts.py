@@ -18,7 +18,6 @@ from cryptography import x509
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.payloads import digest_of, upload_file
 from souverix.cli.editing import add_edit, add_label
-from souverix.cli.errors import BadInput
 from souverix.cli.listing import send_list
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Minor, Wide
@@ -36,6 +35,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
+from souverix.client.errors import BadInput
 from souverix.formatting import counted, enum_field_name
 from souverix.node.host.measurements import UNREADABLE, file_part, program_register
 from souverix.settings.options import option
@@ -346,17 +346,17 @@ def write_summary(session: Session, name: str, path: str) -> None:
     \b
     souverixctl get verification-summary region-a/rempart-1-4-7 --out summary.json
     """
-    _, held = ARTIFACTS.fetch(session, name)
-    if not held.verdict.summary or held.verdict_stale:
+    _, artifact = ARTIFACTS.fetch(session, name)
+    if not artifact.verdict.summary or artifact.verdict_stale:
         raise BadInput(
-            f"{options.short_name(name)} has no valid summary: its state is {_state(held.verdict)}",
+            f"{options.short_name(name)} has no valid summary: its state is {_state(artifact.verdict)}",
             f"see the reason with: souverixctl get verdict {options.short_name(name)}",
         )
     if path == "-":
-        click.echo(held.verdict.summary.decode())
+        click.echo(artifact.verdict.summary.decode())
     else:
-        Path(path).write_bytes(held.verdict.summary)
-        session.output.note(f"signed by {held.verdict.verifier}, written to {path}")
+        Path(path).write_bytes(artifact.verdict.summary)
+        session.output.note(f"signed by {artifact.verdict.verifier}, written to {path}")
 
 
 def upload(session: Session, path: str, domain: str) -> artifact_pb2.UploadSbomResponse:

@@ -10,7 +10,6 @@ from typing import Any
 import click
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.errors import BadInput
 from souverix.cli.listing import send_list
 from souverix.cli.output.output import Cell
 from souverix.cli.output.table import Key, Minor
@@ -20,6 +19,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, coloured, columns_of, present_rows, present_write
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
+from souverix.client.errors import BadInput
 from souverix.formatting import counted, enum_field_name, enum_name
 from souverix.settings.options import option
 from souverix.v1 import attention_pb2

@@ -15,8 +15,9 @@ import click
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.bundle import new_file
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.errors import BadInput, CtlError, NotIntact, Refused
+from souverix.cli.errors import NotIntact
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput, ClientError, Refused
 from souverix.settings.options import option
 from souverix.v1 import node_pb2
 
@@ -51,10 +52,10 @@ def get_blob(session: Session, source: str, name: str | None, path: str, replace
 
 def _digest_at(session: Session, id: str, name: str | None) -> str:
     _, twin = NODES.fetch(session, f"nodes/{id.removeprefix('nodes/')}")
-    held = twin.inventory.blobs
-    found = [each for each in held if name in (None, each.name)]
+    blobs = twin.inventory.blobs
+    found = [each for each in blobs if name in (None, each.name)]
     if len(found) != 1:
-        names = ", ".join(each.name for each in held) or "none"
+        names = ", ".join(each.name for each in blobs) or "none"
         raise BadInput(
             f"node {id} has {len(found)} blobs{f' called {name}' if name else ''}",
             f"choose one with --name; the node has: {names}",
@@ -73,10 +74,10 @@ def save(session: Session, request: Any, path: str, replace: bool, max_bytes: in
             f"{digest!r} is not a digest", "write sha256: and 64 lower-case hexadecimal digits"
         )
     if path == "-":
-        with TemporaryFile() as held:
-            _fetch(session, request, held, max_bytes)
-            held.seek(0)
-            copyfileobj(held, sys.stdout.buffer)
+        with TemporaryFile() as buffer:
+            _fetch(session, request, buffer, max_bytes)
+            buffer.seek(0)
+            copyfileobj(buffer, sys.stdout.buffer)
         return
     advice = "choose another --out, or replace the file with --replace"
     with new_file(Path(path), replace=replace, advice=advice) as file:
@@ -102,7 +103,7 @@ def _fetch(session: Session, request: Any, file: IO[bytes], max_bytes: int) -> N
                     if piece.offset != received or received + len(piece.data) > size:
                         raise NotIntact(f"{digest}: the parts of the value do not match")
                     if size > max_bytes:
-                        raise CtlError(f"{digest} has {size} bytes; the maximum is {max_bytes}")
+                        raise ClientError(f"{digest} has {size} bytes; the maximum is {max_bytes}")
                     hasher.update(piece.data)
                     file.write(piece.data)
                     received += len(piece.data)
@@ -116,7 +117,7 @@ def _fetch(session: Session, request: Any, file: IO[bytes], max_bytes: int) -> N
             if size == 0 or (size is not None and received == size):
                 break
             if breaks >= MAX_BREAKS:
-                raise CtlError(f"{digest}: the controller stops the download at byte {received}")
+                raise ClientError(f"{digest}: the controller stops the download at byte {received}")
     if f"sha256:{hasher.hexdigest()}" != digest:
         raise NotIntact(
             f"the downloaded data does not match {digest}",

@@ -12,7 +12,6 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
 from souverix.cli.documents import read_configuration, refuse_secret
 from souverix.cli.encryption import for_node
-from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
 from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Abridged, Minor
 from souverix.cli.output.times import format_time_with_age, parse_duration, seconds_of
@@ -27,6 +26,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
+from souverix.client.errors import BadInput, ClientError, WaitedTooLong
 from souverix.formatting import counted, enum_field_name, format_duration, whole_numbers
 from souverix.settings.options import combined, option
 from souverix.v1 import command_pb2
@@ -212,7 +212,7 @@ def _changes(
 
 def _wait(session: Session, issued: command_pb2.Command, limit_s: float) -> None:
     """Shows progress until the command is finished, then its deliveries; of many, only those that did not succeed.
-    Raises CtlError unless all targets succeeded.
+    Raises ClientError unless all targets succeeded.
     """
     session.output.note(_issued(issued))
     with session.output.progress() as progress:
@@ -227,12 +227,12 @@ def _wait(session: Session, issued: command_pb2.Command, limit_s: float) -> None
             f"command {issued.id} is not finished after {format_duration(limit_s)}",
             f"it continues; follow it with: souverixctl get command {issued.id} -w",
         )
-    _check(last)
+    _require_success(last)
 
 
-def _check(ended: command_pb2.Command) -> None:
+def _require_success(ended: command_pb2.Command) -> None:
     if ended.deliveries.succeeded < ended.target_count:
-        raise CtlError(
+        raise ClientError(
             f"command {ended.id}: {_states(ended)}",
             f"see the answer of each node with: souverixctl describe command {ended.id}",
         )
@@ -431,7 +431,7 @@ def describe_command(session: Session, name: str) -> None:
 def _watch(session: Session, name: str) -> None:
     replies = (reply for reply, _ in _changes(session, _fetch(session, name)))
     listing.print_changes(session, replies, DELIVERIES)
-    _check(_fetch(session, name))
+    _require_success(_fetch(session, name))
 
 
 def _fetch(session: Session, name: str) -> command_pb2.Command:
@@ -457,12 +457,12 @@ def _present(
         if session.output.rows_only:
             return shown
         if shown.HasField("cancel_time"):
-            asked, why = (
+            requested, reason = (
                 format_time_with_age(shown.cancel_time),
                 shown.cancel_reason or "no reason given",
             )
             session.output.line(
-                f"cancellation requested {asked} by {shown.cancel_principal}: {why}"
+                f"cancellation requested {requested} by {shown.cancel_principal}: {reason}"
             )
         session.output.line()
         none = "all nodes succeeded" if only_failed else "the controller knows no targets yet"

@@ -80,14 +80,14 @@ def get_affected_nodes(session: Session, **given: Any) -> None:
 def _print_counts(session: Session, reply: artifact_pb2.FindAffectedNodesResponse) -> None:
     """Prints the counts, including what is unknown."""
     counts = reply.counts
-    open_ = {
+    unknown_counts = {
         "without an SBOM": counts.unknown_no_sbom,
         "with an SBOM that is not processed yet": counts.unknown_not_read,
         "with a refused SBOM": counts.unknown_invalid_sbom,
         "with a version that cannot be compared": counts.unknown_version,
         "with an SBOM that does not cover this kind of package": counts.unknown_not_covered,
     }
-    text = ", ".join(f"{number} {label}" for label, number in open_.items() if number)
+    text = ", ".join(f"{number} {label}" for label, number in unknown_counts.items() if number)
     session.output.line(
         f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} not;"
         f" unknown: {text or 'none'}"

@@ -17,7 +17,6 @@ from google.protobuf.struct_pb2 import Value
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.federation.domains import fetch_domains
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.errors import Refused
 from souverix.cli.output.output import Cell, as_document
 from souverix.cli.output.table import Minor
 from souverix.cli.output.times import format_time, seconds_of, time_in
@@ -34,6 +33,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client import StatusCode
+from souverix.client.errors import Refused
 from souverix.formatting import counted, format_duration, whole_numbers
 from souverix.settings.options import option
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
@@ -106,8 +106,8 @@ def get_drift(
         options.refuse_past(as_of)
     domain = target.removeprefix("domains/")
     is_node = target.startswith("nodes/")
-    heat = None if is_node else _domains(session, target, subtree, limit, as_of)
-    if heat is None:
+    domains = None if is_node else _domains(session, target, subtree, limit, as_of)
+    if domains is None:
         try:
             _show_node(session, target.removeprefix("nodes/"), watch, as_of)
         except Refused as refused:
@@ -120,7 +120,7 @@ def get_drift(
     elif watch:
         _watch(session, domain=domain, include_subtree=subtree, filter=DRIFTING)
     else:
-        _show_domains(session, heat, domain, subtree, limit, as_of)
+        _show_domains(session, domains, domain, subtree, limit, as_of)
 
 
 def _domains(
@@ -138,7 +138,7 @@ def _domains(
 
 def _show_domains(
     session: Session,
-    heat: domain_pb2.ListDomainsResponse,
+    domains: domain_pb2.ListDomainsResponse,
     domain: str,
     subtree: bool,
     limit: int,
@@ -149,14 +149,16 @@ def _show_domains(
     )
     found = session.connection.fetch_all(request, limit)
     if not session.output.is_table:
-        session.output.document(as_document(heat) | {"nodes": as_document(found).get("nodes", [])})
+        session.output.document(
+            as_document(domains) | {"nodes": as_document(found).get("nodes", [])}
+        )
         return
     if not session.output.rows_only:
-        show_table(session, DOMAIN_COLUMNS, heat.domains, "no domains")
+        show_table(session, DOMAIN_COLUMNS, domains.domains, "no domains")
         session.output.line()
     worst_first = sorted(found.nodes, key=lambda each: (-each.drift.score, each.id))
     show_table(session, NODE_COLUMNS, worst_first, "no node drifts")
-    note_freshness(session, heat)
+    note_freshness(session, domains)
 
 
 def _show_node(session: Session, id: str, watch: bool, as_of: Mapping[str, Any]) -> None:

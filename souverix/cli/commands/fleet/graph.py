@@ -14,7 +14,6 @@ from rich.text import Text
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.graph_drawing import dot_lines, draw_tree, health_word, start_of
 from souverix.cli.commands.fleet.graph_watching import watch_graph
-from souverix.cli.errors import BadInput, Refused
 from souverix.cli.global_options import Format
 from souverix.cli.output.output import styled
 from souverix.cli.output.table import Key
@@ -30,6 +29,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client import StatusCode
+from souverix.client.errors import BadInput, Refused
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import Decorator, option
 from souverix.v1 import graph_pb2
@@ -68,7 +68,7 @@ def depth_option(default: int, help: str) -> Decorator:
     return option("--depth N", help, type=click.IntRange(1, 32), default=default)
 
 
-def ask(vertex: str, call: Callable[[str], Any]) -> Any:
+def resolve_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
     """Returns the answer for a vertex. A name without prefix is tried as a domain, then as a node."""
     if not vertex or vertex.partition("/")[0] in COLLECTIONS:
         return call(vertex)
@@ -126,7 +126,7 @@ def get_graph(
         fill(request, {**given, "root": root})
         return session.connection.fetch_all(request, limit)
 
-    reply = ask(vertex, call)
+    reply = resolve_vertex(vertex, call)
     if session.output.prints_names:
         for each in reply.vertices:
             session.output.name(each.name)
@@ -147,11 +147,11 @@ def get_graph(
 
 
 def _watch(session: Session, vertex: str, given: dict[str, Any]) -> None:
-    def look(root: str) -> graph_pb2.GetGraphResponse:
-        glance = graph_pb2.GetGraphRequest(root=root, depth=1, page_size=1)
-        return session.connection.call(glance)
+    def fetch_root(root: str) -> graph_pb2.GetGraphResponse:
+        request = graph_pb2.GetGraphRequest(root=root, depth=1, page_size=1)
+        return session.connection.call(request)
 
-    request = graph_pb2.WatchGraphRequest(root=ask(vertex, look).vertices[0].name)
+    request = graph_pb2.WatchGraphRequest(root=resolve_vertex(vertex, fetch_root).vertices[0].name)
     fill(request, given)
     watch_graph(session, request)
 
@@ -183,7 +183,7 @@ def impact(session: Session, vertex: str, limit: int, **given: Any) -> None:
         fill(request, {**given, "vertex": name})
         return session.connection.fetch_all(request, limit)
 
-    reply = ask(vertex, call)
+    reply = resolve_vertex(vertex, call)
     present_rows(session, reply, IMPACTS, reply.impacts, "nothing depends on it")
     if reply.truncated:
         session.output.warn(
@@ -211,10 +211,10 @@ def paths(session: Session, start: str, end: str, **given: Any) -> None:
     ends = {"from": _as_node(start), "to": _as_node(end)}
     reply = send(session, graph_pb2.FindPathsRequest(), {**given, **ends})
 
-    def show_ways() -> None:
-        for number, way in enumerate(reply.paths, 1):
+    def show_paths() -> None:
+        for number, path in enumerate(reply.paths, 1):
             session.output.line(styled(f"{number}.", "bold"), styled(ends["from"]))
-            for edge in way.edges:
+            for edge in path.edges:
                 session.output.line(
                     "  ",
                     styled(f"{start_of(edge)} → {edge.to}"),
@@ -227,12 +227,12 @@ def paths(session: Session, start: str, end: str, **given: Any) -> None:
     if session.output.rows_only:
         rows = [
             [str(number), *cells(EDGES, edge)]
-            for number, way in enumerate(reply.paths, 1)
-            for edge in way.edges
+            for number, path in enumerate(reply.paths, 1)
+            for edge in path.edges
         ]
         session.output.table(("PATH", *EDGES), rows, "no path")
     else:
-        present(session, reply, show_ways)
+        present(session, reply, show_paths)
     if reply.truncated:
         session.output.warn("the search reached its limit: there may be more paths")
 

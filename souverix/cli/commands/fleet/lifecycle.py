@@ -13,11 +13,11 @@ from souverix.cli.commands.fleet.node_selection import (
     selection_options,
     selects_many,
 )
-from souverix.cli.errors import BadInput
 from souverix.cli.output.times import time_in
 from souverix.cli.requests import send
 from souverix.cli.results import present_write
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput
 from souverix.formatting import enum_field_name
 from souverix.settings.options import combined, option
 from souverix.v1 import lifecycle_pb2, node_pb2

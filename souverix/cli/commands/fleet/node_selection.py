@@ -8,9 +8,9 @@ from typing import Any
 
 from souverix.cli import options
 from souverix.cli.confirmation import confirm, yes_option
-from souverix.cli.errors import BadInput, CtlError, Refused
 from souverix.cli.requests import fill
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput, ClientError, Refused
 from souverix.formatting import counted
 from souverix.settings.options import combined
 from souverix.v1 import node_pb2
@@ -39,7 +39,7 @@ def change_selected(
 ) -> None:
     """Counts the selected nodes, asks, and calls `change` with the name of each and the options.
 
-    Raises `CtlError` if some could not be changed, and what `confirm` raises.
+    Raises `ClientError` if some could not be changed, and what `confirm` raises.
     """
     request = node_pb2.ListNodesRequest(page_size=1000)
     fill(request, given)
@@ -67,7 +67,7 @@ def change_selected(
     changed = counted(len(nodes) - len(refused), "node")
     output.note("nothing was changed" if is_dry_run else f"{changed} changed")
     if refused:
-        raise CtlError(
+        raise ClientError(
             f"{len(refused)} of {counted(len(nodes), 'node')} cannot be changed",
             "repeat this when the reasons are gone: it does no harm to the others",
         )

@@ -10,7 +10,6 @@ from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.documents import read_resource
 from souverix.cli.encryption import for_node
-from souverix.cli.errors import BadInput
 from souverix.cli.requests import (
     changes_parts,
     copy_parts,
@@ -21,6 +20,7 @@ from souverix.cli.requests import (
 )
 from souverix.cli.results import present_write
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput
 from souverix.settings.options import combined, option
 from souverix.v1 import node_pb2
 
@@ -38,10 +38,12 @@ def create_node(session: Session, file: str | None, **given: Any) -> None:
     souverixctl create node a1-gw-1 --domain edge-zone-a1 --kind gateway --tag lab
     souverixctl create node -f node.yaml
     """
-    held = read_resource(file, "node", node_pb2.Node) if file else node_pb2.Node()
-    request = node_pb2.CreateNodeRequest(node_id=held.id, domain=held.domain, spec=held.spec)
-    if held.HasField("desired_state"):
-        request.desired_state.CopyFrom(held.desired_state)
+    from_file = read_resource(file, "node", node_pb2.Node) if file else node_pb2.Node()
+    request = node_pb2.CreateNodeRequest(
+        node_id=from_file.id, domain=from_file.domain, spec=from_file.spec
+    )
+    if from_file.HasField("desired_state"):
+        request.desired_state.CopyFrom(from_file.desired_state)
     fill(request.spec, given)
     reply = send(session, request, given)
     present_write(session, reply, f"node {reply.node.id} created in {reply.node.domain}")

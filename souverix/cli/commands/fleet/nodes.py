@@ -21,7 +21,6 @@ from souverix.cli.editing import (
     parse_label_changes,
     write_labels,
 )
-from souverix.cli.errors import POLICIES_NOT_CURRENT, Refused
 from souverix.cli.output.output import Cell, styled
 from souverix.cli.output.reported_columns import reported_columns
 from souverix.cli.output.table import Minor, Wide
@@ -31,12 +30,13 @@ from souverix.cli.results import Columns, age, labels, marks, note_freshness, pr
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client import Client
+from souverix.client.errors import POLICIES_NOT_CURRENT, Refused
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import drift_pb2, node_pb2
 
 #: The fields of a node that do not depend on policies.
-FACTS = FieldMask(
+POLICY_INDEPENDENT_FIELDS = FieldMask(
     paths=[
         field.name
         for field in node_pb2.Node.DESCRIPTOR.fields
@@ -51,18 +51,22 @@ Reply = TypeVar("Reply")
 
 def mode(twin: node_pb2.Node) -> Cell:
     """Returns the connectivity mode. If the node's controller cannot be reached, returns since when it is unknown."""
-    known = twin.connectivity
-    if not known.HasField("unreachable_since_time"):
-        return word(known.link, "mode")
-    since = age(known, "unreachable_since_time")
-    return styled(f"unknown {since} (was {enum_field_name(known.last_known, 'mode')})", "magenta")
+    connectivity = twin.connectivity
+    if not connectivity.HasField("unreachable_since_time"):
+        return word(connectivity.link, "mode")
+    since = age(connectivity, "unreachable_since_time")
+    return styled(
+        f"unknown {since} (was {enum_field_name(connectivity.last_known, 'mode')})", "magenta"
+    )
 
 
 def last_seen(twin: node_pb2.Node) -> str:
     """Returns the age of the last contact: the measured time if it is known, or else the recorded one."""
-    known = twin.connectivity
-    recorded = known.last_known if known.HasField("last_known") else known.link
-    return age(known if known.HasField("last_seen_time") else recorded, "last_seen_time")
+    connectivity = twin.connectivity
+    recorded = connectivity.last_known if connectivity.HasField("last_known") else connectivity.link
+    return age(
+        connectivity if connectivity.HasField("last_seen_time") else recorded, "last_seen_time"
+    )
 
 
 def drift_score(twin: node_pb2.Node) -> str:
@@ -135,7 +139,7 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     """
     if name and not NODES.watches_one(given, "as_of_time"):
         one = node_pb2.GetNodeRequest(name=name, as_of_time=given["as_of_time"])
-        found = _by_facts_at_least(session, one, lambda: session.connection.call(one))
+        found = _fetch_without_stale_policies(session, one, lambda: session.connection.call(one))
         present_rows(session, found, NODES.columns, [found.node])
         return
     if given["group_by"]:
@@ -147,7 +151,7 @@ def get_nodes(session: Session, name: str, **given: Any) -> None:
     is_alone = given["domain"] and not given["include_subtree"]
     none = "no nodes; --subtree includes the domains below" if is_alone else "no nodes"
     show = partial(listing.send_list, session, request, given, NODES.columns, none, name)
-    note_freshness(session, _by_facts_at_least(session, request, show))
+    note_freshness(session, _fetch_without_stale_policies(session, request, show))
 
 
 #: Most values by which a controller counts.
@@ -176,7 +180,9 @@ def _count(session: Session, given: Mapping[str, Any]) -> None:
     note_freshness(session, reply)
 
 
-def _by_facts_at_least(session: Session, request: Any, fetch: Callable[[], Reply]) -> Reply:
+def _fetch_without_stale_policies(
+    session: Session, request: Any, fetch: Callable[[], Reply]
+) -> Reply:
     """Returns the answer of `fetch`. Raises Refused.
 
     If --current was given and policies are out of reach, it asks again without the fields that depend on policies.
@@ -186,7 +192,7 @@ def _by_facts_at_least(session: Session, request: Any, fetch: Callable[[], Reply
     except Refused as refused:
         if refused.reason != POLICIES_NOT_CURRENT:
             raise
-        request.read_mask.CopyFrom(FACTS)
+        request.read_mask.CopyFrom(POLICY_INDEPENDENT_FIELDS)
         reply = fetch()
         session.output.note(f"without DESIRED and DRIFT: {refused.message}")
         return reply

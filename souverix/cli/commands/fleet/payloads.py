@@ -12,10 +12,10 @@ from rich.progress import Progress
 
 from souverix.cli import listing, options, verbs
 from souverix.cli.commands.fleet.blobs import MAX_BREAKS, save
-from souverix.cli.errors import Refused
 from souverix.cli.results import columns_of, present, show_table
 from souverix.cli.session import Session
 from souverix.client import StatusCode
+from souverix.client.errors import Refused
 from souverix.settings.options import option
 from souverix.v1 import payload_pb2
 

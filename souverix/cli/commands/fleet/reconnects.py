@@ -47,8 +47,8 @@ COLUMNS: Columns = {
     "REASON": "reason",
 }
 
-# Interval between two looks of a watch, in seconds.
-LOOK_INTERVAL_S = 1.0
+# Interval between two polls of a watch, in seconds.
+POLL_INTERVAL_S = 1.0
 
 
 @verbs.get.command("reconnects")
@@ -91,7 +91,7 @@ def get_reconnects(session: Session, watch: bool, limit: int, **given: Any) -> N
                 session.output.stream_message(each)
             shown[each.node] = progress
         write(rows)
-        time.sleep(LOOK_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)
     reply = fetch(limit)
     present_rows(session, reply, COLUMNS, reply.reconnects, "no node is replaying a backlog")
     if reply.deferred_nodes:

@@ -19,7 +19,6 @@ from souverix.cli.commands.fleet.rollout_views import (
 )
 from souverix.cli.confirmation import confirm, yes_option
 from souverix.cli.editing import add_edit, add_label
-from souverix.cli.errors import BadInput
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import parse_duration
 from souverix.cli.requests import send
@@ -27,6 +26,7 @@ from souverix.cli.resources import NodeImpact, Resource
 from souverix.cli.results import labels, present, present_write, scoped_id
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
+from souverix.client.errors import BadInput
 from souverix.settings.options import option
 from souverix.v1 import command_pb2, rollout_pb2
 
@@ -284,5 +284,5 @@ def undo(session: Session, name: str, id: str | None, **given: Any) -> None:
     confirm(session, sum(map(nodes_in, undone.waves)), given)
 
     reply = send(session, request, given)
-    made = f"{request.domain}/{request.rollout_id}"
-    present_write(session, reply, f"rollout {made} undoes {options.short_name(name)}")
+    created = f"{request.domain}/{request.rollout_id}"
+    present_write(session, reply, f"rollout {created} undoes {options.short_name(name)}")

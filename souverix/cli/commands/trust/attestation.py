@@ -10,18 +10,18 @@ from typing import Any
 
 from souverix.cli import options, verbs
 from souverix.cli.editing import add_edit
-from souverix.cli.errors import BadInput, CtlError, WaitedTooLong
 from souverix.cli.output.times import parse_duration, seconds_of
 from souverix.cli.requests import fill, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import Columns, age, columns_of, present, present_write, show_table, word
 from souverix.cli.session import Session
+from souverix.client.errors import BadInput, ClientError, WaitedTooLong
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import attestation_pb2, supply_chain_pb2
 
 #: Interval at which the verdict is read while waiting.
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 #: The registers that agents measure (docs/how-to/attest-nodes.md).
 REGISTERS = (
@@ -193,13 +193,13 @@ def _read(session: Session, name: str) -> attestation_pb2.GetAttestationResponse
     return session.connection.call(attestation_pb2.GetAttestationRequest(name=name))
 
 
-def _wait(session: Session, name: str, demanded_ns: int, limit_s: float) -> None:
-    """Waits until the node has answered the request, and shows the verdict. Raises CtlError."""
+def _wait(session: Session, name: str, requested_ns: int, limit_s: float) -> None:
+    """Waits until the node has answered the request, and shows the verdict. Raises ClientError."""
     end_s = time.monotonic() + limit_s
     while True:
         reply = _read(session, name)
         entry = reply.attestation.attestation
-        if entry.HasField("demand_time") and entry.demand_time.ToNanoseconds() >= demanded_ns:
+        if entry.HasField("demand_time") and entry.demand_time.ToNanoseconds() >= requested_ns:
             break
         if time.monotonic() >= end_s:
             id = options.short_name(name)
@@ -207,10 +207,10 @@ def _wait(session: Session, name: str, demanded_ns: int, limit_s: float) -> None
                 f"node {id} has not answered within {limit_s:g} s",
                 f"the request stays valid; `souverixctl describe attestation {id}` shows the result later",
             )
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
     present(session, reply, lambda: _show(session, reply.attestation))
     if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
-        raise CtlError(
+        raise ClientError(
             f"node {options.short_name(name)} is {enum_field_name(entry, 'state')}",
             "correct the cause and let the node attest again, or accept the values with "
             " `souverixctl set baseline`",

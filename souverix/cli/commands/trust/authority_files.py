@@ -9,7 +9,8 @@ import click
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
-from souverix.cli.errors import CtlError, ExitCode
+from souverix.cli.exit_codes import ExitCode
+from souverix.client.errors import ClientError
 from souverix.trust.authority import MAX_REQUEST_BYTES, Authority, requested_key
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import MAX_PEM_BYTES, MAX_ROOTS, parse_der, parse_pem
@@ -33,14 +34,14 @@ MAX_PASSPHRASE_BYTES = 1024
 MAX_SHOWN_CERTIFICATES = MAX_ROOTS + 12
 
 
-class _InTheWay(CtlError):
+class _InTheWay(ClientError):
     """An existing file would have to be overwritten."""
 
     exit_code = ExitCode.CONFLICT
 
 
 def require_new(directory: Path, *names: str) -> None:
-    """Raises `CtlError` if one of the files already exists."""
+    """Raises `ClientError` if one of the files already exists."""
     for name in names:
         if (directory / name).exists():
             raise _InTheWay(
@@ -54,7 +55,7 @@ def make_directory(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
 
 
-def opened(directory: Path, passphrase: bytes | None) -> Authority:
+def open_authority(directory: Path, passphrase: bytes | None) -> Authority:
     """Reads the authority in a directory. Asks for a missing passphrase. Raises `TrustError` and `OSError`."""
     if not authority_key_is_encrypted(directory):
         passphrase = None
@@ -65,8 +66,8 @@ def opened(directory: Path, passphrase: bytes | None) -> Authority:
 
 def ask_passphrase(prompt: str, *, twice: bool = False) -> bytes:
     """Asks for a passphrase on the terminal."""
-    asked: str = click.prompt(prompt, hide_input=True, confirmation_prompt=twice, err=True)
-    return asked.encode()
+    passphrase: str = click.prompt(prompt, hide_input=True, confirmation_prompt=twice, err=True)
+    return passphrase.encode()
 
 
 # Types of options, which read the file. They raise `TrustError` and `OSError`.

@@ -9,20 +9,20 @@ from cryptography import x509
 
 from souverix.cli import options
 from souverix.cli.commands.trust.authority_files import certificates_at
-from souverix.cli.errors import BadInput
 from souverix.cli.output.table import Key, Minor
 from souverix.cli.output.times import format_time, time_ago
 from souverix.cli.requests import send
 from souverix.cli.resources import Resource
 from souverix.cli.results import exact_time, present_write
 from souverix.cli.session import Session, Verb
+from souverix.client.errors import BadInput
 from souverix.settings.options import option
 from souverix.trust.certificates import identity_of, to_der
 from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
 
 
-def what(revoked: revocation_pb2.RevokedCertificates) -> str:
+def format_revoked(revoked: revocation_pb2.RevokedCertificates) -> str:
     """Describes in a few words what is revoked."""
     match revoked.WhichOneof("kind"):
         case "fingerprint":
@@ -34,29 +34,29 @@ def what(revoked: revocation_pb2.RevokedCertificates) -> str:
             return f"{revoked.identity.principal} issued before {before}"
 
 
-def what_may_be_good(revocation: revocation_pb2.Revocation) -> str:
+def renewal_warning(revocation: revocation_pb2.Revocation) -> str:
     """Returns a warning if certificates renewed from the revoked one may still be valid, else an empty text.
 
     The warning contains the command that revokes them too.
     """
     spec = revocation.spec
-    whose = spec.principal or "KIND:NAME"
-    if spec.certificates.HasField("identity") or whose.startswith(f"{Kind.USER}:"):
+    principal = spec.principal or "KIND:NAME"
+    if spec.certificates.HasField("identity") or principal.startswith(f"{Kind.USER}:"):
         return ""
     if spec.certificates.HasField("serial_number"):
-        left = (
+        consequence = (
             "certificates that were renewed from it stay valid, because certificates name their predecessors only by"
             " fingerprint"
         )
     else:
-        left = (
+        consequence = (
             "certificates that were renewed from it are revoked too, if they name it: each certificate names the first"
             " one and the fifteen before it. If somebody else has used it for longer, other certificates may still be"
             " valid"
         )
     return (
-        f"{left}; to revoke all certificates of this identity:"
-        f" souverixctl pki revoke {whose} --domain {revocation.domain}"
+        f"{consequence}; to revoke all certificates of this identity:"
+        f" souverixctl pki revoke {principal} --domain {revocation.domain}"
     )
 
 
@@ -126,11 +126,11 @@ def revoke(
         request.domain = "" if identity.kind is Kind.AUTHORITY else identity.domain
     reply = send(session, request, given)
     revoked = reply.revocation
-    done = f"revoked in {revoked.domain}: {what(revoked.spec.certificates)}"
+    done = f"revoked in {revoked.domain}: {format_revoked(revoked.spec.certificates)}"
     present_write(session, reply, done)
-    still_good = what_may_be_good(revoked)
-    if still_good:
-        session.output.warn(still_good)
+    warning = renewal_warning(revoked)
+    if warning:
+        session.output.warn(warning)
 
 
 REVOCATIONS = Resource(
@@ -141,7 +141,7 @@ REVOCATIONS = Resource(
     example="edge-zone-a1/5f2a…",
     columns={
         Key("DOMAIN"): "domain",
-        Key("REVOKED"): lambda revocation: what(revocation.spec.certificates),
+        Key("REVOKED"): lambda revocation: format_revoked(revocation.spec.certificates),
         Minor("BY"): "update_principal",
         "AGE": "spec.revoke_time",
         "UNTIL": exact_time("spec.expire_time"),

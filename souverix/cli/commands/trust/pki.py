@@ -22,7 +22,7 @@ from souverix.cli.commands.trust.authority_files import (
     certificates_at,
     key_in_request,
     make_directory,
-    opened,
+    open_authority,
     passphrase_in,
     require_new,
 )
@@ -96,7 +96,7 @@ group = Verbs(
 add_decisions(group)
 
 
-def _span(text: str) -> timedelta:
+def _parse_life(text: str) -> timedelta:
     return parse_duration(text).ToTimedelta()
 
 
@@ -212,7 +212,7 @@ def request(session: Session, is_authority: bool, new_passphrase: bytes | None, 
 @option(
     "--life DURATION",
     f"How long the certificate is valid; never longer than its issuer. Default: {AUTHORITY_LIFETIME.days}d.",
-    type=_span,
+    type=_parse_life,
 )
 @_new_passphrase_option
 @_out_option
@@ -239,7 +239,7 @@ def issue_ca(
     souverixctl pki issue-ca edge-zone-a1 --authority ca-region-a --out ca-edge-zone-a1 --no-delegate
     """
     require_new(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
-    issuer = opened(above, passphrase)
+    issuer = open_authority(above, passphrase)
     key = new_tls_key()
     certificate = issuer.issue_authority(
         public_key or key.public_key(),
@@ -271,7 +271,7 @@ def issue_ca(
     "--life DURATION",
     "How long the certificate is valid; never longer than its issuer. Default: 7d for controllers and users, 24h"
     " for nodes and relays.",
-    type=_span,
+    type=_parse_life,
 )
 @option("--replace", "Replace the existing certificate in --out, to renew it.")
 @_out_option
@@ -303,7 +303,7 @@ def issue(
     written = CHAIN_FILE if public_key else IDENTITY_FILE
     if not replace:
         require_new(out, written, ROOTS_FILE)
-    issuer = opened(above, passphrase)
+    issuer = open_authority(above, passphrase)
     key = new_tls_key()
     certificate = issuer.issue(
         public_key or key.public_key(),

@@ -16,10 +16,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from souverix.cli import options
 from souverix.cli.commands.federation.bundle import read_public_key
 from souverix.cli.commands.trust.authority_files import ask_passphrase
-from souverix.cli.errors import BadInput, NotIntact
+from souverix.cli.errors import NotIntact
 from souverix.cli.requests import send
 from souverix.cli.results import present, present_write
 from souverix.cli.session import Session, Verbs
+from souverix.client.errors import BadInput
 from souverix.formats.bundle.root_chain import (
     MAX_CHAIN_BYTES,
     MAX_GENESIS_BYTES,
@@ -79,21 +80,23 @@ def succeed(
     \b
     souverixctl pki root succeed --genesis genesis.bin --old-key root.pem --new-key root-2.pem --out root-chain.bin
     """
-    began = _read(genesis, MAX_GENESIS_BYTES, read_genesis)
+    bootstrap_record = _read(genesis, MAX_GENESIS_BYTES, read_genesis)
     before: Sequence[signing_key_pb2.RootSuccession] = ()
     if chain is not None:
         before = _read(chain, MAX_CHAIN_BYTES, read_chain).successions
     try:
-        made = extend_chain(before, began, _private_key(old_key), _private_key(new_key))
+        extended = extend_chain(
+            before, bootstrap_record, _private_key(old_key), _private_key(new_key)
+        )
     except RootFileRefused as error:
         raise BadInput(
             str(error),
             "give the key of the last root, and the chain and the bootstrap record of the same"
             " federation",
         ) from error
-    _write_chain(out, made)
-    current = root_keys(made.successions)[-1]
-    done = f"root {len(made.successions)} added; the chain is in {out}"
+    _write_chain(out, extended)
+    current = root_keys(extended.successions)[-1]
+    done = f"root {len(extended.successions)} added; the chain is in {out}"
     if session.output.is_table:
         session.output.line(current)
         session.output.note(
@@ -187,10 +190,10 @@ def _show(session: Session, roots: Sequence[str], given: str) -> None:
     session.output.table(("ROOT", "PUBLIC KEY", ""), rows, "no roots: the chain is empty")
 
 
-def _read(path: Path, most: int, read: Callable[[bytes], T]) -> T:
-    """Reads and parses a file of at most `most` bytes. Raises `BadInput`."""
+def _read(path: Path, max_bytes: int, read: Callable[[bytes], T]) -> T:
+    """Reads and parses a file of at most `max_bytes` bytes. Raises `BadInput`."""
     try:
-        return read(read_bounded(path, most))
+        return read(read_bounded(path, max_bytes))
     except RootFileRefused as error:
         raise BadInput(f"{path}: {error}") from error
 
