@@ -1,6 +1,6 @@
 """Builds the Debian packages into build/packages: `make packages`.
 
-Each program gets a Python environment in /opt/souverix, as `deploy/environments.toml` declares it. The packages fit
+Each program gets a Python environment in /opt/souverix, as `deploy/debian/environments.toml` declares it. The packages fit
 the Python of the Debian that builds them. pip runs here, with the configuration of whoever builds, and not in
 debian/rules: debhelper hides the home directory.
 """
@@ -63,7 +63,7 @@ def main() -> None:
     major, minor = map(int, python.split())
 
     wheels = [_wheel(directory) for directory in (ROOT / "client", ROOT)]
-    environments = tomllib.loads((PACKAGING / "environments.toml").read_text())
+    environments = tomllib.loads((PACKAGING / "debian" / "environments.toml").read_text())
     for name, environment in environments.items():
         print(f"packages: {name}")
         tree = SOURCE / "opt" / "souverix" / name

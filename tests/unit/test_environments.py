@@ -15,7 +15,7 @@ from souverix.node.host.measurements import PROGRAM_PACKAGES
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-ENVIRONMENTS = tomllib.loads((ROOT / "deploy" / "environments.toml").read_text())
+ENVIRONMENTS = tomllib.loads((ROOT / "deploy" / "debian" / "environments.toml").read_text())
 
 #: Every environment has the modules directly in `souverix`.
 IN_ALL = {"souverix", *(f"souverix.{file.stem}" for file in ROOT.glob("souverix/*.py"))}
