@@ -1,7 +1,7 @@
 """Builds the Debian packages into build/packages: `make packages`.
 
-Each program gets a Python environment in /opt/souverix, as `deploy/debian/environments.toml` declares it. The packages fit
-the Python of the Debian that builds them. pip runs here, with the configuration of whoever builds, and not in
+Each program gets a Python environment in /opt/souverix, as `deploy/debian/environments.toml` declares it. The packages
+fit the Python of the Debian that builds them. pip runs here, with the configuration of whoever builds, and not in
 debian/rules: debhelper hides the home directory.
 """
 

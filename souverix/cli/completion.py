@@ -10,7 +10,6 @@ from importlib import import_module
 from typing import Any
 
 import click
-from click.shell_completion import CompletionItem
 
 from souverix.cli.connection import client_context
 from souverix.cli.global_options import settings_of
@@ -48,7 +47,9 @@ def add_by_metavar(parameter: click.Parameter) -> None:
     words = (parameter.metavar or "").strip("[].").split("|")
     complete = names(*(_PATTERNS[word] for word in words if word in _PATTERNS))
 
-    def items(ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+    def items(ctx: click.Context, incomplete: str) -> list[Any]:
+        from click.shell_completion import CompletionItem  # Not at the top: only a shell needs it.
+
         return list(map(CompletionItem, complete(ctx, parameter, incomplete)))
 
     if _PATTERNS.keys() & words:

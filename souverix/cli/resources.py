@@ -205,7 +205,8 @@ class Resource:
         versions: Callable[[], tuple[Any, Any]],
         given: Mapping[str, Any],
     ) -> None:
-        """Confirms a write. `versions` returns the resource before and after it; most domains are too small for that."""
+        """Confirms a write. `versions` returns the resource before and after it; most domains are too small for that.
+        """
 
         def count_nodes() -> int | None:
             try:

@@ -10,13 +10,10 @@ from souverix.client.errors import BadInput
 
 # Without `*`, quotes and `\`, which have a meaning in filters.
 _WORD = r"""[^\s,()=!<>*"'\\]"""
-_REQUIREMENT = re.compile(
-    rf"""\s*(?: !\s*(?P<absent>{_WORD}+)
+_REQUIREMENT = rf"""\s*(?: !\s*(?P<absent>{_WORD}+)
               | (?P<key>{_WORD}+) (?: \s*(?P<sign>==?|!=) \s*(?P<value>{_WORD}*)
                                     | \s+(?P<set>in|notin) \s*\((?P<values>\s*{_WORD}+\s*(?:,\s*{_WORD}+\s*)*)\) )?
-        )\s*(?:,(?=.)|\Z)""",
-    re.VERBOSE,
-)
+        )\s*(?:,(?=.)|\Z)"""
 
 
 class Requirement(NamedTuple):
@@ -58,7 +55,7 @@ def parse_selector(text: str) -> Selector:
     requirements: list[Requirement] = []
     position = 0
     while position < len(text) or not requirements:
-        match = _REQUIREMENT.match(text, position)
+        match = re.compile(_REQUIREMENT, re.VERBOSE).match(text, position)
         if match is None:
             raise BadInput(
                 f"{text!r} is not a label selector: the error is in {text[position:]!r}",

@@ -7,11 +7,10 @@ import os
 import re
 import ssl
 import stat
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import grpc
 
@@ -167,8 +166,7 @@ class Context:
         return tuple(pair for pair in pairs if pair[1])
 
 
-@dataclass(frozen=True, slots=True)
-class ContextsFile:
+class ContextsFile(NamedTuple):
     """The file with contexts."""
 
     path: Path
@@ -180,6 +178,8 @@ class ContextsFile:
     @classmethod
     def read(cls) -> Self:
         """Reads the file. One that does not exist has no contexts. Raises `BadInput` if it is unreadable or invalid."""
+        import tomllib  # Not at the top: a run with a server in its options or variables reads no file.
+
         path = Path(os.environ.get(CONTEXTS_VARIABLE) or CONTEXTS_FILE).expanduser()
         try:
             document = tomllib.loads(path.read_text(encoding="utf-8"))

@@ -6,16 +6,15 @@ in texts from the fleet are escaped, so that they cannot affect the terminal.
 
 from __future__ import annotations
 
-import csv
 import json
 import os
 import re
 import shutil
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import IO, TYPE_CHECKING, Any, TextIO
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
@@ -131,13 +130,12 @@ class Output:
         header = [self._render(styled(heading, "bold")) for heading in headings]
         table = Table(headings, header, shutil.get_terminal_size().columns if is_fitted else None)
         file = self.stdout.file
-        writer = csv.writer(file, lineterminator="\n")
 
         def write(rows: Sequence[Sequence[Cell]]) -> None:
             if not rows:
                 return
             if self.format is Format.CSV and not self._has_printed_rows:
-                writer.writerow(headings)
+                _write_csv(file, [headings])
             self._has_printed_rows = True
             rendered = [[self._render(row[at]) for at in shown] for row in rows]
             hidden = table.hidden_headings
@@ -146,7 +144,7 @@ class Output:
                     [cell.plain if cell.plain != NOTHING else "" for cell in row]
                     for row in rendered
                 )
-                writer.writerows(values)
+                _write_csv(file, values)
             elif self.prints_names:
                 keys = key_columns(headings)
                 file.writelines(f"{'/'.join(row[at].plain for at in keys)}\n" for row in rendered)
@@ -247,6 +245,12 @@ class Output:
     def _write(self, text: str) -> None:
         self.stdout.file.write(f"{text}\n")
         self.stdout.file.flush()
+
+
+def _write_csv(file: IO[str], rows: Iterable[Sequence[str]]) -> None:
+    import csv  # Not at the top: few runs need it.
+
+    csv.writer(file, lineterminator="\n").writerows(rows)
 
 
 def _escape_json(text: str) -> str:
