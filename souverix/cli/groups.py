@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 import click
 
+from souverix.cli.suggestions import suggest
 from souverix.settings.commands import DeferringGroup
 
 
@@ -18,11 +19,8 @@ class Group(DeferringGroup):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Returns the command that the arguments name. Raises `click.UsageError` if there is none."""
         is_unknown = args[0][:1].isalnum() and self.get_command(ctx, args[0]) is None
-        if is_unknown and not ctx.resilient_parsing:
-            from souverix.cli.suggestions import suggest  # Not at the top: it loads all commands.
-
-            if suggestion := suggest([*ctx.command_path.split()[1:], *args]):
-                ctx.fail(f"No such command {args[0]!r}. {suggestion}")
+        if is_unknown and not ctx.resilient_parsing and (suggestion := suggest(ctx, args)):
+            ctx.fail(f"No such command {args[0]!r}. {suggestion}")
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

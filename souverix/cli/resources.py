@@ -17,6 +17,7 @@ from google.protobuf.message_factory import GetMessageClass
 from souverix.cli import listing, options, verbs
 from souverix.cli.confirmation import FEW_NODES, confirm, dry_run, yes_option
 from souverix.cli.documents import read_resource
+from souverix.cli.kinds import KINDS
 from souverix.cli.output.output import as_document
 from souverix.cli.requests import (
     changes_parts,
@@ -422,7 +423,7 @@ class Resource:
 
     @property
     def _forms(self) -> list[str]:
-        return verbs.KINDS[self.word or self.noun.replace(" ", "-")]
+        return KINDS[self.word or self.noun.replace(" ", "-")]
 
     @property
     def _file(self) -> Decorator:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import takewhile
+from typing import Any
 
 import click
 
-from souverix.cli import verbs
+from souverix.cli.kinds import KINDS
 
 #: Commands of other programs, with what does the same here. NAME stands for the name that was typed.
 _EQUIVALENTS = {
@@ -27,15 +28,20 @@ _EQUIVALENTS = {
     "whoami": "auth whoami",
     "help": "--help",
 }
-#: Other words for our verbs.
-_VERBS = {
+_VERBS = ("get", "describe", "create", "set", "edit", "delete", "label", "wait")
+#: Other words for them.
+_SYNONYMS = {
     "list": "get", "ls": "get", "watch": "get", "show": "describe", "add": "create", "start": "create",
     "update": "set", "patch": "set", "remove": "delete", "rm": "delete",
 }  # fmt: skip
 
 
-def suggest(arguments: Sequence[str]) -> str:
-    """Returns a sentence that names our spelling of an unknown command, or "" if there is none."""
+def suggest(context: click.Context, rest: Sequence[str]) -> str:
+    """Returns a sentence that names our spelling of an unknown command, or "" if there is none.
+
+    `context` is that of the group which does not know the first word of `rest`.
+    """
+    arguments = [*context.command_path.split()[1:], *rest]
     words = list(takewhile(lambda word: not word.startswith("-"), arguments))
     for guess, ours in _EQUIVALENTS.items():
         length = len(guess.split())
@@ -45,20 +51,22 @@ def suggest(arguments: Sequence[str]) -> str:
     first, second = [*words, ""][:2]
     # "list nodes", "rollout list" and "nodes", in this order.
     for verb, kind in ((first, second), (second or "get", first)):
-        if (ours := _VERBS.get(verb, verb)) in _verbs_for(kind):
+        if (ours := _SYNONYMS.get(verb, verb)) in _verbs_for(context, kind):
             names = words[2:]
-            kind = verbs.KINDS[kind][-1] if ours == "get" and not names else kind
+            kind = KINDS[kind][-1] if ours == "get" and not names else kind
             watch = ["-w"] if verb == "watch" else []
             return f"Use: souverixctl {' '.join([ours, kind, *names, *watch])}"
     for kind in (first, second):
-        if others := _verbs_for(kind):
+        if others := _verbs_for(context, kind):
             return f"Use: souverixctl {'|'.join(others)} {kind}"
     return ""
 
 
-def _verbs_for(kind: str) -> list[str]:
+def _verbs_for(context: click.Context, kind: str) -> list[str]:
+    """Returns the verbs that a kind has. It asks the program for them, which loads them only now."""
+    program: Any = context.find_root().command
     return [
-        str(verb.name)
-        for verb in verbs.ALL
-        if kind in verbs.KINDS and verb.get_command(click.Context(verb), kind)
+        verb
+        for verb in _VERBS
+        if kind in KINDS and program.commands[verb].load().get_command(context, kind)
     ]

@@ -10,58 +10,8 @@ from typing import Any
 
 import click
 
+from souverix.cli.kinds import KINDS, MODULES
 from souverix.cli.session import Verbs
-
-#: The kinds, as SINGULAR/PLURAL, with their modules in `commands`. Of several, the first has the most used commands.
-MODULES = {
-    "advice": "fleet.policies",
-    "affected-node/affected-nodes": "fleet.components",
-    "agent-key/agent-keys": "fleet.node_writes",
-    "artifact/artifacts": "fleet.artifacts",
-    "attention": "fleet.attention",
-    "attestation/attestations": "trust.attestation",
-    "attestation-policy/attestation-policies": "trust.attestation",
-    "audit": "federation.audit",
-    "authority": "federation.authority",
-    "availability": "federation.availability",
-    "baseline/baselines": "trust.attestation",
-    "blob/blobs": "fleet.blobs",
-    "command/commands": "fleet.commands",
-    "conflict/conflicts": "federation.conflicts",
-    "desired-state": "fleet.node_writes",
-    "domain/domains": "federation.domains",
-    "drift": "fleet.drift",
-    "enrollment/enrollments": "trust.enrollment",
-    "envelope/envelopes": "fleet.artifacts",
-    "graph": "fleet.graph",
-    "history": "fleet.node",
-    "impact": "fleet.graph",
-    "lifecycle": "fleet.lifecycle",
-    "node/nodes": "fleet.nodes fleet.node_writes fleet.node",
-    "observation/observations": "fleet.node",
-    "overview": "fleet.overview",
-    "path/paths": "fleet.graph",
-    "payload/payloads": "fleet.payloads",
-    "peer/peers": "federation.peers",
-    "placement": "fleet.node_writes",
-    "policy/policies": "fleet.policies",
-    "reconnect/reconnects": "fleet.reconnects",
-    "relationship/relationships": "fleet.relationships",
-    "revocation/revocations": "trust.certificates",
-    "role-binding/role-bindings": "trust.access",
-    "rollout/rollouts": "fleet.rollouts",
-    "sbom/sboms": "fleet.components",
-    "stream/streams": "federation.peers",
-    "supply-policy/supply-policies": "fleet.artifacts",
-    "token/tokens": "trust.enrollment",
-    "unapplied-batch/unapplied-batches": "federation.signing_keys",
-    "unverified-node/unverified-nodes": "fleet.artifacts",
-    "verdict/verdicts": "fleet.artifacts",
-    "verification-summary/verification-summaries": "fleet.artifacts",
-    "waiver/waivers": "fleet.drift",
-}
-#: The singular and the plural of a kind, by either of them.
-KINDS = {word: kind.split("/") for kind in MODULES for word in kind.split("/")}
 
 
 class ResourceVerb(Verbs):

@@ -7,6 +7,7 @@ from collections import defaultdict
 import click
 
 from souverix.cli import verbs
+from souverix.cli.kinds import KINDS
 from souverix.cli.program import program
 from tests.unit.cli.scripted import ctl
 from tools.docs.commands import contexts
@@ -50,7 +51,7 @@ def test_no_option_has_two_long_names() -> None:
 
 def test_every_kind_has_a_verb_and_every_command_of_a_verb_is_a_kind() -> None:
     names = {name for verb in verbs.ALL for name in verb.commands}
-    assert {verbs.KINDS[name][0] for name in names} == {forms[0] for forms in verbs.KINDS.values()}
+    assert {KINDS[name][0] for name in names} == {forms[0] for forms in KINDS.values()}
 
 
 def test_an_option_takes_the_same_kind_of_value_everywhere() -> None:
