@@ -158,6 +158,7 @@ nav:
       - Recipes:
           - develop/add-a-feature.md
           - develop/add-a-resource.md
+          - develop/add-a-kind-of-event.md
           - develop/add-an-attention-kind.md
           - develop/add-a-reported-field.md
           - develop/change-the-contract.md

@@ -40,11 +40,11 @@ def read_bindings(facts: Facts) -> Iterator[tuple[str, Grant]]:
     """Yields each member of each binding in force, with its grant."""
     state = state_of(facts)
     for domain, subject in list(state.subjects_everywhere("bindings")):
-        winner = facts.winner(Key(domain, subject, ROLE_BINDING.aspect))
+        winner = facts.winner(Key(domain, subject, aspects.ROLE_BINDING))
         if winner is None or not exists(facts, domain, subject):
             continue
         spec = winner.body()
-        if spec.role not in BINDABLE:
+        if int(spec.role) not in BINDABLE:
             continue
         for member in spec.members:
             yield member, Grant(Role(spec.role), domain, f"domains/{domain}/{subject}")

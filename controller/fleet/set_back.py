@@ -44,7 +44,9 @@ def is_unrecorded(state: State, identity: Identity) -> bool:
     return placed and identity.incarnation > known
 
 
-def record_of(state: State, key: Key, incarnation: int, now_ms: int) -> facts_pb2.LogSetBack:
+def record_of(
+    state: State, key: Key[facts_pb2.LogSetBack], incarnation: int, now_ms: int
+) -> facts_pb2.LogSetBack:
     """Returns the next record, for a controller that continues under another incarnation."""
     record = facts_pb2.LogSetBack(incarnation=incarnation)
     record.time.FromMilliseconds(now_ms)
@@ -54,7 +56,7 @@ def record_of(state: State, key: Key, incarnation: int, now_ms: int) -> facts_pb
     return record
 
 
-def pause_s(state: State, key: Key) -> float:
+def pause_s(state: State, key: Key[facts_pb2.LogSetBack]) -> float:
     """Returns the time to wait before the next incarnation, in seconds. So two copies that set each other back do this
     at most once a minute.
     """

@@ -139,7 +139,7 @@ def highest_report(facts: Facts, domain: str, node: str, source: str) -> int:
 class _Counts:
     """The counts of one node in one proposal."""
 
-    def __init__(self, proposal: Proposal, key: Key) -> None:
+    def __init__(self, proposal: Proposal, key: Key[observation_pb2.DroppedReports]) -> None:
         self._proposal, self._key = proposal, key
         self._counts = key.read(proposal) or observation_pb2.DroppedReports()
         self._age_s = abs(proposal.wall_ms - self._counts.last_time.ToMilliseconds()) / 1000

@@ -13,6 +13,7 @@ from federation.state.state import Applied, State
 from souverix.agent.v1 import nodelink_pb2
 from souverix.telemetry.context import parse
 from souverix.telemetry.port import Attributes, Kind, Telemetry
+from souverix.v1 import command_pb2
 
 _FINISHED = {int(state): state.name for state in TERMINAL}
 
@@ -40,7 +41,7 @@ class CommandTraces:
         for key in applied.of(DELIVERY):
             self._note_delivery(key)
 
-    def _note_delivery(self, key: Key) -> None:
+    def _note_delivery(self, key: Key[command_pb2.Delivery]) -> None:
         _, command_id, node = key.subject.split("/", 2)
         written = self._state.winner(key)
         fact = self._state.winner(Key(key.domain, subject_of_command(command_id), COMMAND))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from itertools import count
-from typing import Any, Final, Generic, NamedTuple
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
@@ -22,6 +22,8 @@ from souverix.internal.v1 import aspect_pb2, event_pb2
 from souverix.v1 import stream_pb2
 
 Term = tuple[int, ...]
+
+_Body = TypeVar("_Body")
 
 #: Stream names kept between messages, because they come with every run and acknowledgement.
 STREAMS_KEPT: Final = 16_384
@@ -111,6 +113,12 @@ class Write(NamedTuple, Generic[B]):
                 _valid_events.clear()
             _valid_events.add(known_as)
         return body  # type: ignore[no-any-return]
+
+    def body_as(self, aspect: Aspect[_Body]) -> _Body:
+        """Like `body`, typed by the aspect that the caller has found. Raises `TypeError` if the write has another."""
+        if self.aspect != aspect:
+            raise TypeError(f"a write of {self.aspect} is read as {aspect}")
+        return self.body()  # type: ignore[return-value]
 
 
 #: Hashes of events that have no invalid values. Most events are read several times, and a search costs more than

@@ -158,8 +158,7 @@ def concurrent_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
 
 def _comparable_value(write: Write) -> Any:
     """Returns the value to compare. For `existence`, the creation time does not matter."""
-    body = write.body()
-    return body.exists if write.aspect == EXISTENCE else body
+    return write.body_as(EXISTENCE).exists if write.aspect == EXISTENCE else write.body()
 
 
 def etag_of(siblings: Siblings, winner: Write) -> str:

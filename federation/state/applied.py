@@ -12,6 +12,7 @@ from federation.errors import CorruptStore
 from federation.events.aspects import DECLARED
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Aspect, B, Key, StreamId
+from souverix.v1 import audit_pb2
 
 #: Aspects whose writes are transitions: the history of values matters, not only the latest one.
 TRANSITION_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.history)
@@ -25,7 +26,7 @@ class AuditItem(NamedTuple):
     raw: bytes
 
     @property
-    def write(self) -> Write:
+    def write(self) -> Write[audit_pb2.AuditRecord]:
         """The event as a write. Raises `CorruptStore` if its body is unknown."""
         write = _DECODER.decode_stored(self.stream.origin, self.sequence, self.raw)
         if write is None:

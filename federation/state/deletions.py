@@ -52,7 +52,7 @@ def seen_values(siblings: Callable[[Key], Siblings], domain: str, subject: str) 
 def lost_values(aspects: Mapping[Aspect, Siblings]) -> list[Write]:
     """Returns the values of a subject that were lost, because no deletion of the subject had seen them."""
     deletions = aspects.get(EXISTENCE, ())
-    if not deletions or any(write.body().exists for write in deletions):
+    if not deletions or any(write.body_as(EXISTENCE).exists for write in deletions):
         return []
     events = [write.event() for write in deletions]
     seen = [_deleted_by(event) for event in events]

@@ -140,12 +140,12 @@ class State:
 
     def rank(self, key: Key, write: Write) -> Precedence:
         """Returns the precedence of a write among the concurrent values of its key."""
-        if write.aspect == EXISTENCE and write.body().yields:
+        if write.aspect == EXISTENCE and write.body_as(EXISTENCE).yields:
             return Precedence((), Weight.YIELDS, self.effective_stamp(key, write))
         if write.aspect == AUTHORITY:
             # Two authority records can follow the same record. The one with the later term wins, because others may
             # have seen it.
-            term = (*write.term, write.body().term)
+            term = (*write.term, write.body_as(AUTHORITY).term)
         else:
             term = self.authority.rank_term(key.domain, write)
         weight = weight_of(unconfirmed=write.unconfirmed, last_write_wins=write.last_write_wins)
@@ -420,7 +420,7 @@ class State:
         return stream is not None and dot.sequence <= stream.applied
 
     def _note_conflict_record(self, write: Write) -> None:
-        record = write.body()
+        record = write.body_as(CONFLICT)
         key = Key(record.domain, record.subject, aspect_named(record.aspect))
         dots = tuple(Dot(Origin(s.controller, s.incarnation), s.sequence) for s in record.siblings)
         self.conflicts.add_record(record.conflict_id, key, write, dots)
@@ -474,7 +474,7 @@ class State:
         winner = self.winner(key)
         if winner is None:
             return
-        record = winner.body()
+        record = winner.body_as(AUTHORITY)
         before = self.authority.records.get(record.domain)
         if before is None or before.since != record.since:
             self.mastery_began[record.domain] = self.effective_stamp(key, winner)

@@ -11,7 +11,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from federation.errors import CorruptStore, InvalidWrite
-from federation.events.aspects import KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
+from federation.events.aspects import CONFLICT, KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import aspect_named, stream_from_message
 from federation.events.identifiers import Dot, Key, StreamId
 from federation.rules.bounds import KnownInvalidations
@@ -145,7 +145,10 @@ class _Restorer:
         for part in self._each("recorded", snapshot_pb2.RecordedConflict):
             [write] = unpack_writes(part.record, decoder)
             conflicts.add_record(
-                part.key.conflict_id, _key(part.key), write, self._dots(write.body().siblings)
+                part.key.conflict_id,
+                _key(part.key),
+                write,
+                self._dots(write.body_as(CONFLICT).siblings),
             )
         for part in self._each("due", snapshot_pb2.DueConflict):
             siblings = unpack_writes(part.siblings, decoder)

@@ -98,7 +98,7 @@ def _clash_of(
 def _parent_declared_by(write: Write | None) -> str:
     """Returns the parent in an authority record that begins a stream, or an empty string for another event."""
     is_first_record = write is not None and (write.sequence, write.aspect) == (1, AUTHORITY)
-    return write.body().parent if write is not None and is_first_record else ""
+    return write.body_as(AUTHORITY).parent if write is not None and is_first_record else ""
 
 
 def _parents_of(state: State, domain: str) -> Iterator[str]:

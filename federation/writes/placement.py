@@ -130,7 +130,9 @@ def _require_no_other(proposal: Proposal, subject: str, old_domain: str, new_dom
             )
 
 
-def moved_away(state: State, controller: str, subject: str) -> Iterator[tuple[str, Write]]:
+def moved_away(
+    state: State, controller: str, subject: str
+) -> Iterator[tuple[str, Write[facts_pb2.Placement]]]:
     """Returns the domains out of which this controller moved the node, each with the placement that says so."""
     for domain in state.domains_of_subject.get(subject, ()):
         placement = state.winner(Key(domain, subject, PLACEMENT))

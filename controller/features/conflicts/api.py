@@ -108,7 +108,7 @@ class ConflictService(Part):
                 f"the {key.aspect} of {key.subject} cannot be restored; write it anew instead",
                 domain=key.domain,
             )
-        chosen = _chosen(state.conflicts.recorded[conflict_id][1].body(), request)
+        chosen = _chosen(state.conflicts.recorded[conflict_id][1].body_as(CONFLICT), request)
 
         def decide(draft: WriteContext) -> None:
             values = _open_values(draft.proposal, conflict_id, key)
@@ -119,7 +119,7 @@ class ConflictService(Part):
             self._check_moved_node(draft.proposal, key, caller, is_winner=restored is values[0])
             body = restored.body()
             if key.aspect == PLACEMENT:  # Nodes refuse frames of an earlier epoch.
-                body.epoch = max(each.body().epoch for each in values) + 1
+                body.epoch = max(each.body_as(PLACEMENT).epoch for each in values) + 1
             draft.write(*key, body)
 
         return await write(
@@ -227,7 +227,7 @@ def _show(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
         state=_state(facts, conflict_id),
         record_time=timestamp(wall_ms_of(write.stamp)),
     )
-    values = write.body().siblings
+    values = list(write.body_as(CONFLICT).siblings)
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
         # A timestamp cap or a transfer may have turned the winner since the record was written.
         rank = state_of(facts).rank

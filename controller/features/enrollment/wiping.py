@@ -36,7 +36,7 @@ class _DepartingNode(NamedTuple):
     """A node that must wipe itself, or has done so."""
 
     principal: str
-    lifecycle: Key
+    lifecycle: Key[lifecycle_pb2.LifecycleState]
     order: str
 
 

@@ -92,7 +92,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     async def update(self, request: Any, caller: Caller) -> Any:
         """Changes an artifact, and verifies it."""
         domain, subject = self.kind.named(request.artifact.name)
-        existing = self.kind.aspect.read(self._state, domain, subject)
+        existing = ARTIFACT.read(self._state, domain, subject)
         if existing is not None:
             # Somebody else may have named the digests that stay. Changing a label must not give their content away.
             fresh = digests_in(request.artifact.spec) - digests_in(existing)

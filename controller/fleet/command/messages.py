@@ -178,7 +178,7 @@ FINISHED = frozenset(int(state) for state in TERMINAL)
 
 def command_facts(
     facts: Facts, command_id: str, also_in: Iterable[str] = ()
-) -> Iterator[tuple[str, Write]]:
+) -> Iterator[tuple[str, Write[facts_pb2.CommandFact]]]:
     """Yields the command's fact in each domain that has targets, as far as known here. `also_in` names domains in which
     the command is proposed and not committed yet.
     """

@@ -232,12 +232,13 @@ class OpenCounts:
         winner = self._state.winner(key)
         if winner is None:
             return
-        record = winner.body()
         if key.aspect == JOIN_TOKEN:
-            is_open, ends = not (record.used_by or record.revoked), record.spec.expire_time
+            token = winner.body_as(JOIN_TOKEN)
+            is_open, ends = not (token.used_by or token.revoked), token.spec.expire_time
             expiries = self._tokens.setdefault(key.domain, {})
         else:
-            is_open, ends = record.stage == Stage.PENDING, record.expire_time
+            record = winner.body_as(ENROLLMENT)
+            is_open, ends = record.stage == int(Stage.PENDING), record.expire_time
             expiries = self._pending.setdefault(key.domain, {})
         if is_open:
             expiries[key.subject] = ends.ToMilliseconds()

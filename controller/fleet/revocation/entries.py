@@ -86,7 +86,7 @@ def _issued_before_s(facts: Facts, key: Key, write: Write) -> int:
     """Returns the time before which an identity's certificates are revoked, in seconds since the epoch. 0: no identity.
     If the clock ran ahead when the revocation was made, certificates issued after its correction are not revoked.
     """
-    before_s: int = write.body().certificates.identity.issued_before.seconds
+    before_s = write.body_as(REVOCATION).certificates.identity.issued_before.seconds
     counts_from_ms = effective_ms(facts, key, write)
     if counts_from_ms == wall_ms_of(write.stamp):
         return before_s

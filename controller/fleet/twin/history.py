@@ -51,7 +51,7 @@ class Histories:
         Such copies are skipped if the originals are known.
         """
         for key, write in applied.transitions:
-            if key.aspect == ATTESTATION and write.body().renewal:
+            if key.aspect == ATTESTATION and write.body_as(ATTESTATION).renewal:
                 continue
             if key.aspect == LOCAL_EVENT and not is_installation(write.body()):
                 continue

@@ -41,18 +41,18 @@ def mark_of(domain: str, aspects: Aspects) -> int:
     if (
         placement
         and existence
-        and placement[0].body().domain == domain
-        and existence[0].body().exists
+        and placement[0].body_as(PLACEMENT).domain == domain
+        and existence[0].body_as(EXISTENCE).exists
     ):
         mark |= LIVES_HERE
     lifecycle, inventory = aspects.get(LIFECYCLE), aspects.get(INVENTORY)
-    recorded = lifecycle[0].body() if lifecycle else lifecycle_pb2.LifecycleState()
+    recorded = lifecycle[0].body_as(LIFECYCLE) if lifecycle else lifecycle_pb2.LifecycleState()
     if recorded.HasField("expire_time"):
         mark |= EXPIRES
     report = aspects.get(ACTUAL_STATE)
     if not is_stable(recorded, report[0].body() if report else node_pb2.ActualState()):
         mark |= MAY_MOVE
-    if inventory and inventory[0].body().blobs:
+    if inventory and inventory[0].body_as(INVENTORY).blobs:
         mark |= NAMES_VALUES
     if LINK_STATE in aspects:
         mark |= HAS_LINK

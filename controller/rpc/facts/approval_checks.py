@@ -26,7 +26,8 @@ from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.rpc.facts.change import FactChange
 from federation.errors import WrongState
 from federation.events.aspects import ARTIFACT, DESIRED_STATE, ROLLOUT_RUN
-from souverix.v1 import artifact_pb2, node_pb2, rollout_pb2
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2
 
 _BY_ROLLOUT = "declare the version in a rollout, and have another person approve it"
 
@@ -52,9 +53,9 @@ def check_node(change: FactChange) -> None:
         _check_same_software(change, domain, demanding)
 
 
-def check_move(change: FactChange) -> None:
+def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     """Refuses a move that brings a node under another version, or out of a demand. Also raises `AccessDenied`."""
-    source, target = change.key.domain, change.new.domain
+    source, target = change.key.domain, change.written.domain
     if source == target:
         return
     staying = path_to(change.after, target)
@@ -65,20 +66,22 @@ def check_move(change: FactChange) -> None:
         _check_same_software(change, target, demanding)
 
 
-def check_command(change: FactChange) -> None:
+def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """Refuses a command that names a version or its content. Raises `WrongState`."""
-    if names_software(change.new.action) and (demanding := _demanding(change, change.key.domain)):
+    if names_software(change.written.action) and (
+        demanding := _demanding(change, change.key.domain)
+    ):
         raise _refused(demanding, "the command names a version or its content")
 
 
-def check_policy(change: FactChange) -> None:
+def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     """Refuses a policy, or its deletion, that could bring a node under another version. Raises `WrongState`."""
     domain, subject, _ = change.key
     demanding = _demanding(change, domain)
     if not demanding:
         return
     if change.old is None:
-        is_refused = bool(versions_in(change.new))
+        is_refused = bool(versions_in(change.written))
     else:
         along = (policies_along(facts, domain) for facts in (change.before, change.after))
         is_refused = may_change_versions(*along)
@@ -91,7 +94,7 @@ def check_policy(change: FactChange) -> None:
         )
 
 
-def check_named_policy(change: FactChange) -> None:
+def check_named_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     """Refuses to change a policy that an approved rollout of its domain, or of one above, still brings to nodes.
 
     Raises `WrongState`.
@@ -109,7 +112,7 @@ def check_named_policy(change: FactChange) -> None:
             )
 
 
-def check_artifact(change: FactChange) -> None:
+def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
     """Refuses other content for a version that was approved, or that has had content where approval is demanded.
 
     Raises `WrongState`.

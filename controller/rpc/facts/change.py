@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
@@ -42,14 +42,14 @@ class FactsAtMark:
         return winner_of(key, siblings, self.state.rank) if siblings else None
 
 
-class FactChange(NamedTuple):
+class FactChange(NamedTuple, Generic[B]):
     """A change that is drafted and not committed yet. At least one of `old` and `new` is set."""
 
-    key: Key
+    key: Key[B]
     #: The value so far. None: there was none, or its resource was deleted.
-    old: Any
+    old: B | None
     #: The value from now on. None: its resource is deleted.
-    new: Any
+    new: B | None
     #: All facts without the drafts of this request, or of this item of a batch.
     before: Facts
     #: For checks that draft more. What they draft is not checked.
@@ -62,6 +62,13 @@ class FactChange(NamedTuple):
     nodes: LiveColumns
     #: What `once` has computed for this request.
     computed: dict[Hashable, Any]
+
+    @property
+    def written(self) -> B:
+        """`new`, for a change that is no deletion. Raises `ValueError` for a deletion."""
+        if self.new is None:
+            raise ValueError(f"{self.key.subject} is deleted, and has no {self.key.aspect}")
+        return self.new
 
     @property
     def after(self) -> Proposal:

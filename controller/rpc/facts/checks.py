@@ -19,7 +19,16 @@ from controller.replica.node_rules import POLICIES, VERSIONS, check_autonomy, re
 from controller.rpc.facts.change import FactChange
 from federation.errors import AuthorityError, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import ATTESTATION, DOMAIN_SPEC
-from souverix.v1 import domain_pb2, graph_pb2
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import (
+    access_pb2,
+    artifact_pb2,
+    attestation_pb2,
+    domain_pb2,
+    graph_pb2,
+    lifecycle_pb2,
+    node_pb2,
+)
 
 #: Stages from which no transition leads back into service.
 _OUT_OF_SERVICE: Final = (
@@ -29,11 +38,11 @@ _OUT_OF_SERVICE: Final = (
 )
 
 
-def check_binding(change: FactChange) -> None:
+def check_binding(change: FactChange[access_pb2.RoleBindingSpec]) -> None:
     """Refuses to give or take a role that the caller does not have. Raises `AccessDenied`, `InvalidWrite`."""
     domain, specs = change.key.domain, [s for s in (change.old, change.new) if s is not None]
     root = root_of(change.after.state, change.after.identity.domain)
-    if domain != root and specs[-1].role == Role.FLEET_ADMIN:
+    if domain != root and specs[-1].role == int(Role.FLEET_ADMIN):
         raise InvalidWrite(
             f"fleet-admin is bound in the root domain only; over {domain} and below it is domain-admin",
             field="spec.role",
@@ -49,7 +58,7 @@ def check_binding(change: FactChange) -> None:
         )
 
 
-def check_measurements(change: FactChange) -> None:
+def check_measurements(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
     """The measurements of an artifact are accepted in advance, which needs the same role as accepting those of a node.
     Anybody who writes artifacts may attach envelopes to it. Raises `AccessDenied`.
     """
@@ -68,16 +77,16 @@ def check_autonomy_for_versions(change: FactChange) -> None:
             check_autonomy(change.draft, VERSIONS)
 
 
-def check_autonomy_for_desired_state(change: FactChange) -> None:
+def check_autonomy_for_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
     """Like `check_autonomy_for_versions`. All but the node's own version needs the permission for policies."""
     check_autonomy_for_versions(change)
     if change.draft.unconfirmed and _differs_beside("target_version", change):
         check_autonomy(change.draft, POLICIES)
 
 
-def check_autonomy_for_baseline(change: FactChange) -> None:
+def check_autonomy_for_baseline(change: FactChange[attestation_pb2.AttestationBaseline]) -> None:
     """Accepting measurements needs the permission for policies; giving up a key does not. Raises `AuthorityError`."""
-    if change.new.public_key or _differs_beside("public_key", change):
+    if change.written.public_key or _differs_beside("public_key", change):
         check_autonomy(change.draft, POLICIES)
 
 
@@ -92,18 +101,18 @@ def _differs_beside(field: str, change: FactChange) -> bool:
     return old != new
 
 
-def check_move(change: FactChange) -> None:
+def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     """A node is moved by an operator of the domain in which it lives and of the one that it is placed in. Raises
     `AccessDenied`, `NotFound`.
     """
     home = change.former_home
-    for domain in (home.domain, change.new.domain) if home is not None else ():
+    for domain in (home.domain, change.written.domain) if home is not None else ():
         if domain != change.key.domain:
             change.authorizer.check_domain(method_of(change.request), change.caller, domain)
             check_domain(change.after, domain)
 
 
-def check_lifecycle(change: FactChange) -> None:
+def check_lifecycle(change: FactChange[lifecycle_pb2.LifecycleState]) -> None:
     """Only a domain-admin ends a quarantine that waits for an attestation, or takes a decommissioning back. Raises
     `AccessDenied`.
     """
@@ -115,7 +124,7 @@ def check_lifecycle(change: FactChange) -> None:
     if before in _OUT_OF_SERVICE and after not in reachable:
         change.require(Role.DOMAIN_ADMIN, domain, "taking a decommissioning back")
     if old.requires_attestation and not (
-        change.new.requires_attestation or after in _OUT_OF_SERVICE
+        change.written.requires_attestation or after in _OUT_OF_SERVICE
     ):
         attested = ATTESTATION.read(change.after, domain, subject)
         attested_ms = verified_ms(attested, change.after.wall_ms)
@@ -123,11 +132,14 @@ def check_lifecycle(change: FactChange) -> None:
             change.require(Role.DOMAIN_ADMIN, domain, "ending a quarantine without an attestation")
 
 
-def check_domain_existence(change: FactChange) -> None:
+def check_domain_existence(change: FactChange[domain_pb2.DomainSpec]) -> None:
     """A domain is created and deleted by a domain-admin of its parent, never under autonomy, and deleted only if it is
     empty. Raises `AccessDenied`, `AuthorityError`, `NotFound`, `WrongState`.
     """
-    domain, parent = change.key.domain, (change.new or change.old).parent
+    domain, parent = (
+        change.key.domain,
+        (change.old if change.old and not change.new else change.written).parent,
+    )
     if is_known(change.before, domain) == is_known(change.after, domain):
         return
     check_domain(change.after, parent)
@@ -156,7 +168,7 @@ def _check_empty(facts: Facts, domain: str) -> None:
         )
 
 
-def check_edge(change: FactChange) -> None:
+def check_edge(change: FactChange[graph_pb2.RelationshipSpec]) -> None:
     """Checks the ends of a relationship. Raises `InvalidWrite`, `NotFound`."""
     facts, new, old = change.after, change.new, change.old
     if new is None:

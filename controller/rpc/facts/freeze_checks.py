@@ -14,14 +14,15 @@ from controller.fleet.twin.change_rules import (
 )
 from controller.fleet.twin.domain_rules import path_to
 from controller.rpc.facts.change import FactChange
+from souverix.internal.v1 import facts_pb2
 
 #: The role with which a person overrides the freezes of a domain.
 OVERRIDING_ROLE = Role.OPERATOR
 
 
-def check_command(change: FactChange) -> None:
+def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """Refuses an emergency that a freeze would hold back. Raises `AccessDenied`."""
-    command = change.new
+    command = change.written
     if command.override_constraints and changes_node(command.action):
         check_override(change, command.override_domain)
 
@@ -35,11 +36,11 @@ def check_override(change: FactChange, override_domain: str) -> None:
         _require_role_if_frozen(change, level, "overriding a freeze without local emergencies")
 
 
-def check_move(change: FactChange) -> None:
+def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     """Refuses to take a node out of a frozen domain without a role there. Raises `AccessDenied`."""
-    if change.new.domain == change.key.domain:
+    if change.written.domain == change.key.domain:
         return
-    staying = {f"domains/{at}" for at in path_to(change.after, change.new.domain)}
+    staying = {f"domains/{at}" for at in path_to(change.after, change.written.domain)}
     for level in freezes_above(change.after, change.key.domain):
         if level.name not in staying:
             _require_role_if_frozen(change, level, "moving a node out of a freeze")

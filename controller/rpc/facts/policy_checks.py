@@ -32,7 +32,8 @@ from controller.readmodel.node_samples import samples_for
 from controller.rpc.facts.change import FactChange
 from federation.events.aspects import DESIRED_STATE
 from federation.state.scan import Scan
-from souverix.v1 import command_pb2
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import artifact_pb2, command_pb2, node_pb2, policy_pb2, rollout_pb2
 
 #: A node: its domain and its subject.
 _Node = tuple[str, str]
@@ -54,7 +55,7 @@ class _Governed(NamedTuple):
             yield version, declared.component or self.own_component
 
 
-def check_node_spec(change: FactChange) -> None:
+def check_node_spec(change: FactChange[node_pb2.NodeSpec]) -> None:
     """Tags select policies, and the component type selects the content of a version."""
     old, new, domain = change.old, change.new, change.key.domain
     if old is None:
@@ -65,7 +66,7 @@ def check_node_spec(change: FactChange) -> None:
         _check_node(change, domain, domain)
 
 
-def check_desired_state(change: FactChange) -> None:
+def check_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
     """A desired state can name a policy, or the node's own component."""
     new, domain = change.new, change.key.domain
     if new is None or not _concerns(change, domain):
@@ -75,26 +76,28 @@ def check_desired_state(change: FactChange) -> None:
         _check_node(change, None if change.former_home is None else domain, domain)
 
 
-def check_move(change: FactChange) -> None:
+def check_move(change: FactChange[facts_pb2.Placement]) -> None:
     """Other domains have other policies."""
     home = change.former_home
-    if home is not None and home.domain != change.new.domain:
-        _check_node(change, home.domain, change.new.domain)
+    if home is not None and home.domain != change.written.domain:
+        _check_node(change, home.domain, change.written.domain)
 
 
-def check_command(change: FactChange) -> None:
+def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """A command must not give a node another version or configuration than an enforced policy does."""
-    if change.new.action.HasField("apply_config"):
-        nodes = [(change.key.domain, f"nodes/{node}") for node in change.new.nodes]
-        _check_apply(change, change.new.action.apply_config, nodes)
+    if change.written.action.HasField("apply_config"):
+        nodes = [(change.key.domain, f"nodes/{node}") for node in change.written.nodes]
+        _check_apply(change, change.written.action.apply_config, nodes)
 
 
-def check_artifact(change: FactChange) -> None:
+def check_artifact(change: FactChange[artifact_pb2.ArtifactSpec]) -> None:
     """An artifact is the content of a version. For an enforced one, it may only be a copy of what the policy's domain
     has.
     """
     new, supply_policy = change.new, AdmissionPolicy(change.before, 0)
-    for node in _governed(change) if new is not None else ():
+    if new is None:
+        return
+    for node in _governed(change):
         for version, component in node.versions():
             if covers(new, version, component) and new.digest not in supply_policy.digests(
                 node.policy.domain, version, component
@@ -111,7 +114,7 @@ def check_supply_policy(change: FactChange) -> None:
                 _require_operator(change, node.policy)
 
 
-def check_policy(change: FactChange) -> None:
+def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     """A policy can name the own component of nodes, or take the place of one above that nodes name."""
     old, new = change.old, change.new
     if new is not None:
@@ -127,7 +130,7 @@ def check_policy(change: FactChange) -> None:
             _require_viewer(change, policy)
 
 
-def check_rollout(change: FactChange) -> None:
+def check_rollout(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     """A rollout is checked for all nodes of its domain and below, since its filters can match others later."""
     if change.new is None:
         return

@@ -12,9 +12,10 @@ from controller.rpc.facts.freeze_checks import OVERRIDING_ROLE, check_override
 from federation.errors import InvalidField, WrongState
 from federation.events.aspects import ROLLOUT_ORDER
 from souverix.internal.v1 import facts_pb2
+from souverix.v1 import rollout_pb2
 
 
-def check_edit(change: FactChange) -> None:
+def check_edit(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     """Drafts the order with the new revision of a rollout. Raises `AccessDenied`, `WrongState`."""
     old, new, (domain, subject, _) = change.old, change.new, change.key
     if new is None or new == old:
@@ -43,7 +44,7 @@ def check_edit(change: FactChange) -> None:
     change.draft.write(domain, subject, ROLLOUT_ORDER, order)
 
 
-def check_undo(change: FactChange) -> None:
+def check_undo(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     """Refuses to undo a rollout of a command. Raises `InvalidField`."""
     if change.new is not None and change.new.undoes:
         _, owner, subject = change.new.undoes.split("/", 2)
@@ -51,18 +52,18 @@ def check_undo(change: FactChange) -> None:
             raise InvalidField("spec.undoes", "is a rollout of a command, which cannot be undone")
 
 
-def check_order(change: FactChange) -> None:
+def check_order(change: FactChange[facts_pb2.RolloutOrder]) -> None:
     """Lets an order keep the revision, or add the caller's own approval. Raises `AccessDenied`, `WrongState`."""
     domain, subject, _ = change.key
     name, principal = resource_name(domain, subject), change.caller.principal
     declared = declaration_of(change.before, domain, subject)
-    if change.new.revision == approved(declared.revision, principal):
+    if change.written.revision == approved(declared.revision, principal):
         if principal in declared.revision.authors:
             raise AccessDenied(
                 f"{principal} has written {name}: another person must approve it",
                 principal=principal,
             )
-    elif change.new.revision not in (declared.revision, declared.order.revision):
+    elif change.written.revision not in (declared.revision, declared.order.revision):
         raise WrongState(
             f"this order is for another revision of {name}, or lacks its approval; pause, resume or approve the "
             "rollout anew",

@@ -11,11 +11,13 @@ from controller.fleet.twin.effective import Level, component_type_of, versions_i
 from controller.rpc.facts.change import FactChange
 from federation.errors import NotVerified
 from federation.state.scan import Scan
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
 from souverix.v1.command_pb2 import ApplyConfig
 
 
-def check_desired_state(change: FactChange) -> None:
+def check_desired_state(change: FactChange[node_pb2.DesiredState]) -> None:
     """Refuses a new version for a node that its domain does not admit."""
     domain, subject, _ = change.key
     if _supply_policy(change).mode(domain) == ENFORCEMENT_MODE_ENFORCE:
@@ -24,25 +26,25 @@ def check_desired_state(change: FactChange) -> None:
         )
 
 
-def check_policy(change: FactChange) -> None:
+def check_policy(change: FactChange[policy_pb2.PolicySpec]) -> None:
     """Refuses a new version in a policy that its domain does not admit."""
     _check_versions(change, change.old, change.new)
 
 
-def check_rollout(change: FactChange) -> None:
+def check_rollout(change: FactChange[rollout_pb2.RolloutSpec]) -> None:
     """Refuses a rollout of a version or a content that its domain does not admit."""
     if change.new is not None:
         _check_versions(change, None, change.new.target)
         _check_content(change, change.new.action.apply_config, "")
 
 
-def check_command(change: FactChange) -> None:
+def check_command(change: FactChange[facts_pb2.CommandFact]) -> None:
     """Refuses a command with a version or a content that is not admitted for one of its nodes."""
-    if names_software(change.new.action):
+    if names_software(change.written.action):
         domain, facts = change.key.domain, Scan(change.after.state)
-        own = {component_type_of(facts, domain, f"nodes/{node}") for node in change.new.nodes}
+        own = {component_type_of(facts, domain, f"nodes/{node}") for node in change.written.nodes}
         for component in sorted(own):
-            _check_content(change, change.new.action.apply_config, component)
+            _check_content(change, change.written.action.apply_config, component)
 
 
 def _check_content(change: FactChange, apply: ApplyConfig, own_component: str) -> None:

@@ -19,6 +19,7 @@ from souverix.console.pages.comparison import compare
 from souverix.console.pages.rollouts import FINISHED
 from souverix.console.view import View, if_implemented
 from souverix.v1 import (
+    aspect_names,
     command_pb2,
     connectivity_pb2,
     domain_pb2,
@@ -38,18 +39,21 @@ MAX_ROLLOUTS = 1000
 
 #: What people, policies and controllers changed. Connectivity, lifecycle and the node's own events are shown apart.
 DECLARED_ASPECTS = (
-    "existence",
-    "placement",
-    "node_spec",
-    "desired_state",
-    "drift_waiver",
-    "return_incident",
+    aspect_names.EXISTENCE,
+    aspect_names.PLACEMENT,
+    aspect_names.NODE_SPEC,
+    aspect_names.DESIRED_STATE,
+    aspect_names.DRIFT_WAIVER,
+    aspect_names.RETURN_INCIDENT,
     *UNKNOWN_ASPECTS,
 )
 
 
 #: Names of what an event is about, if its aspect says it badly.
-_SUBJECTS = {"node_spec": "description", "return_incident": "problem with its agent"}
+_SUBJECTS = {
+    aspect_names.NODE_SPEC: "description",
+    aspect_names.RETURN_INCIDENT: "problem with its agent",
+}
 
 
 class Present(NamedTuple):
@@ -69,11 +73,11 @@ async def show_node(client: AsyncClient, path: Mapping[str, str], query: Mapping
     (node, present), declared, stages, links, local_events = await asyncio.gather(
         _node(client, name, past),
         _events(client, name, DECLARED_ASPECTS, past),
-        _events(client, name, ("lifecycle",), past),
-        _events(client, name, ("link_state",), past),
-        _events(client, name, ("local_event",), past),
+        _events(client, name, (aspect_names.LIFECYCLE,), past),
+        _events(client, name, (aspect_names.LINK_STATE,), past),
+        _events(client, name, (aspect_names.LOCAL_EVENT,), past),
     )
-    writers = (each.principal for each in declared if each.aspect == "desired_state")
+    writers = (each.principal for each in declared if each.aspect == aspect_names.DESIRED_STATE)
     values = {
         "node": node,
         "present": present,
@@ -202,16 +206,16 @@ def event_row(event: history_pb2.NodeEvent) -> dict[str, Any]:
 def _summary(aspect: str, content: Mapping[str, Any]) -> str:
     """Summarises an event in a few words."""
     match aspect:
-        case "existence":
+        case aspect_names.EXISTENCE:
             return "it was registered" if content.get("exists") else "it was deleted"
-        case "placement":
+        case aspect_names.PLACEMENT:
             return f"it came to {content.get('domain', 'another domain')}"
-        case "lifecycle" | "link_state":
-            name = "phase" if aspect == "lifecycle" else "mode"
+        case aspect_names.LIFECYCLE | aspect_names.LINK_STATE:
+            name = "phase" if aspect == aspect_names.LIFECYCLE else "mode"
             constant = str(content.get(name, "")).rpartition(f"{name.upper()}_")[2]
             reason = str(content.get("reason", "")).replace("_", " ")
             return f"{constant.replace('_', ' ').lower()}: {reason}"
-        case "local_event":
+        case aspect_names.LOCAL_EVENT:
             parts = (content.get(name, "") for name in ("program", "type", "text"))
             return " ".join(filter(None, parts))
         case _ if aspect in UNKNOWN_ASPECTS:

@@ -68,15 +68,17 @@ def check_conflict(facts: Facts, key: Key) -> CheckResult:
     step = f"souverixctl describe conflict {conflict_id}"
     if key.aspect == EXISTENCE:
         # The value "exists" may come from the controller that noticed the change, so its writer is not named.
-        deleted_at = _writers(write for write in writes if not write.body().exists)
+        deleted_at = _writers(write for write in writes if not write.body_as(EXISTENCE).exists)
         deleted = f"deleted at {deleted_at}, and " if deleted_at else ""
         outcome = "it exists" if exists(facts, key.domain, key.subject) else "it is deleted"
         message = f"{key.subject} was {deleted}changed or created concurrently; {outcome}"
     elif key.aspect == AUTHORITY:
         kind, severity = AUTHORITY_MISMATCH, Severity.CRITICAL
-        masters = " and ".join(sorted({write.body().master_of_record for write in writes}))
+        masters = " and ".join(
+            sorted({write.body_as(AUTHORITY).master_of_record for write in writes})
+        )
         winner = facts.winner(key)
-        master = winner.body().master_of_record if winner is not None else ""
+        master = winner.body_as(AUTHORITY).master_of_record if winner is not None else ""
         message = f"{masters} were each declared master-of-record; {master} rules"
         step = f"souverixctl describe domain {key.domain}"
     else:

@@ -37,6 +37,7 @@ from souverix.client.aspects import UNKNOWN_ASPECTS
 from souverix.formatting import enum_field_name
 from souverix.settings.options import option
 from souverix.v1 import (
+    aspect_names,
     attestation_pb2,
     connectivity_pb2,
     history_pb2,
@@ -47,12 +48,27 @@ from souverix.v1 import (
 
 #: The aspects in a timeline: all except the node's own reports, which are too frequent.
 TIMELINE_ASPECTS = (
-    "existence", "placement", "node_spec", "desired_state", "drift_waiver", "lifecycle", "link_state", "inventory",
-    "agent_key", "return_incident", "local_event", *UNKNOWN_ASPECTS,
-)  # fmt: skip
+    aspect_names.EXISTENCE,
+    aspect_names.PLACEMENT,
+    aspect_names.NODE_SPEC,
+    aspect_names.DESIRED_STATE,
+    aspect_names.DRIFT_WAIVER,
+    aspect_names.LIFECYCLE,
+    aspect_names.LINK_STATE,
+    aspect_names.INVENTORY,
+    aspect_names.AGENT_KEY,
+    aspect_names.RETURN_INCIDENT,
+    aspect_names.LOCAL_EVENT,
+    *UNKNOWN_ASPECTS,
+)
 
 #: The aspects that a node observes itself.
-OBSERVED = ("inventory", "actual_state", "link_state", "local_event")
+OBSERVED = (
+    aspect_names.INVENTORY,
+    aspect_names.ACTUAL_STATE,
+    aspect_names.LINK_STATE,
+    aspect_names.LOCAL_EVENT,
+)
 
 
 def _standing(event: history_pb2.NodeEvent) -> str:
@@ -68,7 +84,7 @@ def _local(event: history_pb2.NodeEvent) -> observation_pb2.LocalEvent:
 
 def _time(event: history_pb2.NodeEvent) -> str:
     """Returns when it happened. What a node told can be much older than the event in the log."""
-    if event.aspect == "local_event":
+    if event.aspect == aspect_names.LOCAL_EVENT:
         return age(_local(event), "event_time")
     return age(event, "write_time")
 
@@ -79,7 +95,7 @@ def _values(local_event: observation_pb2.LocalEvent) -> str:
 
 def _content(event: history_pb2.NodeEvent) -> str:
     """Returns the content of an event as one line."""
-    if event.aspect == "local_event":
+    if event.aspect == aspect_names.LOCAL_EVENT:
         local = _local(event)
         return f"{enum_field_name(local, 'severity')} {local.program}: {local.type} {local.text}".strip()
     parts = []
@@ -137,7 +153,7 @@ REASONS: Columns = {
 }
 #: How the transitions of an aspect are shown: the message, and its columns.
 HISTORIES: dict[str, tuple[type[Any], Columns]] = {
-    "lifecycle": (
+    aspect_names.LIFECYCLE: (
         lifecycle_pb2.LifecycleState,
         {
             "FROM": "previous_phase",
@@ -148,7 +164,7 @@ HISTORIES: dict[str, tuple[type[Any], Columns]] = {
             "DONE": _completed_steps,
         },
     ),
-    "link_state": (
+    aspect_names.LINK_STATE: (
         connectivity_pb2.LinkState,
         {
             "FROM": "previous_mode",
@@ -160,7 +176,7 @@ HISTORIES: dict[str, tuple[type[Any], Columns]] = {
             "EVIDENCE": "evidence",
         },
     ),
-    "attestation": (
+    aspect_names.ATTESTATION: (
         attestation_pb2.NodeAttestation,
         {
             "FROM": "previous_state",
@@ -169,7 +185,7 @@ HISTORIES: dict[str, tuple[type[Any], Columns]] = {
             "WRONG": lambda entry: ", ".join(each.register for each in entry.findings),
         },
     ),
-    "local_event": (
+    aspect_names.LOCAL_EVENT: (
         observation_pb2.LocalEvent,
         {"SEVERITY": "severity", "EVENT": "type", "TEXT": "text", "VALUES": _values},
     ),
@@ -343,7 +359,7 @@ def _show_history(
                 document = MessageToDict(event.document)
                 if event.aspect == aspect and not document.get("renewal"):
                     body = ParseDict(document, type_(), ignore_unknown_fields=True)
-                    who = body.program if aspect == "local_event" else event.principal
+                    who = body.program if aspect == aspect_names.LOCAL_EVENT else event.principal
                     rows.append([_time(event), *cells(columns, body), who])
             none = f"the controller knows no {aspect} events of this node"
             session.output.table(("SINCE", *columns, "BY"), rows, none)
@@ -354,10 +370,10 @@ def _show_history(
 
 #: The aspects of a node's history, by their words in `get history --type`.
 HISTORY_TYPES = {
-    "lifecycle": "lifecycle",
-    "connectivity": "link_state",
-    "events": "local_event",
-    "attestation": "attestation",
+    "lifecycle": aspect_names.LIFECYCLE,
+    "connectivity": aspect_names.LINK_STATE,
+    "events": aspect_names.LOCAL_EVENT,
+    "attestation": aspect_names.ATTESTATION,
 }
 
 

@@ -1,0 +1,165 @@
+"""Each kind of event is typed, and is declared once: by the option `aspect` in event.proto."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+import hatch_build
+from controller.auth.roles import Role
+from controller.readmodel.store.store import meaning_of
+from controller.replica.shortening import REPORTED_ASPECTS
+from controller.rpc.facts.rules import CHECKS, RULES
+from federation.errors import NotFound
+from federation.events.aspects import DECLARED, POLICY, ROLLOUT
+from federation.events.chain import SHORTENED_LANES
+from federation.events.codec import ASPECTS, STRATEGY_ASPECTS, aspect_named
+from federation.events.identifiers import Aspect, Key, Lane
+from federation.rules.acceptance import BATCH_DECISION_ASPECTS, GRANTING_ASPECTS
+from federation.rules.bounds import BOUNDING_FACTS
+from federation.state.applied import TRANSITION_ASPECTS
+from federation.state.deletions import VALUES
+from federation.state.plain_writes import CORE_ASPECTS
+from federation.state.state import ACCUMULATING_ASPECTS
+from federation.writes.placement import CARRIED_ASPECTS
+from federation.writes.proposal import CLOSING_ASPECTS
+from souverix.internal.v1 import aspect_pb2
+from souverix.v1 import policy_pb2
+from tests.federation_fixture import ROOT, MemoryController
+
+REPOSITORY = Path(hatch_build.__file__).parent
+RELEASED = tomllib.loads(Path(__file__).with_name("released_aspects.toml").read_text())
+RELEASED_NAMES = {name for names in RELEASED["tables"].values() for name in names}
+
+
+def with_deletion(deletion: aspect_pb2.Deletion) -> list[Aspect]:
+    return [aspect for aspect in DECLARED if aspect.options.deletion == deletion]
+
+
+def test_every_aspect_declares_all_that_is_required() -> None:
+    for aspect in DECLARED:
+        options = aspect.options
+        assert all((options.lane, options.backlog, options.merge, options.owner)), aspect
+        assert bool(options.deletion) == (aspect in STRATEGY_ASPECTS), aspect
+        assert bool(options.retention) == (aspect.lane in SHORTENED_LANES), aspect
+        assert bool(options.write.role) == options.HasField("write"), aspect
+        assert all(options.write.autonomy), aspect
+
+
+def test_only_an_aspect_with_a_write_rule_has_checks() -> None:
+    assert CHECKS.keys() <= RULES.keys()
+
+
+def test_the_build_refuses_an_aspect_without_a_declaration(tmp_path: Path) -> None:
+    shutil.copytree(REPOSITORY / "proto", tmp_path / "proto")
+    event = tmp_path / "proto/souverix/internal/v1/event.proto"
+    event.write_text(
+        event.read_text().replace("oneof body {", "oneof body {\n Existence novelty = 1023;")
+    )
+    with pytest.raises(RuntimeError, match=r"Event\.novelty has no option"):
+        hatch_build.generate(tmp_path)
+
+
+def test_released_aspects_are_treated_as_they_were() -> None:
+    tables: dict[str, Iterable[Aspect]] = {
+        **{
+            f"{lane.name.lower()}_lane": [each for each in ASPECTS.values() if each.lane is lane]
+            for lane in Lane
+        },
+        "contested": [each for each in DECLARED if each.contested],
+        "by_strategy": STRATEGY_ASPECTS,
+        "deleted_with_their_subject": VALUES,
+        "automatic": with_deletion(aspect_pb2.DELETION_CONFLICTS_WITH_CLIENTS),
+        "deletion_wins": with_deletion(aspect_pb2.DELETION_WINS),
+        "moved": CARRIED_ASPECTS,
+        "reports": REPORTED_ASPECTS,
+        "transitions": TRANSITION_ASPECTS,
+        "granting": GRANTING_ASPECTS,
+        "about_a_controller": BATCH_DECISION_ASPECTS,
+        "bounding": BOUNDING_FACTS,
+        "accumulating": ACCUMULATING_ASPECTS,
+        "closing": CLOSING_ASPECTS,
+        "core": CORE_ASPECTS,
+        "by_operators": [each for each in RULES if RULES[each].role is Role.OPERATOR],
+        "by_domain_admins": [each for each in RULES if RULES[each].role is Role.DOMAIN_ADMIN],
+    }
+    found = {name: sorted(RELEASED_NAMES & set(table)) for name, table in tables.items()}
+    assert found == RELEASED["tables"]
+    assert meaning_of(ASPECTS[name] for name in RELEASED_NAMES) == RELEASED["meaning"]
+
+
+def test_old_deletions_cover_no_further_aspect() -> None:
+    covered = with_deletion(aspect_pb2.DELETION_ALWAYS_CONFLICTS)
+    assert sorted(covered) == RELEASED["in_every_deletion"]
+
+
+def test_an_aspect_reads_its_value(root: MemoryController) -> None:
+    key, spec = Key(ROOT, "policies/p", POLICY), policy_pb2.PolicySpec(version="1")
+    assert POLICY.read(root.state, ROOT, "policies/p") is key.read(root.state) is None
+    with pytest.raises(NotFound, match="no policy of policies/p"):
+        POLICY.require(root.state, ROOT, "policies/p")
+    root.submit(lambda proposal: proposal.write(*key, spec, principal="user:a"))
+    assert POLICY.read(root.state, ROOT, "policies/p") == key.require(root.state) == spec
+    [write] = root.state.siblings(key)
+    assert write.body_as(POLICY) == spec
+    with pytest.raises(TypeError, match="policy is read as rollout"):
+        write.body_as(ROLLOUT)
+
+
+def test_an_aspect_of_a_later_release_keeps_its_name_and_has_no_conflicts() -> None:
+    assert aspect_named("policy") is POLICY
+    novelty = aspect_named("novelty")
+    assert (novelty, novelty.contested) == ("novelty", False)
+
+
+#: Each line with a comment has a mistake, for which mypy must give that code.
+MISTAKES = """
+from federation.events import aspects
+from federation.events.aspects import ACTUAL_STATE
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from souverix.v1.node_pb2 import ActualState, NodeSpec
+
+def use(proposal: Proposal) -> None:
+    key = Key("d", "nodes/n", ACTUAL_STATE)
+    Key("d", "nodes/n", aspects.ACTUAL_STAT)  # attr-defined
+    Key("d", "nodes/n", "actual_stat")  # arg-type
+    key.require(proposal).reported_version
+    key.require(proposal).reported_versoin  # attr-defined
+    ACTUAL_STATE.require(proposal, "d", "nodes/n").reported_versoin  # attr-defined
+    ACTUAL_STATE.read(proposal, "d", "nodes/n").reported_version  # union-attr
+    proposal.siblings(key)[0].body().reported_versoin  # attr-defined
+    proposal.write(*key, ActualState(), principal="p")
+    proposal.write(*key, NodeSpec(), principal="p")  # misc
+    proposal.write("d", "nodes/n", "actual_state", ActualState(), principal="p")  # arg-type
+"""
+
+
+@pytest.mark.usefixtures("outside")
+def test_a_misspelt_aspect_or_field_fails_mypy() -> None:
+    command = [sys.executable, "-m", "mypy", "-c", MISTAKES]
+    output = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    found = re.findall(r"^<string>:(\d+): error: .*\[([a-z-]+)\]$", output.stdout, re.MULTILINE)
+    assert found == [
+        (str(number), line.partition("  # ")[2])
+        for number, line in enumerate(MISTAKES.splitlines(), 1)
+        if "  # " in line
+    ]
+
+
+def test_no_aspect_is_compared_with_a_string() -> None:
+    """mypy allows that, because an aspect is a string."""
+    compared = re.compile(r"""\baspect (==|!=|in|not in) [({\[]?["']""")
+    files = (
+        path
+        for package in ("controller", "federation", "souverix")
+        for path in REPOSITORY.joinpath(package).rglob("*.py")
+    )
+    assert [path for path in files if compared.search(path.read_text())] == []
