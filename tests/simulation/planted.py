@@ -17,7 +17,7 @@ import federation.sync.name_claims as name_claims_module
 import federation.writes.node_chains as node_chains_module
 import federation.writes.receipt as receipt_module
 import federation.writes.transfers as transfers_module
-from controller.features.rollouts import course as course_module
+from controller.features.rollouts import progress as rollout_progress
 from controller.features.rollouts import run as run_module
 from controller.features.rollouts.budget import Ledger
 from federation.events.clock import HybridClock, stamp_of
@@ -289,7 +289,7 @@ PLANTED: dict[str, PlantedBug] = {
     "old-versions-return": PlantedBug("I17", fork_search_module, "compare", _leave_old_versions),
     "places-given-twice": PlantedBug("I18", Ledger, "free", _forget_given_places),
     "places-never-freed": PlantedBug("I19", run_module, "free_written_off", _always(None)),
-    "waves-not-awaited": PlantedBug("I20", course_module, "why_not_next", _always("")),
+    "waves-not-awaited": PlantedBug("I20", rollout_progress, "why_not_next", _always("")),
     "clash-ends-link": PlantedBug("I15", LinkScope, "is_forbidden", _forbid_foreign_domains),
     "parents-uncompared": PlantedBug("I21", name_claims_module, "_parents_of", _always(())),
     "epochs-across-chains": PlantedBug("I21", node_chains_module, "_linked", _link_all_placements),

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from controller.features.rollouts import course
+from controller.features.rollouts import progress
 from controller.fleet.attestation import states
 from controller.fleet.command import delivery
 from controller.fleet.connectivity import peer_links, spectrum
@@ -131,10 +131,10 @@ def machines() -> list[Machine]:
         ),
         Machine(
             "Rollout",
-            "controller/features/rollouts/course.py",
+            "controller/features/rollouts/progress.py",
             "A rollout, in the domain that declares it. A change of the target begins it again.",
-            course.State.WAITING,
-            course.TRANSITIONS,
+            progress.State.WAITING,
+            progress.TRANSITIONS,
         ),
         Machine(
             "Update of a node by a rollout",

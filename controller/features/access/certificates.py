@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 
 #: Seconds between two checks of the files. A check takes microseconds, and a renewed certificate is used within this
 #: time.
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 #: Seconds between two warnings that a certificate expires soon.
 WARN_INTERVAL_S = 3600.0
@@ -43,7 +43,7 @@ class CertificateReloader:
         with self._changes.listen(self._authenticator.note):
             while True:
                 self._warn_of_expiry()
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
                 if self._reload():
                     for address in self._addresses:
                         await self._probe(address)

@@ -30,7 +30,7 @@ from souverix.v1 import audit_pb2
 
 #: Seconds between two checks of the files. A check takes microseconds, and a replaced file is published within this
 #: time.
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 class TrustAnchors(Reconciler[AuthorityFile]):
@@ -59,13 +59,13 @@ class TrustAnchors(Reconciler[AuthorityFile]):
         """See `Reconciler.reconcile`."""
         stamp = stamp_of(key.path)
         if (key in self._stamps and stamp == self._stamps[key]) or not self._is_published(key):
-            return LOOK_S
+            return POLL_INTERVAL_S
         certificates = await self._read(key)
         stated = self.state.winner(_fact_of(key.domain))
         if stated is None or tuple(stated.body().certificates) != certificates:
             return partial(self._write, domain=key.domain, certificates=certificates)
         self._stamps[key] = stamp
-        return LOOK_S
+        return POLL_INTERVAL_S
 
     def _is_published(self, file: AuthorityFile) -> bool:
         """The authority of a refused child must not replace that of the domain that owns the id."""

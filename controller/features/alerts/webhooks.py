@@ -41,7 +41,7 @@ from souverix.internal.v1 import receivers_pb2
 _log = logging.getLogger(__name__)
 
 #: Seconds between two looks at the attention queue.
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 #: Time limit for an answer, in seconds. Receivers should store a message first, and work on it later.
 TIMEOUT_S = 15.0
@@ -127,7 +127,7 @@ class Webhook:
                 if self._enqueue_changes():
                     await record.store(announced.record().SerializeToString())
                 if not announced.waiting or time.monotonic() < next_s:
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
                     continue
                 problem = await self._send_some(http)
                 await record.store(announced.record().SerializeToString())

@@ -19,7 +19,7 @@ from controller.sync.links import PeerView
 from federation.events.identifiers import is_valid_id
 
 #: Seconds between two measurements. So the largest values of a minute include short peaks.
-LOOK_INTERVAL_S = 10.0
+POLL_INTERVAL_S = 10.0
 
 #: How long a new master waits for a controller to connect, in seconds. Before that, it would count as behind since its
 #: last event, which may be days old.
@@ -57,7 +57,7 @@ class LagRecorder:
                 if problem and problem != logged_error:
                     _log.warning("failed to store the replication lag", extra={"error": problem})
                 logged_error = problem
-                await asyncio.sleep(LOOK_INTERVAL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         finally:
             self.latest = {}
 

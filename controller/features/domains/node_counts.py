@@ -18,7 +18,7 @@ from controller.replica.replica import Replica
 from souverix.v1 import connectivity_pb2, drift_pb2
 
 #: Seconds between two measurements. The largest values of an hour are kept.
-LOOK_INTERVAL_S = 60.0
+POLL_INTERVAL_S = 60.0
 
 #: Most domains that are measured, those near the root first. Their files take nine megabytes.
 MAX_DOMAINS = 1000
@@ -71,7 +71,7 @@ class NodeCountRecorder:
                 if hour != looked_hour:
                     self.usual = await asyncio.to_thread(self._usual_of, list(measured), hour)
                     looked_hour = hour
-                await asyncio.sleep(LOOK_INTERVAL_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         finally:
             self.usual = {}
 

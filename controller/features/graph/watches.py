@@ -24,11 +24,11 @@ MAX_WATCHED_VERTICES = 1_000
 MAX_WATCHED_EDGES = 8_000
 
 #: Shortest interval between two checks, in seconds; the same as for overviews.
-LOOK_INTERVAL_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 #: Interval between checks while there are no commits and no changes of sessions, in seconds. These checks
 #: find changes that come with time alone.
-IDLE_LOOK_INTERVAL_S = 5.0
+IDLE_POLL_INTERVAL_S = 5.0
 
 
 class GraphWatch:
@@ -56,9 +56,9 @@ class GraphWatch:
         end, bookmark = now() + max_age_s, now() + BOOKMARK_INTERVAL_S
         read_at_s = now()
         while now() < end:
-            await asyncio.sleep(min(LOOK_INTERVAL_S, end - now()))
+            await asyncio.sleep(min(POLL_INTERVAL_S, end - now()))
             before = shown
-            if self._change_marker() != marker or now() >= read_at_s + IDLE_LOOK_INTERVAL_S:
+            if self._change_marker() != marker or now() >= read_at_s + IDLE_POLL_INTERVAL_S:
                 read_at_s, marker, shown = now(), self._change_marker(), self._snapshot()
             changes = list(_changes(before, shown))
             for step in changes:

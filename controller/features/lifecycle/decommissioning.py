@@ -30,7 +30,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, command_pb2, lifecycle_pb2
 
 #: Seconds between two looks for nodes that have answered.
-LOOK_S = 2.0
+POLL_INTERVAL_S = 2.0
 
 #: The key that stands for all nodes. The others are nodes ("nodes/{id}") that are decommissioned.
 _ALL = "nodes"
@@ -71,7 +71,7 @@ class DecommissionReconciler(Reconciler[str]):
             found = columns.column("present") & (columns.column("phase") == phase)
             for subject in columns.subjects(np.flatnonzero(found)):
                 self.queue.add(subject)
-            return LOOK_S
+            return POLL_INTERVAL_S
         is_due = self._due(Scan(self.state), key) is not None
         return partial(self._advance, subject=key) if is_due else None
 

@@ -29,7 +29,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2, domain_pb2
 
 #: Seconds between two looks at all nodes. Rules tolerate a breach for minutes or hours.
-LOOK_S = 10.0
+POLL_INTERVAL_S = 10.0
 
 #: The key that stands for all nodes. The others are nodes ("nodes/{id}") that are due.
 _ALL = "nodes"
@@ -61,7 +61,7 @@ class QuarantineReconciler(Reconciler[str]):
         """See `Reconciler.reconcile`."""
         if key == _ALL:
             self._requeue_all()
-            return LOOK_S
+            return POLL_INTERVAL_S
         is_due = self._decide(Scan(self.state), key) is not None
         return partial(self._quarantine, subject=key) if is_due else None
 

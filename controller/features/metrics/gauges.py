@@ -33,7 +33,7 @@ LAG_STEP_S = 0.1
 
 #: Longest time between two readings of all other gauges, even if they are exported less often. So a scrape finds fresh
 #: values.
-MAX_LOOK_S = 5.0
+MAX_POLL_INTERVAL_S = 5.0
 
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -65,7 +65,7 @@ class Gauges:
     async def run(self) -> None:
         """Takes readings until cancelled."""
         loop = asyncio.get_running_loop()
-        interval_s = min(self._replica.config.telemetry.interval_s, MAX_LOOK_S)
+        interval_s = min(self._replica.config.telemetry.interval_s, MAX_POLL_INTERVAL_S)
         next_read_s = loop.time()
         while True:
             due_s = loop.time() + LAG_STEP_S

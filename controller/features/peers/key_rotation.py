@@ -13,7 +13,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1 import audit_pb2
 
 #: Seconds between two checks of the next key's file. So a new key is in force within seconds.
-LOOK_INTERVAL_S = 2.0
+POLL_INTERVAL_S = 2.0
 
 
 class KeyRotation(Reconciler[str]):
@@ -29,7 +29,7 @@ class KeyRotation(Reconciler[str]):
         await asyncio.to_thread(signer.reload)
         self.replica.follow_keys()
         if signer.next is None or self.state.keys.knows(key, signer.next.key_id):
-            return LOOK_INTERVAL_S
+            return POLL_INTERVAL_S
         return partial(_succeed, replica=self.replica, principal=self.principal, source="file")
 
 

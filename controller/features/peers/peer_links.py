@@ -20,7 +20,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
 #: Seconds between two checks of the sessions. It is finer than any limit needs.
-LOOK_INTERVAL_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 class PeerLinkRecorder:
@@ -45,7 +45,7 @@ class PeerLinkRecorder:
             ]
             if changes:
                 await commit(journal, lambda p, changes=changes: self._write(p, changes))  # type: ignore[misc]
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _hops(self) -> Iterator[Hop]:
         """Yields all links: to the configured parent, and to children that are configured or have connected."""

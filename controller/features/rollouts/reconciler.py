@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 
-from controller.features.rollouts.course import State as CourseState
 from controller.features.rollouts.nodes import MAX_BEGUN, RolloutNodes
+from controller.features.rollouts.progress import State as ProgressState
 from controller.features.rollouts.run import Run, RunDecision, holder_of, next_run, rollout_in
 from controller.features.rollouts.updates import begin_updates, lives_in, why_overruled
 from controller.fleet.command.delivery import Target
@@ -58,13 +58,13 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, connectivity_pb2, node_pb2, rollout_pb2
 
 #: Seconds between two looks at a rollout: nodes come and go without any other event.
-LOOK_S = 2.0
+POLL_INTERVAL_S = 2.0
 
 #: States for which the node's own words are added to the reason.
 _NOT_WELL = (AttemptState.FAILED, AttemptState.STUCK)
 
 #: States in which a rollout leaves its nodes to others.
-_NOT_ON = (CourseState.WAITING, CourseState.ABORTED)
+_NOT_ON = (ProgressState.WAITING, ProgressState.ABORTED)
 
 #: Modes in which what a node reports is current.
 _LINKED = (
@@ -137,7 +137,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         due = next_run(before, holder, rollout, own)
         begun = [*(own.held if due.is_on else ()), *own.able[: due.may_begin]][:MAX_BEGUN]
         if due.run == before and not begun:
-            return LOOK_S
+            return POLL_INTERVAL_S
         return partial(self._write, run=key, rollout=declaration, due=due, begun=begun)
 
     def _newer(self, run: Run, nodes: RolloutNodes) -> list[str]:
@@ -154,7 +154,7 @@ class RolloutReconciler(Reconciler[Run | str]):
 
     def _competes(self, run: Run, nodes: RolloutNodes) -> bool:
         top = run.key_in(run.owner).read(self.state)
-        is_on = top is not None and CourseState(top.state) not in _NOT_ON
+        is_on = top is not None and ProgressState(top.state) not in _NOT_ON
         return is_on and not (nodes.spec.HasField("action") or nodes.spec.undoes)
 
     def _cut_off(self, domain: str) -> Collection[str]:
@@ -210,7 +210,7 @@ class RolloutReconciler(Reconciler[Run | str]):
         """Returns when to look at a node again: time alone can end its attempt."""
         recorded = self._attempt_of(self.state, subject)
         return (
-            LOOK_S
+            POLL_INTERVAL_S
             if recorded is not None and AttemptState(recorded[1].state) in UNAVAILABLE
             else None
         )

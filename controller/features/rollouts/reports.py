@@ -8,8 +8,8 @@ from controller.auth.caller import Caller
 from controller.features.nodes.reads import snapshot_of
 from controller.features.rollouts.accounts import added, budget_of, slots_taken
 from controller.features.rollouts.api import RolloutMethods
-from controller.features.rollouts.course import advise
 from controller.features.rollouts.plan import obstacles, shortest_time_s
+from controller.features.rollouts.progress import advise
 from controller.features.rollouts.reconciler import read_nodes
 from controller.features.rollouts.run import Run, added_up
 from controller.fleet.command.desired_state import DesiredStates

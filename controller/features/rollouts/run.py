@@ -16,7 +16,7 @@ from controller.features.rollouts.accounts import (
     settle_slots,
     write_off,
 )
-from controller.features.rollouts.course import (
+from controller.features.rollouts.progress import (
     UPDATING,
     RolloutProgress,
     act,
@@ -24,7 +24,7 @@ from controller.features.rollouts.course import (
     follow_approval,
     pause_after_change,
 )
-from controller.features.rollouts.course import State as CourseState
+from controller.features.rollouts.progress import State as ProgressState
 from controller.fleet.facts import exists
 from controller.fleet.rollout.demands import (
     Declaration,
@@ -173,7 +173,9 @@ def next_run(
     free_written_off(run, rollout)
     # An edit can arrive before the record that says that the rollout waits for its approval.
     is_on = (
-        top.target == target and CourseState(top.state) in UPDATING and not rollout.missing_approval
+        top.target == target
+        and ProgressState(top.state) in UPDATING
+        and not rollout.missing_approval
     )
     # After the budget was reduced, the domains below give back what they have, and get less.
     is_reduced = above is not None and top.uncovered.unavailable > 0
@@ -185,20 +187,22 @@ def next_run(
 def _progress(
     before: facts_pb2.RolloutRun, holder: str, rollout: Rollout, run: facts_pb2.RolloutRun
 ) -> RolloutProgress:
-    """Returns the course of a rollout in the domain that declares it."""
+    """Returns the progress of a rollout in the domain that declares it."""
     spec, order = rollout.spec, rollout.order
     if before.target == run.target:
-        progress = RolloutProgress(CourseState(before.state), before.released_waves, before.reason)
+        progress = RolloutProgress(
+            ProgressState(before.state), before.released_waves, before.reason
+        )
     else:
-        progress = RolloutProgress(CourseState.WAITING)
+        progress = RolloutProgress(ProgressState.WAITING)
     progress = follow_approval(progress, rollout.missing_approval)
     if before.holder not in ("", holder):
         progress = pause_after_change(progress)
     if order.number != before.followed_order:
         progress = act(progress, order.action, order.reason)
     progress = advance(progress, spec, run.waves, budget_of(spec).failures, run.silent_domains)
-    if progress.state is CourseState.TAIL or (
-        progress.state is CourseState.RUNNING and rollout.missing_approval_below
+    if progress.state is ProgressState.TAIL or (
+        progress.state is ProgressState.RUNNING and rollout.missing_approval_below
     ):
         progress = replace(progress, reason=rollout.missing_approval_below)
     # It may have been resumed, or have found further nodes.

@@ -39,7 +39,7 @@ RESEND_AFTER_RELINK_MS = 2_000
 
 #: Mean time between two looks whether a node may be changed, if a command waits for this. Its owner can allow it at any
 #: time.
-PERMISSION_LOOK_MS = 20_000
+PERMISSION_RECHECK_MS = 20_000
 
 #: Outdated timers are removed when there are more than `MAX_TIMERS_IDLE` plus `TIMERS_A_DELIVERY` for each open
 #: delivery. A delivery has timers for its expiry and its next sending, and some outdated ones.
@@ -367,7 +367,7 @@ class Deliverer:
                     delivery.command, node
                 ):
                     # Not at the same time for all nodes of a command.
-                    delivery.due_ms = now_ms + int(PERMISSION_LOOK_MS * (0.5 + self._chance()))
+                    delivery.due_ms = now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._chance()))
                     self._wake_at(delivery.due_ms, delivery.delivery.target)
                     yield from self._wait(delivery, MUST_NOT_CHANGE)
                     continue

@@ -20,7 +20,7 @@ PAUSES_S: tuple[tuple[object, str, float], ...] = (
     (attention_feed, "SWEEP_S", 0.1),
     (attention_service, "UPDATE_INTERVAL_S", 0.02),
     (LifecycleReconciler, "pause_s", 0.05),
-    (quarantine, "LOOK_S", 0.05),
+    (quarantine, "POLL_INTERVAL_S", 0.05),
     (connectivity, "SWEEP_INTERVAL_S", 0.1),
     (files_beside_log, "WITNESS_INTERVAL_S", 0.1),
     (watching, "LOOK_INTERVAL_S", 0.1),

@@ -18,7 +18,7 @@ Steps = AsyncIterator[graph_pb2.WatchGraphResponse]
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(graph_watches, "LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(graph_watches, "POLL_INTERVAL_S", 0.01)
 
 
 def watching(served: Served, token: str = "", **fields: Any) -> Steps:

@@ -77,7 +77,7 @@ async def test_a_restart_waits_for_no_window(served: Served) -> None:
 async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deliverer, "PERMISSION_LOOK_MS", 50)
+    monkeypatch.setattr(deliverer, "PERMISSION_RECHECK_MS", 50)
     closed = {"maintenance_window": "never"}
     await set_root(served, constraints=closed, freezes=[{"end_time": timestamp(2**41)}])
     agent = ScriptedAgent(served)

@@ -41,7 +41,7 @@ LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 @pytest.fixture(autouse=True)
 def _often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(webhooks, "LOOK_S", 0.02)
+    monkeypatch.setattr(webhooks, "POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr(webhooks, "BACKOFF", Backoff(10, 50))
     monkeypatch.setattr(audit_export, "BACKOFF", Backoff(10, 50))
     monkeypatch.setattr(audit_export, "GATHER_S", 0.01)

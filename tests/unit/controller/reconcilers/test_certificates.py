@@ -40,7 +40,7 @@ class Followed:
 async def followed(
     certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Followed]:
-    monkeypatch.setattr(certificates, "LOOK_S", 0.01)
+    monkeypatch.setattr(certificates, "POLL_INTERVAL_S", 0.01)
     held = ReloadedCredentials(certificate_tree.controller("global"))
     authenticator = CertificateAuthenticator(held, root_controller().state)
     server = grpc.aio.server()

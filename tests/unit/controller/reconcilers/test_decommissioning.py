@@ -32,7 +32,7 @@ EXPORTED = lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED
 @pytest.fixture
 async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Served]:
     """A controller with the node n1, which it decommissions."""
-    monkeypatch.setattr(decommissioning, "LOOK_S", 0.3)
+    monkeypatch.setattr(decommissioning, "POLL_INTERVAL_S", 0.3)
     async with root_served(tmp_path) as served:
         await submit(served, lambda p: create(p, "n1"))
         await submit(served, lambda p: move(p, "n1", Trigger.BEGIN_DECOMMISSION))

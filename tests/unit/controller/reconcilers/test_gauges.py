@@ -65,7 +65,7 @@ async def gauging(
 
 @pytest.fixture(autouse=True)
 def _gauged_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controller.features.metrics.gauges.MAX_LOOK_S", 0.1)
+    monkeypatch.setattr("controller.features.metrics.gauges.MAX_POLL_INTERVAL_S", 0.1)
 
 
 async def test_the_nodes_of_a_running_rollout_are_gauged_until_it_ends(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[Served]:
 
 @pytest.fixture
 async def lags(zone: Served, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LagRecorder]:
-    monkeypatch.setattr(lag_recorder, "LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(lag_recorder, "POLL_INTERVAL_S", 0.01)
     recorder = LagRecorder(zone.replica, lambda: zone.peers)
     running = asyncio.create_task(recorder.run(zone.replica.journal()))
     yield recorder

@@ -39,7 +39,7 @@ def history(controller: Served) -> PointHistory[NodeCounts]:
 async def counts(
     controller: Served, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[NodeCountRecorder]:
-    monkeypatch.setattr(node_counts, "LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(node_counts, "POLL_INTERVAL_S", 0.01)
     recorder = NodeCountRecorder(controller.replica)
     running = asyncio.create_task(recorder.run(controller.replica.journal()))
     yield recorder

@@ -68,7 +68,7 @@ def serials(*authorities: Authority) -> list[str]:
 
 @pytest.fixture
 async def top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Top]:
-    monkeypatch.setattr("controller.features.access.trust_anchors.LOOK_S", 0.05)
+    monkeypatch.setattr("controller.features.access.trust_anchors.POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr("controller.scheduling.work_queue.MAX_RETRY_S", 0.05)
     federation = LocalFederation(tmp_path, PLANS, secured=True)
     federation.lay_out()

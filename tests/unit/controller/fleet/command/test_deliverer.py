@@ -8,7 +8,7 @@ import pytest
 
 from controller.fleet.command.deliverer import (
     MAX_IN_FLIGHT_A_NODE,
-    PERMISSION_LOOK_MS,
+    PERMISSION_RECHECK_MS,
     RESEND_AFTER_RELINK_MS,
     AcknowledgeAnswer,
     Answered,
@@ -100,14 +100,14 @@ def test_a_command_that_changes_a_node_waits_until_this_is_allowed() -> None:
     urgent = replace(change, command_id="urgent", override_domain="global")
     assert sent(core.step(seen(urgent), NOW_MS)) == [("n1", "urgent", 1)]
     assert states(core.step(seen(change), NOW_MS)) == [("n1", S.PENDING, "NODE_MUST_NOT_CHANGE")]
-    later_ms = NOW_MS + PERMISSION_LOOK_MS
+    later_ms = NOW_MS + PERMISSION_RECHECK_MS
     assert "c1" not in [command_id for _, command_id, _ in sent(core.tick(later_ms))]
     again = Deliverer(TOKEN, None, lambda: 0.5, may_change=lambda command, node: False)
     again.step(LinkOpened("n1", "zone"), NOW_MS)
     again.step(seen(change), NOW_MS)
     assert states(again.tick(EXPIRE_MS)) == [("n1", S.EXPIRED, "NODE_MUST_NOT_CHANGE")]
     allowed.add("n1")
-    assert ("n1", "c1", 1) in sent(core.tick(later_ms + PERMISSION_LOOK_MS))
+    assert ("n1", "c1", 1) in sent(core.tick(later_ms + PERMISSION_RECHECK_MS))
 
 
 def test_a_command_for_a_node_that_is_away_waits_and_says_so() -> None:

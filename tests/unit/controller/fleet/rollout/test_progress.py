@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.features.rollouts.course import RolloutProgress, State, advance
+from controller.features.rollouts.progress import RolloutProgress, State, advance
 from souverix.v1.rollout_pb2 import RolloutSpec, RolloutWave, RolloutWaveCounts
 
 

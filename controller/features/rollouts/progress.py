@@ -1,4 +1,4 @@
-"""The course of a rollout: its states, and when the next wave begins. The domain that declares it decides this.
+"""The progress of a rollout: its states, and when the next wave begins. The domain that declares it decides this.
 
 Nodes that are away neither hold up a wave nor count in its favour.
 """
@@ -105,7 +105,7 @@ class RolloutProgress:
 
 
 def follow_approval(progress: RolloutProgress, missing: str) -> RolloutProgress:
-    """Returns the course of a rollout that has the approval it needs, or lacks it for the reason in `missing`."""
+    """Returns the progress of a rollout that has the approval it needs, or lacks it for the reason in `missing`."""
     if missing and progress.state is State.WAITING:
         return replace(progress, reason=missing)
     return _move(progress, Trigger.APPROVAL_MISSING if missing else Trigger.APPROVED, missing)
@@ -114,12 +114,12 @@ def follow_approval(progress: RolloutProgress, missing: str) -> RolloutProgress:
 def act(
     progress: RolloutProgress, action: rollout_pb2.RolloutAction, reason: str
 ) -> RolloutProgress:
-    """Returns the course after an action of a person. An action that does not fit its state has no effect."""
+    """Returns the progress after an action of a person. An action that does not fit its state has no effect."""
     return _move(progress, _BY_PERSON[action], reason) if action in _BY_PERSON else progress
 
 
 def pause_after_change(progress: RolloutProgress) -> RolloutProgress:
-    """Returns the course after the holder has changed: other slots than the known ones may be in use."""
+    """Returns the progress after the holder has changed: other slots than the known ones may be in use."""
     return _move(
         progress,
         Trigger.HOLDER_CHANGED,
@@ -135,7 +135,7 @@ def advance(
     max_failures: int,
     silent_domains: int,
 ) -> RolloutProgress:
-    """Returns the course that follows from what has become of the nodes. `waves` has one entry more than the spec.
+    """Returns the progress that follows from what has become of the nodes. `waves` has one entry more than the spec.
 
     `silent_domains` is the number of domains below that have not told about this target yet.
     """
