@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO
 
@@ -17,6 +16,7 @@ from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import Authority, ServerNames, new_root
 from souverix.trust.errors import TrustError
 from souverix.trust.files import (
@@ -176,7 +176,7 @@ def _begin_federation(
     trust_domain: str, domain: str, host: str, admins: Sequence[str], passphrase: bytes
 ) -> None:
     """Makes the roots of a federation, and its first controller."""
-    root = new_root(new_tls_key(), trust_domain, domain, datetime.now(UTC))
+    root = new_root(new_tls_key(), trust_domain, domain, utc_now())
     root_key, backup_key = SigningKey.generate(), EncryptionKey.generate()
     secrets = {"root-key.pem": to_pem(root_key, passphrase), "backup-key.pem": to_pem(backup_key)}
     ca_key_pem = to_pem(root.key, passphrase)
@@ -203,7 +203,7 @@ def _add_child(parent: Path, domain: str, host: str, admins: Sequence[str], leve
     """Makes a controller below another one, and adds it to the settings of that one."""
     parent_file = parent / f"{parent.name}.toml"
     above = load_config(parent_file)
-    signer = _write_keys(domain, host, read_authority(parent / "ca", None, datetime.now(UTC)))
+    signer = _write_keys(domain, host, read_authority(parent / "ca", None, utc_now()))
     settings = SETTINGS.format(
         domain=domain,
         host=host,
@@ -227,7 +227,7 @@ def _add_child(parent: Path, domain: str, host: str, admins: Sequence[str], leve
 
 def _write_keys(domain: str, host: str, issuer: Authority) -> Ed25519Signer:
     """Makes the directory of a controller, with its signing key, its authority and its certificate."""
-    now, key, tls_key = datetime.now(UTC), new_tls_key(), new_tls_key()
+    now, key, tls_key = utc_now(), new_tls_key(), new_tls_key()
     certificate = issuer.issue_authority(key.public_key(), domain, now)
     authority = Authority(key, (certificate, *issuer.certificates))
     leaf = authority.issue(

@@ -59,10 +59,9 @@ def confined(patch: pytest.MonkeyPatch) -> Iterator[None]:
     for module in (local_processes, local_layout):
         patch.setattr(module, "free_port", _free_port)
     _refused.clear()
-    with patch.context() as refusals:
-        for owner, names in REFUSED:
-            for name in names:
-                refusals.setattr(owner, name, _refusing(name))
-        yield
+    for owner, names in REFUSED:
+        for name in names:
+            patch.setattr(owner, name, _refusing(name))
+    yield
     if _refused:
         pytest.fail(f"{RULE}; this one tried: {', '.join(_refused)}", pytrace=False)

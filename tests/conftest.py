@@ -17,6 +17,7 @@ import hypothesis
 import pytest
 
 from tests.certificates import CertificateTree
+from tests.clock import Clock
 from tests.confinement import confined
 from tests.leftovers import OwnedConnection, delete_large_files
 from tests.processes import ProcessStarter
@@ -106,6 +107,12 @@ def _confinement(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
     else:
         with confined(monkeypatch):
             yield
+
+
+@pytest.fixture
+async def clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Clock:
+    """The clock of the test. The asynchronous tests of controllers always run on it."""
+    return Clock(monkeypatch, runs_in_real_time="outside" in request.fixturenames)
 
 
 def find_program(name: str) -> Path:

@@ -15,7 +15,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 import grpc
@@ -24,6 +24,7 @@ from cryptography import x509
 from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.fleet.revocation.targets import Issued
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, REVOCATION
 from federation.events.identifiers import Key
 from federation.state.state import Applied, State
@@ -106,7 +107,7 @@ class CertificateAuthenticator:
         self,
         credentials: ReloadedCredentials,
         state: State,
-        now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        now: Callable[[], datetime] = utc_now,
     ) -> None:
         self.credentials = credentials
         self._state = state

@@ -9,7 +9,7 @@ import hashlib
 import logging
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Final
 
 import grpc
@@ -17,6 +17,7 @@ import grpc
 from controller.auth.active_calls import ActiveCalls, ClientRefused
 from controller.auth.client_identity import AUTHORIZATION
 from controller.auth.identities import TokenIdentity
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.errors import TokenReason, TokenRefused, TrustError
 from souverix.trust.tokens import Person, ReloadedTokenKeys, TokenRules, verify_token
 
@@ -39,7 +40,7 @@ class OidcAuthenticator:
         keys: ReloadedTokenKeys,
         rules: TokenRules,
         domain: str,
-        now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        now: Callable[[], datetime] = utc_now,
     ) -> None:
         self._keys = keys
         self._rules = rules

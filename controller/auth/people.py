@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 import grpc
@@ -17,6 +17,7 @@ from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.auth.oidc import OidcAuthenticator, presented_token
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.certificate_tokens import certificate_in, verify_signed
 from souverix.trust.errors import CertificateRefused, TokenReason, TokenRefused
 from souverix.trust.identity import Kind
@@ -30,7 +31,7 @@ class PeopleAuthenticator:
         certificates: CertificateAuthenticator,
         oidc: OidcAuthenticator | None,
         domain: str,
-        now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        now: Callable[[], datetime] = utc_now,
     ) -> None:
         self._certificates = certificates
         self._oidc = oidc

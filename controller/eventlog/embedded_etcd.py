@@ -19,7 +19,6 @@ import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Self
 
@@ -30,6 +29,7 @@ from controller.eventlog.etcd.access import Access, TlsFiles
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import Pauses
 from controller.eventlog.etcd.errors import EtcdError
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import MAX_LEAF_LIFETIME, ServerNames, new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.errors import FilesUnusable
@@ -286,7 +286,7 @@ def make_certificates(directory: Path) -> TlsFiles:
     more than a year; a controller restarts more often than that. Raises `FilesUnusable`.
     """
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    now = datetime.now(UTC)
+    now = utc_now()
     root = new_root(new_tls_key(), _TRUST_DOMAIN, "etcd", now)
     key = new_tls_key()
     leaf = root.issue(

@@ -7,7 +7,6 @@ authority and its successor.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +14,7 @@ from cryptography import x509
 
 from controller.auth.client_identity import published_authorities
 from controller.config.sections import ConfigError, ControllerConfig
+from controller.scheduling.steady_clock import utc_now
 from federation.state.state import State
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import (
@@ -94,7 +94,7 @@ def _check_place(
 ) -> None:
     """Raises `CertificateRefused` unless the authority's chain leads to a root along the required path."""
     chain = [certificate, *issuers_above(certificate, [*place.known, *beside])]
-    verify_authorities(chain, place.roots, datetime.now(UTC))
+    verify_authorities(chain, place.roots, utc_now())
     if path_of(chain) != place.path:
         raise CertificateRefused(
             Reason.OUT_OF_REACH,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
@@ -11,6 +11,7 @@ from cryptography import x509
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.config.sections import AuthoritySection, ConfigError, ControllerConfig
 from controller.fleet.enrollment.errors import AuthorityNotHeld
+from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
 from souverix.trust.authority import Authority, ServerNames
 from souverix.trust.certificates import (
@@ -34,7 +35,7 @@ class Issuer:
         section: AuthoritySection,
         own_domain: str,
         authenticator: CertificateAuthenticator,
-        now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        now: Callable[[], datetime] = utc_now,
     ) -> None:
         passphrase = Path(section.passphrase_file) if section.passphrase_file else None
         self._files = ReloadedAuthority(Path(section.directory), passphrase)

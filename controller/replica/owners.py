@@ -45,7 +45,7 @@ class Owners:
 
     async def add(self, owned: Iterable[Owned]) -> None:
         """Records owners durably."""
-        await asyncio.wrap_future(_THREAD.submit(self._add, list(owned)))
+        await asyncio.get_running_loop().run_in_executor(_THREAD, self._add, list(owned))
 
     def share(self, owned: Iterable[Owned], domain: str) -> Future[None]:
         """Begins to record one more owner of what is really owned so. Later questions see the result."""
@@ -77,7 +77,7 @@ class Owners:
 
     async def _ask(self, question: Callable[[], T]) -> T:
         await self._complete.wait()
-        return await asyncio.wrap_future(_THREAD.submit(question))
+        return await asyncio.get_running_loop().run_in_executor(_THREAD, question)
 
     def _has(self, owned: Owned) -> bool:
         return owned.is_valid and self._path(owned).exists()

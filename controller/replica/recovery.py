@@ -24,7 +24,7 @@ class Recovery:
     def __init__(
         self,
         has_given_back: Callable[[], bool | None],
-        now_s: Callable[[], float] = time.monotonic,
+        now_s: Callable[[], float] = lambda: time.monotonic(),
     ) -> None:
         self._has_given_back = has_given_back
         self._now_s = now_s

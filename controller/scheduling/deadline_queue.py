@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import itertools
 from typing import Generic, TypeVar
 
 K = TypeVar("K")
@@ -18,7 +19,9 @@ class DeadlineQueue(Generic[K]):
     def __init__(self) -> None:
         self._deadlines: dict[K, float] = {}
         #: A heap. An entry is outdated if `_deadlines` does not have the same deadline for its key.
-        self._heap: list[tuple[float, K]] = []
+        #: Entries are numbered, so that keys with the same deadline are not compared: their types may differ.
+        self._heap: list[tuple[float, int, K]] = []
+        self._numbers = itertools.count()
 
     def __contains__(self, key: object) -> bool:
         return key in self._deadlines
@@ -31,7 +34,7 @@ class DeadlineQueue(Generic[K]):
     def put(self, key: K, deadline: float) -> None:
         """Sets the deadline of a key, in place of any earlier one."""
         self._deadlines[key] = deadline
-        heapq.heappush(self._heap, (deadline, key))
+        heapq.heappush(self._heap, (deadline, next(self._numbers), key))
         self._compact()
 
     def drop(self, key: K) -> None:
@@ -50,7 +53,7 @@ class DeadlineQueue(Generic[K]):
         deadline = self.next_at()
         if deadline is None or deadline > now:
             return None
-        _, key = heapq.heappop(self._heap)
+        _, _, key = heapq.heappop(self._heap)
         del self._deadlines[key]
         return key
 
@@ -59,12 +62,14 @@ class DeadlineQueue(Generic[K]):
         self._deadlines.clear()
         self._heap.clear()
 
-    def _is_stale(self, entry: tuple[float, K]) -> bool:
-        deadline, key = entry
+    def _is_stale(self, entry: tuple[float, int, K]) -> bool:
+        deadline, _, key = entry
         return self._deadlines.get(key) != deadline
 
     def _compact(self) -> None:
         if len(self._heap) <= 2 * len(self._deadlines) + MAX_STALE_ENTRIES:
             return
-        self._heap = [(deadline, key) for key, deadline in self._deadlines.items()]
+        self._heap = [
+            (deadline, next(self._numbers), key) for key, deadline in self._deadlines.items()
+        ]
         heapq.heapify(self._heap)

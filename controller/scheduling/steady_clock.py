@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from datetime import UTC, datetime
 
 #: A jump ahead is accepted once it has lasted this long; most commands that wait for a node wait at least as long.
 #: Until then, a command may be sent that has expired meanwhile. The same can happen on a machine that was suspended,
@@ -24,6 +25,11 @@ PACE = 2
 def wall_clock_ms() -> int:
     """Returns the time that this machine's clock shows, in milliseconds since the epoch."""
     return time.time_ns() // 1_000_000
+
+
+def utc_now() -> datetime:
+    """Returns the same as a date. Unlike `datetime.now`, it reads the module `time`, whose clocks tests advance."""
+    return datetime.fromtimestamp(time.time(), UTC)
 
 
 def boot_clock_ms() -> int:

@@ -24,7 +24,7 @@ US_PER_S = 1_000_000
 class Clock:
     """Two functions that read the time."""
 
-    monotonic_s: Callable[[], float] = time.monotonic
+    monotonic_s: Callable[[], float] = lambda: time.monotonic()
     wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000
 
 

@@ -11,6 +11,7 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.documents import sha256_digest
 from tests.isolation.neighbours import BLOB, METHODS, NODES_OF_B, PAYLOAD, SBOM
 
@@ -95,7 +96,7 @@ def _message(kind: Descriptor, chance: random.Random, name: str, level: int) -> 
     if kind.name == "Struct":
         made["setting"] = chance.randrange(3)
     elif kind.name == "Timestamp":
-        made.GetCurrentTime()
+        made.FromDatetime(utc_now())
     elif not kind.full_name.startswith("google.") and level < 4:
         for field in kind.fields:
             is_updated = level < 2 and field.number == 1 and kind.name.startswith("Update")

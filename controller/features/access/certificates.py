@@ -6,10 +6,10 @@ import asyncio
 import logging
 import time
 from collections.abc import Sequence
-from datetime import UTC, datetime
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.readmodel.changes import Changes
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import renewal_time
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import served_certificate
@@ -82,10 +82,7 @@ class CertificateReloader:
     def _warn_of_expiry(self) -> None:
         leaf = self._held.current.leaf
         now_s = time.monotonic()
-        if (
-            datetime.now(UTC) < renewal_time(leaf)
-            or now_s - self._expiry_warned_s < WARN_INTERVAL_S
-        ):
+        if utc_now() < renewal_time(leaf) or now_s - self._expiry_warned_s < WARN_INTERVAL_S:
             return
         self._expiry_warned_s = now_s
         _log.warning(

@@ -27,6 +27,7 @@ from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import EMPTY_HASH, Head
 from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import utc_now
 from souverix.formats.backup.layout import BLOBS, FILES, LOG, OWNERS, PAYLOADS
 from souverix.formats.backup.writer import BackupWriter
 from souverix.payloads.files import PIECE_BYTES, PayloadStore, on_disk
@@ -82,7 +83,7 @@ class BackupMaker:
             # A standby learns of a new incarnation from the log.
             incarnation=max(replica.incarnation, replica.state.own_incarnation()),
         )
-        backup.create_time.GetCurrentTime()
+        backup.create_time.FromDatetime(utc_now())
         self._head = head = await self._log.head()
         backup.commits, backup.log_hash, backup.log_nonce = head.next_offset, head.hash, head.nonce
         backup.omissions.extend(await asyncio.to_thread(self._read_files))

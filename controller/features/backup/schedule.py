@@ -23,6 +23,7 @@ from controller.eventlog.errors import LogError
 from controller.features.backup.making import BackupMaker
 from controller.fleet.attention.signals import BackupSignal
 from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import utc_now
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from souverix.formats.backup.layout import ENCRYPTED, PLAIN, TIME_FORMAT, file_name
@@ -136,7 +137,7 @@ class BackupSchedule:
 
     def _delete_oldest(self) -> None:
         """Deletes all but the backups to keep. Those with a time in the future go first: their clock was wrong."""
-        now = self._prefix + datetime.now(UTC).strftime(TIME_FORMAT)
+        now = self._prefix + utc_now().strftime(TIME_FORMAT)
         tested = sorted(self._tested(), key=lambda path: path.name.partition(".")[0] <= now)
         for old in tested[: -self._settings.kept]:
             old.unlink()

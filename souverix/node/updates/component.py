@@ -92,7 +92,7 @@ class Component:
         state_dir: Path,
         work_dir: Path,
         wall_us: Callable[[], int] = lambda: time.time_ns() // 1_000,
-        monotonic_s: Callable[[], float] = time.monotonic,
+        monotonic_s: Callable[[], float] = lambda: time.monotonic(),
     ) -> None:
         """Raises OSError."""
         self.name = name

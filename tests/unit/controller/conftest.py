@@ -1,6 +1,8 @@
-"""Shorter intervals between the regular checks of controllers in these tests."""
+"""Time in the tests of controllers."""
 
 from __future__ import annotations
+
+import inspect
 
 import pytest
 
@@ -28,8 +30,12 @@ PAUSES_S: tuple[tuple[object, str, float], ...] = (
 
 
 @pytest.fixture(autouse=True)
-def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Controllers in this process check often. Those in other processes do not change."""
+def _time(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs asynchronous tests on the clock of tests. Where that runs in real time, controllers check more often."""
+    if inspect.iscoroutinefunction(request.function):
+        request.getfixturevalue("clock")
+    if "outside" not in request.fixturenames:
+        return
     for place, name, pause_s in PAUSES_S:
         assert getattr(place, name) > pause_s
         monkeypatch.setattr(place, name, pause_s)

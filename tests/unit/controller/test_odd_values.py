@@ -14,6 +14,7 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from controller.app import running
 from controller.config.file import load_config
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import DROPPED_REPORTS
 from federation.events.codec import aspect_named
 from federation.events.invalid_values import (
@@ -141,7 +142,7 @@ async def test_operators_see_how_many_reports_were_dropped(
     operated, _ = served
     counts = event_pb2.Event().dropped_reports
     counts.over_budget = 7
-    counts.last_time.GetCurrentTime()
+    counts.last_time.FromDatetime(utc_now())
     await operated.write("nodes/odd", DROPPED_REPORTS, counts)
     node = json.loads((await operated.run("get", "node", "odd", "-o", "json")).out)
     assert node["node"]["droppedReports"]["overBudget"] == "7"

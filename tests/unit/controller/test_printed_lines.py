@@ -17,6 +17,7 @@ import pytest
 from controller.app import running
 from controller.config.file import load_config
 from controller.fleet.facts import timestamp
+from controller.scheduling.steady_clock import utc_now
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2, reconnect_pb2
 from tests.unit.controller.operated import ADMIN, OPERATOR, ROOT, ZONE, Operated
@@ -65,7 +66,7 @@ async def trouble(operated: Operated) -> None:
     failed = command_pb2.Delivery(
         command_id=command_id, node="old", state=command_pb2.DELIVERY_STATE_FAILED
     )
-    failed.update_time.GetCurrentTime()
+    failed.update_time.FromDatetime(utc_now())
     await operated.write(f"commands/{command_id}/old", "delivery", failed)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 import grpc
@@ -14,6 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.paging import encode_token, query_digest
+from controller.scheduling.steady_clock import utc_now
 from controller.sync.links import PeerView
 from federation.events.aspects import ATTENTION_MARK, PEER_LINK
 from federation.events.identifiers import Key
@@ -23,14 +24,7 @@ from federation.sync.settings import PeerRole
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import (
-    attention_pb2,
-    audit_pb2,
-    authority_pb2,
-    domain_pb2,
-    node_pb2,
-    policy_pb2,
-)
+from souverix.v1 import attention_pb2, audit_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.api.attention_steps import (
     DISCONNECTED,
@@ -394,11 +388,11 @@ async def test_a_measured_date_that_leaves_its_limit_appears_without_a_new_repor
     await root.stub.CreatePolicy(
         policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="gateways", spec=spec)
     )
-    outside_from = datetime.now(UTC) + timedelta(seconds=1)
+    outside_from = utc_now() + timedelta(seconds=1)
     end = outside_from + timedelta(hours=1)
     component = node_pb2.ComponentState(name="gateway", values={"certificate_end": end.isoformat()})
     await report(root, "n1", "actual_state", node_pb2.ActualState(components=[component]))
     item = await the_item(root)
-    assert datetime.now(UTC) >= outside_from
+    assert utc_now() >= outside_from
     assert item.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT
     assert "limit of policy global/gateways: at least 1h ahead" in item.cause

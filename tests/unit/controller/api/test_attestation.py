@@ -18,6 +18,7 @@ from controller.fleet.attestation.baseline import Baseline
 from controller.fleet.attestation.policy import Verdict, appraise
 from controller.fleet.attestation.record import next_record
 from controller.fleet.attestation.states import Evidence
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import AGENT_KEY, ATTESTATION, ATTESTATION_BASELINE, LIFECYCLE
 from federation.events.identifiers import Aspect
 from souverix.v1 import (
@@ -310,7 +311,7 @@ async def quarantine(controller: Served) -> None:
     held = lifecycle_pb2.LifecycleState(
         phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED, requires_attestation=True
     )
-    held.last_transition_time.GetCurrentTime()
+    held.last_transition_time.FromDatetime(utc_now())
     await write(controller, LIFECYCLE, held)
 
 

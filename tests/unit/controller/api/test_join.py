@@ -6,7 +6,7 @@ import asyncio
 import random
 import subprocess
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 from controller.features.enrollment.attempts import Attempts
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
@@ -62,7 +63,7 @@ async def test_a_token_is_good_for_one_certificate_that_openssl_takes(
     assert isinstance(issued, Issued)
     assert str(identity_of(issued.certificates[0])).endswith("/global/node/edge-7")
     directory = kept(tmp_path / "edge-7", key, issued)
-    TrustFiles.in_directory(directory).read().verified(datetime.now(UTC))
+    TrustFiles.in_directory(directory).read().verified(utc_now())
     (tmp_path / "leaf.pem").write_bytes(to_pem(issued.certificates[:1]))
     (tmp_path / "between.pem").write_bytes(to_pem(issued.certificates[1:]))
     verify = ["openssl", "verify", "-x509_strict", "-purpose", "sslclient"]
@@ -86,7 +87,7 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
 ) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
     assert isinstance(await enroll(zone.address, zone.pinned, token, "edge-7", key), Issued)
-    now = datetime.now(UTC)
+    now = utc_now()
     authority = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
     ahead = authority.issue(key.public_key(), Kind.NODE, "edge-7", now + timedelta(days=6))
     at = Key(DOMAIN, "enrollments/edge-7", ENROLLMENT)
@@ -124,7 +125,7 @@ async def test_each_wrong_attempt_has_its_own_reason_and_is_audited(zone: Enroll
 
 async def test_a_token_that_is_over_or_taken_back_lets_nobody_in(zone: Enrolling) -> None:
     soon = enrollment_pb2.JoinTokenSpec().expire_time
-    soon.FromDatetime(datetime.now(UTC) + timedelta(seconds=0.3))
+    soon.FromDatetime(utc_now() + timedelta(seconds=0.3))
     short = await zone.token(expire_time=soon)
     await asyncio.sleep(0.4)
     reason = await refused(zone.enroll(short, "edge-7", new_tls_key()))
@@ -225,7 +226,7 @@ async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrol
         await verify_controller(zone.address, DOMAIN, Pinned(fingerprint="0" * 64))
     with pytest.raises(JoinRefused, match="not the controller of elsewhere"):
         await verify_controller(zone.address, "elsewhere", zone.pinned)
-    later = datetime.now(UTC) + timedelta(days=30)
+    later = utc_now() + timedelta(days=30)
     with pytest.raises(JoinRefused, match="was valid until"):
         await verify_controller(zone.address, DOMAIN, zone.pinned, lambda: later)
     files = zone.federation.certificates.leaf(DOMAIN, Kind.NODE, "n1")
@@ -259,7 +260,7 @@ async def test_what_it_serves_is_for_newcomers_alone(zone: Enrolling) -> None:
 
 def expired(zone: Enrolling, name: str, days: float, kind: Kind = Kind.NODE) -> Credentials:
     """Credentials that ended so many days ago."""
-    begun = datetime.now(UTC) - timedelta(days=days, hours=1)
+    begun = utc_now() - timedelta(days=days, hours=1)
     directory = zone.federation.certificates.issue(
         DOMAIN, kind, name, at=begun, life=timedelta(hours=1)
     )

@@ -4,6 +4,7 @@ import asyncio
 
 import grpc
 
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
 from tests.unit.controller.api.served import Served, refusal
@@ -192,7 +193,7 @@ async def test_nodes_are_counted_now_and_at_a_past_time(root: Served) -> None:
     assert (reply.other.node_count, reply.other.drifting_node_count) == (1, 1)
     assert (reply.total.node_count, reply.total.not_live_node_count) == (3, 3)
 
-    request.as_of_time.GetCurrentTime()
+    request.as_of_time.FromDatetime(utc_now())
     await asyncio.sleep(0.002)  # Times in the log are whole milliseconds.
     await report(root, "a", "1.4.10")
     assert (await root.stub.CountNodes(request)).groups == reply.groups

@@ -6,19 +6,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
-from federation.events.aspects import CERTIFICATE_AUTHORITY
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.renewal import RenewalService
 from controller.pki import own_renewal
 from controller.rpc.calls import refusal_in
+from controller.scheduling.steady_clock import utc_now
+from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.agent.v1 import renewal_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.node.link import renewing
@@ -57,9 +58,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[Enrolling]:
 
 def leaf(zone: Enrolling, name: str, age: timedelta, kind: Kind = Kind.NODE) -> Path:
     """A directory with a certificate of a day, made so long ago."""
-    return zone.federation.certificates.issue(
-        DOMAIN, kind, name, at=datetime.now(UTC) - age, life=DAY
-    )
+    return zone.federation.certificates.issue(DOMAIN, kind, name, at=utc_now() - age, life=DAY)
 
 
 def read(directory: Path) -> Credentials:
@@ -108,7 +107,7 @@ async def test_a_machine_renews_after_two_thirds_of_the_life_and_not_before(
         stop.set()
     assert fingerprint(read(young).leaf) == before["young"]
     renewed = read(due)
-    assert renewed.verified(datetime.now(UTC)).identity.name == "due"
+    assert renewed.verified(utc_now()).identity.name == "due"
     (record,) = zone.audited("certificate.renewed")
     assert (record.principal, record.details["replaces"]) == ("node:due", before["due"])
     assert record.details["fingerprint"] == fingerprint(renewed.leaf)
@@ -151,7 +150,7 @@ async def test_an_expired_certificate_is_recovered_by_the_machine_itself(zone: E
     directory = leaf(zone, "edge-7", DAY * 3)
     assert not await renewer(zone, directory, "edge-7").renew()
     assert await renewer(zone, directory, "edge-7", zone.address).renew()
-    read(directory).verified(datetime.now(UTC))
+    read(directory).verified(utc_now())
 
 
 async def test_a_certificate_that_begins_later_is_recovered_by_the_machine_itself(
@@ -165,7 +164,7 @@ async def test_a_certificate_that_begins_later_is_recovered_by_the_machine_itsel
         tasks.create_task(renewer(zone, directory, "edge-7", zone.address).run(stop))
         await until(lambda: read(directory).leaf != made_ahead, "the recovery")
         stop.set()
-    read(directory).verified(datetime.now(UTC))
+    read(directory).verified(utc_now())
 
 
 async def test_a_controller_whose_certificate_begins_later_renews_it(
@@ -173,11 +172,11 @@ async def test_a_controller_whose_certificate_begins_later_renews_it(
 ) -> None:
     monkeypatch.setattr(own_renewal, "LOOK_S", 0.1)
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
-        certificates, ahead = zone.federation.certificates, datetime.now(UTC) + 6 * DAY
+        certificates, ahead = zone.federation.certificates, utc_now() + 6 * DAY
         own = certificates.issue(DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, life=7 * DAY)
         made_ahead = read(own).leaf
         await until(lambda: read(own).leaf != made_ahead, "the renewal of its own")
-        read(own).verified(datetime.now(UTC))
+        read(own).verified(utc_now())
 
 
 async def test_nobody_renews_for_another_but_a_relay_that_passes_it_on(zone: Enrolling) -> None:
@@ -208,7 +207,7 @@ async def test_nobody_of_a_domain_below_is_issued_a_certificate_of_this_one(
     zone: Enrolling, tmp_path: Path
 ) -> None:
     """Else whoever holds the authority of a domain below could name nodes of all the others."""
-    now = datetime.now(UTC)
+    now = utc_now()
     above = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
     below = authority_below(above, "region-a", now)
     tls = zone.federation.client_tls(DOMAIN)
@@ -264,7 +263,7 @@ async def test_a_controller_renews_its_own_and_follows_a_replaced_authority(
             DOMAIN,
             Kind.CONTROLLER,
             "global-control",
-            at=datetime.now(UTC) - DAY,
+            at=utc_now() - DAY,
             life=DAY + timedelta(minutes=5),
         )
         old = fingerprint(read(own).leaf)
@@ -274,4 +273,4 @@ async def test_a_controller_renews_its_own_and_follows_a_replaced_authority(
             return fingerprint(served_certificate(address)) == fingerprint(read(own).leaf)
 
         await asyncio.to_thread(wait_until, is_shown, "the renewed one shown")
-        assert read(own).leaf.not_valid_after_utc > datetime.now(UTC) + DAY
+        assert read(own).leaf.not_valid_after_utc > utc_now() + DAY

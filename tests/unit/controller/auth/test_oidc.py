@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from controller.auth.active_calls import ClientRefused
 from controller.auth.client_identity import check_client, current_client, serving
 from controller.auth.oidc import OidcAuthenticator
 from controller.rpc.calls import caller_of
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.identity import Kind
 from souverix.trust.tokens import ReloadedTokenKeys, TokenRules
 from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Provider
@@ -49,7 +50,7 @@ class Listener:
     """People of region-a's controller, with a clock that stands until it is moved."""
 
     def __init__(self, directory: Path) -> None:
-        self.now = datetime.now(UTC)
+        self.now = utc_now()
         self.provider = Provider()
         self.keys = self.provider.write(directory / "jwks.json")
         self.people = OidcAuthenticator(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from controller.pki.signing import Ed25519Signer
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ATTESTATION
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import Attester, extended, statement_message
@@ -55,7 +56,7 @@ def statement(
     said = nodelink_pb2.AttestationStatement(
         nonce=nonce, scheme="ed25519", public_key=key.public_key
     )
-    said.time.GetCurrentTime()
+    said.time.FromDatetime(utc_now())
     register = said.registers.add(name="program", value=extended([digest]))
     register.events.add(name="main.py", digest=digest)
     said.signature = key.sign(statement_message(said, Attester(CONTROLLER, node, source, run)))

@@ -8,7 +8,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +34,7 @@ from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
 from controller.rpc.calls import CallInterceptor, RefusalAudit
 from controller.rpc.services import Services
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, GENESIS, LINK_STATE
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Key
@@ -192,7 +193,7 @@ class Directory:
         if self.certificates is not None:
             held = ReloadedCredentials(self.certificates.controller(ROOT))
             authenticator = CertificateAuthenticator(
-                held, replica.state, lambda: datetime.now(UTC) + self.later
+                held, replica.state, lambda: utc_now() + self.later
             )
             authenticator.checks.append(RevocationCheck(replica.revocations).check)
             authenticator.on_refusal.append(revoked.record)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ import grpc
 import pytest
 
 from controller.fleet.revocation.targets import subject_of
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import REVOCATION
 from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.files import Credentials
@@ -91,7 +92,7 @@ async def test_a_revoked_nodes_stream_ends_and_a_new_certificate_lets_it_in(
     (revoked_caller,) = guarded.served.revoked_callers.recent()
     assert revoked_caller.principal == "node:n1"
     await until(lambda: ("node:n1", "CERTIFICATE_REVOKED") in guarded.audited())
-    renewed = guarded.agent("n1", guarded.leaf("n1", at=datetime.now(UTC) + timedelta(seconds=2)))
+    renewed = guarded.agent("n1", guarded.leaf("n1", at=utc_now() + timedelta(seconds=2)))
     assert (await renewed.greet()).HasField("welcome")
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ import pytest
 
 from controller.auth.active_calls import ClientRefused
 from controller.pki.signing import Ed25519Signer
+from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import (
     ACTUAL_STATE,
     AGENT_KEY,
@@ -269,7 +270,7 @@ async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_re
     await relay.close(0)
     spec = revocation_pb2.RevocationSpec(reason="stolen")
     spec.certificates.identity.principal = "node:n1"
-    spec.certificates.identity.issued_before.FromDatetime(datetime.now(UTC) + timedelta(seconds=2))
+    spec.certificates.identity.issued_before.FromDatetime(utc_now() + timedelta(seconds=2))
     await served.submit(
         lambda p: p.write(
             ROOT, "revocations/identity-node-n1", REVOCATION, spec, principal="user:admin"
@@ -279,7 +280,7 @@ async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_re
     ack = await relay.hear_kind("deposit")
     assert (ack.sequence, "was revoked" in ack.problem) == (0, True)
     assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
-    later = served.leaf(Kind.NODE, "n1", at=datetime.now(UTC) + timedelta(seconds=10))
+    later = served.leaf(Kind.NODE, "n1", at=utc_now() + timedelta(seconds=10))
     assert (await relay.bring(1, "n1", vouching=later)).HasField("welcome")
     assert pinned(served).certificate == fingerprint(later.leaf)
 
@@ -296,7 +297,7 @@ async def test_what_a_relay_kept_is_held_to_all_certificates_that_its_node_has_h
     async def revoke(certificate: Credentials, principal: str = "") -> None:
         spec = revocation_pb2.RevocationSpec(reason="stolen", principal=principal)
         spec.certificates.fingerprint = fingerprint(certificate.leaf)
-        spec.revoke_time.GetCurrentTime()
+        spec.revoke_time.FromDatetime(utc_now())
         subject = f"revocations/sha256-{spec.certificates.fingerprint}"
         await served.submit(
             lambda p: p.write(ROOT, subject, REVOCATION, spec, principal="user:admin")

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 
 from controller.auth.client_identity import CertificateAuthenticator
@@ -23,6 +23,7 @@ from controller.fleet.attention.signals import HeldCertificate, Signals
 from controller.pki.held_certificates import HeldCertificates
 from controller.pki.issuing import Issuer
 from controller.pki.own_renewal import OwnRenewal
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind as Principal
@@ -75,7 +76,7 @@ async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_ar
         f"controllers/{DOMAIN}-control", f"authorities/{DOMAIN}", "authorities/region-a", "authorities/global",
         "roots/global", "nodes/n1",
     }  # fmt: skip
-    assert found["nodes/n1"].not_after - datetime.now(UTC) > timedelta(hours=8)
+    assert found["nodes/n1"].not_after - utc_now() > timedelta(hours=8)
     assert "nodes/n1" not in {each.subject for each in held.current()}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -21,6 +21,7 @@ from controller.features.rollouts.gauges import rollout_gauges
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import HeldCertificate, Signals
 from controller.replica.blobs import BlobStore
+from controller.scheduling.steady_clock import utc_now
 from controller.sync.links import Links
 from controller.telemetry import catalogue
 from tests.unit.controller.api.served import Served, root_served
@@ -83,7 +84,7 @@ async def test_the_nodes_of_a_running_rollout_are_gauged_until_it_ends(tmp_path:
 
 
 async def test_the_certificate_that_ends_first_is_gauged_by_whose_it_is(tmp_path: Path) -> None:
-    now = datetime.now(UTC)
+    now = utc_now()
 
     def held(subject: str, hours: int) -> HeldCertificate:
         return HeldCertificate("a1", subject, now, now + timedelta(hours=hours), "")

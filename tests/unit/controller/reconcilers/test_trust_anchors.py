@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from controller.config.sections import ConfigError
 from controller.features.access.trust_anchors import TrustAnchors
 from controller.pki.authority_files import MAX_AUTHORITIES
 from controller.replica.replica import Replica
+from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import Authority
 from souverix.trust.certificates import parse_pem, to_pem
 from souverix.trust.files import read_authority, write_file
@@ -40,7 +40,7 @@ class Top:
     def __init__(self, federation: LocalFederation, replica: Replica) -> None:
         self.certificates = federation.certificates
         self.replica = replica
-        self.now = datetime.now(UTC)
+        self.now = utc_now()
 
     def authority(self, domain: str) -> Authority:
         return read_authority(self.certificates.authority(domain), None, self.now)

@@ -1,0 +1,112 @@
+"""A clock that tests advance. The event loop and the clocks of the module `time` all follow it.
+
+In a test that stays within its process, the clock stands still while there is work, also in threads. When all tasks
+wait, it jumps to the next timer. So waiting takes no real time, and a slow machine makes nothing time out.
+A thread must not wait for time to pass there.
+
+In a test with sockets or processes (the fixture `outside`), nobody knows what is on its way. The clock runs in real
+time there, and jumps only within `Clock.advance`.
+
+`datetime.now` and the times of files do not follow. Use `controller.scheduling.steady_clock.utc_now`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+#: An event loop that has not waited for this many turns runs code that polls. Each further turn takes `TURN_NS`.
+FREE_TURNS, TURN_NS = 1_000, 100_000
+
+_real_ns = time.monotonic_ns
+
+
+class Clock:
+    """Controls time for the running event loop and the whole process, until `patch` is undone."""
+
+    def __init__(self, patch: pytest.MonkeyPatch, *, runs_in_real_time: bool) -> None:
+        self._loop: Any = asyncio.get_running_loop()
+        self._runs_in_real_time = runs_in_real_time
+        self._began_ns = _real_ns()
+        self._skipped_ns = self._wall_ahead_ns = self._turns = 0
+        self._advances_until_s = 0.0 if runs_in_real_time else math.inf
+        self._in_threads: set[asyncio.Future[Any]] = set()
+        self._idle_waiters: list[asyncio.Future[None]] = []
+        selector = self._loop._selector  # noqa: SLF001 asyncio has no hook for a loop that waits
+        self._select = selector.select
+        self._run_in_executor = self._loop.run_in_executor
+        patch.setattr(selector, "select", self._wait_for_events)
+        patch.setattr(self._loop, "run_in_executor", self._run_in_thread)
+        patch.setattr(self._loop, "clock", self, raising=False)
+        wall_ns = self._from(time.time_ns())
+        for name, read_ns in (
+            ("time", lambda: wall_ns() + self._wall_ahead_ns),
+            ("monotonic", self._from(time.monotonic_ns())),
+        ):
+            patch.setattr(time, f"{name}_ns", read_ns)
+            patch.setattr(time, name, lambda read_ns=read_ns: read_ns() / 1e9)
+        boot_ns = self._from(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
+        clocks = {time.CLOCK_BOOTTIME: boot_ns}
+        patch.setattr(time, "clock_gettime_ns", lambda clock: clocks[clock]())
+        patch.setattr(time, "clock_gettime", lambda clock: clocks[clock]() / 1e9)
+
+    @staticmethod
+    def running() -> Clock:
+        """Returns the clock of the running event loop."""
+        loop: Any = asyncio.get_running_loop()
+        clock: Clock = loop.clock
+        return clock
+
+    def set_wall_clock(self, *, ahead_s: float) -> None:
+        """Makes the wall clock wrong, or right again with 0. The monotonic clocks and timers do not change."""
+        self._wall_ahead_ns = round(ahead_s * 1e9)
+
+    async def advance(self, *, seconds: float) -> None:
+        """Lets time pass. Timers fire in their order, and what each one starts is done before the next one fires."""
+        self._advances_until_s = max(self._advances_until_s, time.monotonic() + seconds)
+        await asyncio.sleep(seconds)
+        await self.idle()
+
+    async def idle(self) -> None:
+        """Waits until no task can go on unless time passes or a socket has data. Work in threads has ended then."""
+        self._idle_waiters.append(waiter := self._loop.create_future())
+        await waiter
+
+    def _from(self, first_ns: int) -> Callable[[], int]:
+        """Returns a clock that shows `first_ns` when this one begins."""
+        if self._runs_in_real_time:
+            return lambda: first_ns + self._skipped_ns + _real_ns() - self._began_ns
+        # It begins with a whole millisecond, so that every run rounds its timestamps alike.
+        return lambda: first_ns + -first_ns % 1_000_000 + self._skipped_ns
+
+    def _run_in_thread(self, *call: Any) -> asyncio.Future[Any]:
+        result: asyncio.Future[Any] = self._run_in_executor(*call)
+        self._in_threads.add(result)
+        result.add_done_callback(self._in_threads.discard)
+        return result
+
+    def _wait_for_events(self, timeout_s: float | None) -> Any:
+        """Takes the place of the loop's `select`. `timeout_s` is the time until the next timer, or None without one."""
+        if timeout_s == 0:
+            self._turns += 1
+            if self._turns > FREE_TURNS and not self._runs_in_real_time:
+                self._skipped_ns += TURN_NS
+            return self._select(0)
+        self._turns = 0
+        if events := self._select(0):
+            return events
+        if self._in_threads:
+            return self._select(timeout_s if self._runs_in_real_time else None)
+        if self._idle_waiters:
+            if not (waiter := self._idle_waiters.pop()).cancelled():
+                waiter.set_result(None)
+        elif timeout_s is not None and time.monotonic() < self._advances_until_s:
+            self._skipped_ns += math.ceil(timeout_s * 1e9)
+        else:
+            return self._select(timeout_s)
+        return []
