@@ -33,7 +33,7 @@ from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import access_pb2, node_pb2, observation_pb2, options_pb2
 from tests.memory_channel import MemoryLink
-from tests.unit.controller.sync.tree import Tree, tree_in
+from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import DEADLINE_S, until
 
 MARK = "property-of-b"

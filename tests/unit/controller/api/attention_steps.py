@@ -6,46 +6,43 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from tests.unit.controller.harness import Controller
+
 from controller.fleet.facts import timestamp
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
-from souverix.v1 import (
-    attention_pb2,
-    connectivity_pb2,
-    node_pb2,
-)
+from souverix.v1 import attention_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served
 from tools.lab.waiting import until
 
 DISCONNECTED = connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
-async def create(root: Served, *nodes: str, domain: str = ROOT) -> None:
+async def create(root: Controller, *nodes: str, domain: str = ROOT) -> None:
     for node in nodes:
         request = node_pb2.CreateNodeRequest(node_id=node, domain=domain)
         await root.stub.CreateNode(request)
 
 
-async def report(root: Served, node: str, aspect: str, body: Any, domain: str = ROOT) -> None:
+async def report(root: Controller, node: str, aspect: str, body: Any, domain: str = ROOT) -> None:
     key = Key(domain, f"nodes/{node}", ASPECTS[aspect])
     await root.replica.journal().submit(lambda p: p.write(*key, body, principal="controller:x"))
 
 
-async def link(root: Served, node: str, mode: int, domain: str = ROOT, ago_s: int = 60) -> None:
+async def link(root: Controller, node: str, mode: int, domain: str = ROOT, ago_s: int = 60) -> None:
     body = connectivity_pb2.LinkState(mode=mode, reason="agent_stopped")  # type: ignore[arg-type]
     body.since.CopyFrom(timestamp(time.time_ns() // 1_000_000 - ago_s * 1000))
     await report(root, node, "link_state", body, domain)
 
 
-async def items(root: Served, **asked: Any) -> list[attention_pb2.AttentionItem]:
+async def items(root: Controller, **asked: Any) -> list[attention_pb2.AttentionItem]:
     reply = await root.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest(**asked))
     return list(reply.items)
 
 
 async def items_when(
-    root: Served, condition: Callable[[list[attention_pb2.AttentionItem]], bool], **asked: Any
+    root: Controller, condition: Callable[[list[attention_pb2.AttentionItem]], bool], **asked: Any
 ) -> list[attention_pb2.AttentionItem]:
     """Lists until the items are as awaited."""
     found: list[attention_pb2.AttentionItem] = []

@@ -9,11 +9,8 @@ from federation.events import aspects
 from federation.events.clock import stamp_of
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, conflict_pb2, policy_pb2
-from tests.unit.controller.live_controllers import (
-    Federation,
-    LiveController,
-    as_caller,
-)
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import Federation
 from tools.lab.waiting import until
 
 POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
@@ -22,7 +19,7 @@ POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
 class Pair:
     """A zone that is master-of-record of its domain, and the root above it, which wrote there too."""
 
-    def __init__(self, top: LiveController, zone: LiveController) -> None:
+    def __init__(self, top: Controller, zone: Controller) -> None:
         self.top, self.zone = top, zone
 
     async def disagree(
@@ -40,10 +37,8 @@ class Pair:
         await self.top.receive_from(self.zone)
         return await self.get(self.zone, f"conflicts/{conflict_id}")
 
-    async def get(self, at: LiveController, name: str) -> conflict_pb2.Conflict:
-        reply = await at.federation.get_conflict(
-            conflict_pb2.GetConflictRequest(name=name), as_caller()
-        )
+    async def get(self, at: Controller, name: str) -> conflict_pb2.Conflict:
+        reply = await at.api.get_conflict(conflict_pb2.GetConflictRequest(name=name), as_caller())
         conflict: conflict_pb2.Conflict = reply.conflict
         return conflict
 

@@ -7,11 +7,12 @@ import pytest
 from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from souverix.v1 import node_pb2
-from tests.unit.controller.api.served import Served, report, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import report, root_served
 
 
 @pytest.fixture
-async def root(tmp_path: Path) -> AsyncIterator[Served]:
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, ready to be written to."""
     async with root_served(tmp_path / "root") as controller:
         yield controller
@@ -24,7 +25,7 @@ def builder() -> CryptoSigner:
 
 
 @pytest.fixture
-async def upgraded(root: Served) -> Served:
+async def upgraded(root: Controller) -> Controller:
     """A node that was registered, and reported three versions one after the other."""
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"))
     for version in ("1.4.5", "1.4.6", "1.4.7"):

@@ -13,7 +13,8 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import access_pb2, authority_pb2, conflict_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.live_controllers import LiveController, as_caller, federation_in
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import federation_in
 from tools.lab.waiting import until
 
 ZONE = "zone-a"
@@ -32,7 +33,7 @@ def binding(role: Role, *members: str) -> access_pb2.RoleBindingSpec:
 class CutOffZone:
     """The zone's controller `here`, and the root's controller `top`."""
 
-    def __init__(self, top: LiveController, here: LiveController) -> None:
+    def __init__(self, top: Controller, here: Controller) -> None:
         self.top, self.here = top, here
 
     async def declare(self, key: Key, body: Any) -> None:

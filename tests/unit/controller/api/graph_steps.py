@@ -7,7 +7,7 @@ from typing import Any
 from federation.events.aspects import LINK_STATE
 from souverix.v1 import connectivity_pb2, domain_pb2, graph_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served
+from tests.unit.controller.harness import Controller
 
 SIGNALING = graph_pb2.EDGE_TYPE_SIGNALING
 MEDIA = graph_pb2.EDGE_TYPE_MEDIA
@@ -15,7 +15,7 @@ MEMBER = graph_pb2.EDGE_TYPE_MEMBER
 CLUSTER = domain_pb2.DOMAIN_KIND_CLUSTER
 
 
-async def add_domain(served: Served, domain: str, parent: str = ROOT, **spec: Any) -> None:
+async def add_domain(served: Controller, domain: str, parent: str = ROOT, **spec: Any) -> None:
     await served.stub.CreateDomain(
         domain_pb2.CreateDomainRequest(
             domain_id=domain, spec=domain_pb2.DomainSpec(parent=parent, **spec)
@@ -23,13 +23,13 @@ async def add_domain(served: Served, domain: str, parent: str = ROOT, **spec: An
     )
 
 
-async def add_node(served: Served, node: str, domain: str, **spec: Any) -> None:
+async def add_node(served: Controller, node: str, domain: str, **spec: Any) -> None:
     await served.stub.CreateNode(
         node_pb2.CreateNodeRequest(node_id=node, domain=domain, spec=node_pb2.NodeSpec(**spec))
     )
 
 
-async def fleet_of(served: Served) -> None:
+async def fleet_of(served: Controller) -> None:
     """global ── region-a ── zone-1 (n1, n2), zone-2 (n3); cluster-x (no nodes)."""
     await add_domain(served, "region-a")
     for zone in ("zone-1", "zone-2"):
@@ -46,14 +46,14 @@ def between(
 
 
 async def create(
-    served: Served, spec: graph_pb2.RelationshipSpec, **fields: Any
+    served: Controller, spec: graph_pb2.RelationshipSpec, **fields: Any
 ) -> graph_pb2.Relationship:
     request = graph_pb2.CreateRelationshipRequest(spec=spec, **fields)
     created: graph_pb2.Relationship = (await served.stub.CreateRelationship(request)).relationship
     return created
 
 
-async def link(served: Served, node: str, domain: str, mode: str, relay: str = "") -> None:
+async def link(served: Controller, node: str, domain: str, mode: str, relay: str = "") -> None:
     state = connectivity_pb2.LinkState(mode=f"CONNECTIVITY_MODE_{mode}", relay=relay)
     state.since.FromMilliseconds(1_700_000_000_000)
     await served.replica.journal().submit(

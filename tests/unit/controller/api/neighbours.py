@@ -12,7 +12,8 @@ from typing import Any
 from controller.config.sections import AccessSection
 from federation.events.identifiers import Key
 from souverix.v1 import access_pb2, domain_pb2, node_pb2, options_pb2
-from tests.unit.controller.sync.tree import Place, Tree, tree_in
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import DEADLINE_S
 
 OURS, THEIRS = "ours", "theirs"
@@ -31,23 +32,23 @@ async def start_enforcing(tree: Tree) -> None:
     await tree.start()
 
 
-async def bind_alice(place: Place) -> None:
+async def bind_alice(place: Controller) -> None:
     """Makes Alice domain-admin of `OURS`."""
     spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:alice"])
     binding = access_pb2.CreateRoleBindingRequest(domain=OURS, binding_id="alice", spec=spec)
     await place.stub.CreateRoleBinding(binding, **ADMIN)
 
 
-async def create_node(place: Place, domain: str, node: str) -> None:
+async def create_node(place: Controller, domain: str, node: str) -> None:
     await place.stub.CreateNode(node_pb2.CreateNodeRequest(domain=domain, node_id=node), **ADMIN)
 
 
-async def record(place: Place, key: Key, body: Any) -> None:
+async def record(place: Controller, key: Key, body: Any) -> None:
     """Commits a fact that no method writes, such as a report."""
     await place.replica.journal().submit(lambda p: p.write(*key, body, principal="node:x"))
 
 
-def forget_owners(place: Place) -> None:
+def forget_owners(place: Controller) -> None:
     """Leaves the files of a stopped controller as a release without owners has left them."""
     shutil.rmtree(place.config.blob_directory / "owners")
     for mark in place.config.controller.data_dir.glob("*/adopted"):
@@ -55,7 +56,7 @@ def forget_owners(place: Place) -> None:
 
 
 @contextlib.asynccontextmanager
-async def neighbours(directory: Path) -> AsyncIterator[Place]:
+async def neighbours(directory: Path) -> AsyncIterator[Controller]:
     """Runs the root's controller. `OURS` has the node "own", and `THEIRS` the node "foreign" and a controller."""
     async with tree_in(directory) as tree:
         top = tree.add("global")

@@ -11,8 +11,8 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from federation.events.aspects import INVENTORY
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
-from tests.unit.controller.api.served import Served
 from tests.unit.controller.fleet.supply.signers import NOW_MS
+from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 
 NAME = "domains/global/artifacts/rempart-1-4-7"
@@ -21,7 +21,7 @@ UNVERIFIABLE = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
 
 
 async def verify_controller(
-    root: Served, *signers: artifact_pb2.TrustedSigner, **fields: Any
+    root: Controller, *signers: artifact_pb2.TrustedSigner, **fields: Any
 ) -> Any:
     request = artifact_pb2.UpdateSupplyPolicyRequest(
         policy=artifact_pb2.SupplyPolicy(
@@ -34,7 +34,7 @@ async def verify_controller(
 
 
 async def create(
-    root: Served, declared: artifact_pb2.ArtifactSpec, id_: str = "rempart-1-4-7", **fields: Any
+    root: Controller, declared: artifact_pb2.ArtifactSpec, id_: str = "rempart-1-4-7", **fields: Any
 ) -> Any:
     request = artifact_pb2.CreateArtifactRequest(
         domain="global", artifact_id=id_, spec=declared, **fields
@@ -42,13 +42,13 @@ async def create(
     return (await root.stub.CreateArtifact(request)).artifact
 
 
-async def get(root: Served) -> artifact_pb2.Artifact:
+async def get(root: Controller) -> artifact_pb2.Artifact:
     reply = await root.stub.GetArtifact(artifact_pb2.GetArtifactRequest(name=NAME))
     artifact: artifact_pb2.Artifact = reply.artifact
     return artifact
 
 
-async def artifact_when(root: Served, holds: Any) -> artifact_pb2.Artifact:
+async def artifact_when(root: Controller, holds: Any) -> artifact_pb2.Artifact:
     async def matching() -> artifact_pb2.Artifact | None:
         artifact = await get(root)
         return artifact if holds(artifact) else None
@@ -72,7 +72,7 @@ def bom(count: int = 3) -> bytes:
 
 
 async def report(
-    root: Served, node: str, document: bytes | None, sequence: int = 1, *, held: bool = True
+    root: Controller, node: str, document: bytes | None, sequence: int = 1, *, held: bool = True
 ) -> str:
     """A node of the root's domain with an SBOM, as a report of its agent leaves it."""
     inventory = observation_pb2.Inventory(hostname=f"{node}-{sequence}")

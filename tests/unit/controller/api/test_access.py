@@ -11,7 +11,8 @@ import pytest
 
 from controller.config.sections import AccessSection
 from souverix.v1 import access_pb2, domain_pb2, options_pb2, policy_pb2
-from tests.unit.controller.api.served import Served, refusal, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import DEADLINE_S
 
 ADMIN: Any = {"metadata": (("souverix-principal", "user:admin"),)}
@@ -19,7 +20,7 @@ ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}
 
 
 @pytest.fixture
-async def enforced(tmp_path: Path) -> AsyncIterator[Served]:
+async def enforced(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with roles enforced, and regions a and b."""
     section = AccessSection("enforce", ("user:admin",))
     async with root_served(tmp_path / "root", section) as controller:
@@ -31,7 +32,7 @@ async def enforced(tmp_path: Path) -> AsyncIterator[Served]:
 
 
 async def grant(
-    served: Served, role: options_pb2.Role, domain: str, by: Any = ADMIN, **fields: Any
+    served: Controller, role: options_pb2.Role, domain: str, by: Any = ADMIN, **fields: Any
 ) -> access_pb2.RoleBinding:
     request = access_pb2.CreateRoleBindingRequest(
         domain=domain,
@@ -49,7 +50,7 @@ def policy_in(domain: str) -> policy_pb2.CreatePolicyRequest:
     )
 
 
-async def test_a_binding_lets_its_members_do_what_nobody_else_may(enforced: Served) -> None:
+async def test_a_binding_lets_its_members_do_what_nobody_else_may(enforced: Controller) -> None:
     code, info, text = await refusal(enforced.stub.CreatePolicy(policy_in("region-a"), **ALICE))
     assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
     assert dict(info.metadata)["role"] == "domain-admin"
@@ -70,7 +71,7 @@ async def test_a_binding_lets_its_members_do_what_nobody_else_may(enforced: Serv
 
 
 async def test_a_denial_names_the_grant_so_that_a_shell_takes_it_as_it_is(
-    enforced: Served,
+    enforced: Controller,
 ) -> None:
     """Also for names with signs that a shell would act on, as identity providers make them."""
     name = "oidc:auth0|5f3c#1@corp"
@@ -87,7 +88,7 @@ async def test_a_denial_names_the_grant_so_that_a_shell_takes_it_as_it_is(
     assert (role, created.policy.update_principal) == ("domain-admin", name)
 
 
-async def test_a_binding_taken_back_takes_the_right_and_ends_streams(enforced: Served) -> None:
+async def test_a_binding_taken_back_takes_the_right_and_ends_streams(enforced: Controller) -> None:
     binding = await grant(enforced, options_pb2.ROLE_VIEWER, "region-a")
     watch = enforced.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(), **ALICE)
     async with asyncio.timeout(DEADLINE_S):
@@ -107,7 +108,7 @@ async def test_a_binding_taken_back_takes_the_right_and_ends_streams(enforced: S
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_lists_and_watches_show_the_callers_part(enforced: Served) -> None:
+async def test_lists_and_watches_show_the_callers_part(enforced: Controller) -> None:
     await grant(enforced, options_pb2.ROLE_VIEWER, "region-a")
     for domain in ("global", "region-a", "region-b"):
         await enforced.stub.CreatePolicy(policy_in(domain), **ADMIN)
@@ -123,7 +124,7 @@ async def test_lists_and_watches_show_the_callers_part(enforced: Served) -> None
     assert [domain.id for domain in domains.domains] == ["region-a"]
 
 
-async def test_nobody_gives_more_than_it_has(enforced: Served) -> None:
+async def test_nobody_gives_more_than_it_has(enforced: Controller) -> None:
     await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
     more = access_pb2.CreateRoleBindingRequest(
         domain="region-a",
@@ -139,7 +140,7 @@ async def test_nobody_gives_more_than_it_has(enforced: Served) -> None:
     assert (await enforced.stub.CreateRoleBinding(more, **ALICE)).binding.id == "b2"
 
 
-async def test_nobody_raises_a_binding_above_its_own_role(enforced: Served) -> None:
+async def test_nobody_raises_a_binding_above_its_own_role(enforced: Controller) -> None:
     await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
     fleet_admins = access_pb2.CreateRoleBindingRequest(
         domain="global",
@@ -177,7 +178,7 @@ async def test_nobody_raises_a_binding_above_its_own_role(enforced: Served) -> N
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_denials_are_audited_reads_too(enforced: Served) -> None:
+async def test_denials_are_audited_reads_too(enforced: Controller) -> None:
     await refusal(
         enforced.stub.ListPolicies(policy_pb2.ListPoliciesRequest(domain="region-a"), **ALICE)
     )
@@ -186,7 +187,7 @@ async def test_denials_are_audited_reads_too(enforced: Served) -> None:
     assert record.action == "souverix.v1.PolicyService/ListPolicies"
 
 
-async def test_bad_bindings_are_refused_by_field(enforced: Served) -> None:
+async def test_bad_bindings_are_refused_by_field(enforced: Controller) -> None:
     for spec, field in (
         (access_pb2.RoleBindingSpec(members=["user:a"]), "spec.role"),
         (access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER), "spec.members"),
@@ -204,7 +205,7 @@ async def test_bad_bindings_are_refused_by_field(enforced: Served) -> None:
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_writes_of_bindings_keep_the_conventions(enforced: Served) -> None:
+async def test_writes_of_bindings_keep_the_conventions(enforced: Controller) -> None:
     before = enforced.replica.state.next_offset
     await grant(enforced, options_pb2.ROLE_VIEWER, "region-a", validate_only=True)
     assert enforced.replica.state.next_offset == before
@@ -230,7 +231,7 @@ async def test_writes_of_bindings_keep_the_conventions(enforced: Served) -> None
     assert got.binding == one
 
 
-async def test_callers_can_ask_who_they_are_and_what_they_may(enforced: Served) -> None:
+async def test_callers_can_ask_who_they_are_and_what_they_may(enforced: Controller) -> None:
     await grant(enforced, options_pb2.ROLE_OPERATOR, "region-a")
     me = await enforced.stub.WhoAmI(access_pb2.WhoAmIRequest(), **ALICE)
     assert (me.principal, me.enforced) == ("user:alice", True)
@@ -250,7 +251,7 @@ async def test_callers_can_ask_who_they_are_and_what_they_may(enforced: Served) 
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_without_enforcement_everybody_may(root: Served) -> None:
+async def test_without_enforcement_everybody_may(root: Controller) -> None:
     await root.stub.CreatePolicy(policy_in("global"))
     me = await root.stub.WhoAmI(access_pb2.WhoAmIRequest())
     assert (me.enforced, list(me.grants)) == (False, [])

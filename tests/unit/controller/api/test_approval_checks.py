@@ -21,7 +21,6 @@ from souverix.v1 import (
     supply_chain_pb2,
 )
 from tests.unit.controller.api.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zone
-from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.two_people import (
     ADMIN,
     ALICE,
@@ -34,10 +33,12 @@ from tests.unit.controller.api.two_people import (
     start,
     version_of,
 )
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Served]:
+async def served(tmp_path: Path) -> AsyncIterator[Controller]:
     """The node n1 has version 1.0 by a policy. Nodes with the tag "lab" get 2.0. The region demands approval."""
     async with serving_people(tmp_path) as controller:
         await add_node(controller, "n1")
@@ -55,14 +56,14 @@ async def assert_needs_approval(call: Any) -> None:
     assert "approv" in text
 
 
-async def create_policy(served: Served, domain: str, policy: str, **spec: Any) -> None:
+async def create_policy(served: Controller, domain: str, policy: str, **spec: Any) -> None:
     request = policy_pb2.CreatePolicyRequest(
         domain=domain, policy_id=policy, spec=policy_pb2.PolicySpec(**spec)
     )
     await served.stub.CreatePolicy(request, **ADMIN)
 
 
-async def set_policy(served: Served, policy: str, **spec: Any) -> None:
+async def set_policy(served: Controller, policy: str, **spec: Any) -> None:
     changed = policy_pb2.Policy(
         name=f"domains/zone/policies/{policy}", spec=policy_pb2.PolicySpec(**spec)
     )
@@ -71,7 +72,7 @@ async def set_policy(served: Served, policy: str, **spec: Any) -> None:
     await served.stub.UpdatePolicy(request, **ALICE)
 
 
-async def delete_policy(served: Served, policy: str) -> None:
+async def delete_policy(served: Controller, policy: str) -> None:
     request = policy_pb2.DeletePolicyRequest(name=f"domains/zone/policies/{policy}")
     await served.stub.DeletePolicy(request, **ALICE)
 
@@ -80,7 +81,7 @@ def update(node: str = "n1", **fields: Any) -> node_pb2.UpdateNodeRequest:
     return node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=f"nodes/{node}", **fields))
 
 
-async def offer(served: Served, domain: str, artifact: str, version: str, digit: str) -> None:
+async def offer(served: Controller, domain: str, artifact: str, version: str, digit: str) -> None:
     spec = artifact_pb2.ArtifactSpec(
         kind=supply_chain_pb2.ARTIFACT_KIND_PACKAGE,
         component="gw",
@@ -91,7 +92,7 @@ async def offer(served: Served, domain: str, artifact: str, version: str, digit:
     await served.stub.CreateArtifact(request, **ADMIN)
 
 
-async def test_no_write_of_a_node_gives_it_another_version(served: Served) -> None:
+async def test_no_write_of_a_node_gives_it_another_version(served: Controller) -> None:
     changes: list[dict[str, Any]] = [
         {"desired_state": V2},
         {"desired_state": {"components": {"modem": {"target_version": "2"}}}},
@@ -120,10 +121,10 @@ async def test_no_version_comes_back_from_a_conflict(tmp_path: Path) -> None:
             await zone.declare(key, message())
             request = await zone.lose(key, message(target_version="2"), message(target_version="1"))
             with pytest.raises(WrongState, match="demands approval"):
-                await zone.here.federation.restore_conflict_value(request, FLEET_ADMIN)
+                await zone.here.api.restore_conflict_value(request, FLEET_ADMIN)
 
 
-async def test_all_else_about_nodes_stays_free(served: Served) -> None:
+async def test_all_else_about_nodes_stays_free(served: Controller) -> None:
     await served.stub.UpdateNode(update(spec={"tags": ["north"]}), **ALICE)
     await served.stub.UpdateNode(update(desired_state={"configuration": {"x": 1}}), **ALICE)
     await add_node(served, "n2", spec={"tags": ["lab"]})
@@ -131,7 +132,7 @@ async def test_all_else_about_nodes_stays_free(served: Served) -> None:
     assert version_of(served, "n3", "other") == "2.0"
 
 
-async def test_no_command_names_a_version_or_content(served: Served) -> None:
+async def test_no_command_names_a_version_or_content(served: Controller) -> None:
     def issue(**apply: Any) -> Any:
         action = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document={}, **apply))
         request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action=action)
@@ -142,7 +143,7 @@ async def test_no_command_names_a_version_or_content(served: Served) -> None:
     await issue()
 
 
-async def test_no_policy_brings_a_node_under_another_version(served: Served) -> None:
+async def test_no_policy_brings_a_node_under_another_version(served: Controller) -> None:
     await assert_needs_approval(create_policy(served, "zone", "new", target_version="3.0"))
     await assert_needs_approval(set_policy(served, "all", target_version="3.0"))
     await assert_needs_approval(set_policy(served, "all", priority=2))
@@ -151,7 +152,9 @@ async def test_no_policy_brings_a_node_under_another_version(served: Served) -> 
     await assert_needs_approval(delete_policy(served, "lab"))
 
 
-async def test_policies_change_in_all_else_and_are_deleted_from_the_weakest(served: Served) -> None:
+async def test_policies_change_in_all_else_and_are_deleted_from_the_weakest(
+    served: Controller,
+) -> None:
     await set_policy(served, "all", configuration={"x": 1})
     await create_policy(served, "zone", "values", configuration={"x": 2})
     await create_policy(served, "other", "new", target_version="3.0")
@@ -159,7 +162,7 @@ async def test_policies_change_in_all_else_and_are_deleted_from_the_weakest(serv
     await delete_policy(served, "lab")
 
 
-async def test_a_demand_refuses_no_write_above_its_domain(served: Served) -> None:
+async def test_a_demand_refuses_no_write_above_its_domain(served: Controller) -> None:
     await assert_needs_approval(
         create_policy(served, "region", "fix", target_version="3.0", enforced=True)
     )
@@ -168,7 +171,7 @@ async def test_a_demand_refuses_no_write_above_its_domain(served: Served) -> Non
     await offer(served, "global", "second", "3.0", "b")
 
 
-async def test_a_move_neither_changes_the_version_nor_leaves_the_demand(served: Served) -> None:
+async def test_a_move_neither_changes_the_version_nor_leaves_the_demand(served: Controller) -> None:
     assert (await refusal(move(served, "n1", "other")))[0] is grpc.StatusCode.PERMISSION_DENIED
     await add_node(served, "n2", "other")
     await assert_needs_approval(move(served, "n2", "zone"))
@@ -177,7 +180,7 @@ async def test_a_move_neither_changes_the_version_nor_leaves_the_demand(served: 
     await move(served, "n1", "other", ADMIN)
 
 
-async def test_no_node_joins_an_approved_rollout_by_a_tag_or_a_move(served: Served) -> None:
+async def test_no_node_joins_an_approved_rollout_by_a_tag_or_a_move(served: Controller) -> None:
     v3 = node_pb2.DesiredState(target_version="3.0")
     await start(served, target=v3, node_filter="tags:canary", condition="battery >= 101")
     await approve(served)
@@ -187,7 +190,7 @@ async def test_no_node_joins_an_approved_rollout_by_a_tag_or_a_move(served: Serv
     await assert_needs_approval(move(served, "n2", "zone"))
 
 
-async def test_a_version_gets_no_other_content(served: Served) -> None:
+async def test_a_version_gets_no_other_content(served: Controller) -> None:
     await offer(served, "global", "gw-3", "3.0", "a")
     await assert_needs_approval(offer(served, "zone", "a", "3.0", "b"))
     deletion = artifact_pb2.DeleteArtifactRequest(name="domains/global/artifacts/gw-3")
@@ -207,7 +210,7 @@ async def test_a_version_gets_no_other_content(served: Served) -> None:
     ],
     ids=["command", "undo"],
 )
-async def test_no_node_joins_an_approved_command_or_undo(served: Served, brought: Any) -> None:
+async def test_no_node_joins_an_approved_command_or_undo(served: Controller, brought: Any) -> None:
     await start(served, node_filter="tags:canary", **brought)
     await approve(served)
     await assert_needs_approval(served.stub.UpdateNode(update(spec={"tags": ["canary"]}), **ALICE))

@@ -37,7 +37,8 @@ from tests.unit.controller.api.attention_steps import (
     marking,
     report,
 )
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
 
 ALICE = (("souverix-principal", "user:alice"),)
@@ -45,7 +46,7 @@ OPEN = attention_pb2.ATTENTION_STATE_OPEN
 SNOOZED = attention_pb2.ATTENTION_STATE_SNOOZED
 
 
-async def the_item(root: Served) -> attention_pb2.AttentionItem:
+async def the_item(root: Controller) -> attention_pb2.AttentionItem:
     (item,) = await items_when(root, lambda found: len(found) == 1)
     return item
 
@@ -55,7 +56,7 @@ def forged(place: str) -> str:
     return encode_token(query_digest(attention_pb2.ListAttentionItemsRequest()), place)
 
 
-async def test_a_cut_off_node_is_an_item_until_it_is_back(root: Served) -> None:
+async def test_a_cut_off_node_is_an_item_until_it_is_back(root: Controller) -> None:
     await create(root, "n1")
     await link(root, "n1", DISCONNECTED)
     item = await the_item(root)
@@ -80,7 +81,7 @@ async def test_a_cut_off_node_is_an_item_until_it_is_back(root: Served) -> None:
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_drift_and_health_come_with_their_facts_and_go(root: Served) -> None:
+async def test_drift_and_health_come_with_their_facts_and_go(root: Controller) -> None:
     await create(root, "n1")
     desired = node_pb2.DesiredState(target_version="2.0.0")
     await root.stub.UpdateNode(
@@ -100,7 +101,7 @@ async def test_drift_and_health_come_with_their_facts_and_go(root: Served) -> No
     assert await items(root) == []
 
 
-async def test_lists_are_narrowed_paged_and_ordered_by_score(root: Served) -> None:
+async def test_lists_are_narrowed_paged_and_ordered_by_score(root: Controller) -> None:
     request = domain_pb2.CreateDomainRequest(domain_id="edge-a1")
     request.spec.parent = ROOT
     await root.stub.CreateDomain(request)
@@ -125,7 +126,7 @@ async def test_lists_are_narrowed_paged_and_ordered_by_score(root: Served) -> No
     assert await items(root, states=[attention_pb2.ATTENTION_STATE_SNOOZED]) == []
 
 
-async def test_many_nodes_of_one_cause_are_one_item(root: Served) -> None:
+async def test_many_nodes_of_one_cause_are_one_item(root: Controller) -> None:
     nodes = [f"n{number:02}" for number in range(25)]
     await create(root, *nodes)
     for number, node in enumerate(nodes):
@@ -141,7 +142,7 @@ async def test_many_nodes_of_one_cause_are_one_item(root: Served) -> None:
     assert all(each.cause.startswith("disconnected") for each in found)
 
 
-async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Served) -> None:
+async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Controller) -> None:
     await create(root, "n1")
     await link(root, "n1", DISCONNECTED)
     item = await the_item(root)
@@ -168,7 +169,7 @@ async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Served) -> Non
     assert again.state == attention_pb2.ATTENTION_STATE_OPEN
 
 
-async def test_a_mark_does_not_speak_for_the_next_occurrence(root: Served) -> None:
+async def test_a_mark_does_not_speak_for_the_next_occurrence(root: Controller) -> None:
     await create(root, "n1")
     await link(root, "n1", DISCONNECTED)
     item = await the_item(root)
@@ -180,7 +181,7 @@ async def test_a_mark_does_not_speak_for_the_next_occurrence(root: Served) -> No
     assert not new.HasField("mark")
 
 
-async def test_a_mark_is_taken_back_when_its_cause_has_ended(root: Served) -> None:
+async def test_a_mark_is_taken_back_when_its_cause_has_ended(root: Controller) -> None:
     """What governs a node may be older than the first occurrence: its time alone does not tell them apart."""
     await create(root, "n1")
     desired = node_pb2.DesiredState(target_version="2.0.0")
@@ -202,7 +203,7 @@ async def test_a_mark_is_taken_back_when_its_cause_has_ended(root: Served) -> No
     assert (await the_item(root)).id == item.id
 
 
-async def test_marks_are_checked_like_other_writes(root: Served) -> None:
+async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
     await create(root, "n1")
     await link(root, "n1", DISCONNECTED)
     item = await the_item(root)
@@ -256,13 +257,13 @@ async def test_marks_are_checked_like_other_writes(root: Served) -> None:
         (attention_pb2.ListAttentionItemsRequest(page_token=forged("1")), "page_token"),
     ],
 )
-async def test_bad_input_is_refused_by_field(root: Served, request_: Any, field: str) -> None:
+async def test_bad_input_is_refused_by_field(root: Controller, request_: Any, field: str) -> None:
     method = type(request_).__name__.removesuffix("Request")
     code, info, _ = await refusal(getattr(root.stub, method)(request_))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_quarantine_and_maintenance_make_and_hide_items(root: Served) -> None:
+async def test_quarantine_and_maintenance_make_and_hide_items(root: Controller) -> None:
     await create(root, "n1")
     for transition in ("ENROLL", "ACTIVATE"):
         await root.stub.TransitionNode(
@@ -292,7 +293,7 @@ async def test_quarantine_and_maintenance_make_and_hide_items(root: Served) -> N
 
 
 async def test_a_controller_that_cannot_be_reached_is_an_item_of_who_misses_it(
-    root: Served,
+    root: Controller,
 ) -> None:
     zone = MemoryController("edge-a1-control", "edge-a1", Ed25519Signer.generate())
     declaration = DomainDeclaration(
@@ -327,23 +328,23 @@ async def test_a_controller_that_cannot_be_reached_is_an_item_of_who_misses_it(
     assert await items(root) == []
 
 
-async def test_a_linked_controller_far_behind_is_an_item(root: Served) -> None:
+async def test_a_linked_controller_far_behind_is_an_item(root: Controller) -> None:
     debt = SyncDebt(60_000, 50_000, {"message": 50_000}, 0.0, None)
     view = PeerView(
         "edge-a1-control", "edge-a1", PeerRole.CHILD, Phase.SYNCING, "", None, debt, 30_000,
         "", None, None,
     )  # fmt: skip
-    root.peers.append(view)
+    root.scripted.views.append(view)
     debt_item, clock = await items_when(root, lambda found: len(found) == 2)
     assert {debt_item.kind, clock.kind} == {
         attention_pb2.ATTENTION_KIND_CONTROLLER_SYNC_DEBT,
         attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_OFF,
     }
-    root.peers.clear()
+    root.scripted.views.clear()
     await items_when(root, lambda found: not found)
 
 
-async def test_a_watch_shows_what_is_there_then_changes_and_can_go_on(root: Served) -> None:
+async def test_a_watch_shows_what_is_there_then_changes_and_can_go_on(root: Controller) -> None:
     await create(root, "n1", "n2")
     await link(root, "n1", DISCONNECTED)
     await the_item(root)
@@ -379,7 +380,7 @@ async def test_a_watch_shows_what_is_there_then_changes_and_can_go_on(root: Serv
 
 
 async def test_a_measured_date_that_leaves_its_limit_appears_without_a_new_report(
-    root: Served,
+    root: Controller,
 ) -> None:
     await create(root, "n1")
     limit = policy_pb2.ValueLimit(value="gateway.certificate_end")

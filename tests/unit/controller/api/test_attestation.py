@@ -12,6 +12,8 @@ import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.field_mask_pb2 import FieldMask
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, root_served
 
 from controller.config.sections import AccessSection
 from controller.fleet.attestation.baseline import Baseline
@@ -33,7 +35,6 @@ from souverix.v1 import (
     supply_chain_pb2,
 )
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, refusal, root_served
 from tests.unit.controller.fleet.attestation.attestations import KEY, expected, said, value
 from tools.lab.waiting import until
 
@@ -49,7 +50,7 @@ POLICY = f"domains/{ROOT}/attestation-policy"
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path) as served:
         for node in ("n1", "n2"):
             await served.stub.CreateNode(node_pb2.CreateNodeRequest(domain=ROOT, node_id=node))
@@ -62,7 +63,7 @@ async def refuses(code: grpc.StatusCode, call: Any, **metadata: str) -> None:
     assert dict(info.metadata).items() >= metadata.items()
 
 
-async def set_policy(controller: Served, spec: Spec, **fields: Any) -> Any:
+async def set_policy(controller: Controller, spec: Spec, **fields: Any) -> Any:
     return await controller.stub.UpdateAttestationPolicy(
         attestation_pb2.UpdateAttestationPolicyRequest(
             policy={"name": POLICY, "spec": spec, "etag": fields.pop("etag", "")},
@@ -72,7 +73,7 @@ async def set_policy(controller: Served, spec: Spec, **fields: Any) -> Any:
     )
 
 
-async def write(controller: Served, aspect: Aspect, body: Any, node: str = "n1") -> None:
+async def write(controller: Controller, aspect: Aspect, body: Any, node: str = "n1") -> None:
     await controller.replica.journal().submit(
         lambda proposal: proposal.write(
             ROOT, f"nodes/{node}", aspect, body, principal="controller:global-control"
@@ -81,7 +82,7 @@ async def write(controller: Served, aspect: Aspect, body: Any, node: str = "n1")
 
 
 async def record(
-    controller: Served, number: int, node: str = "n1", max_age_ms: int = 0
+    controller: Controller, number: int, node: str = "n1", max_age_ms: int = 0
 ) -> attestation_pb2.NodeAttestation:
     """Records that the node measured a value, of which 1 is expected."""
     demands = expected("r")
@@ -98,7 +99,7 @@ async def record(
     return made
 
 
-async def read(controller: Served, node: str = "n1") -> attestation_pb2.Attestation:
+async def read(controller: Controller, node: str = "n1") -> attestation_pb2.Attestation:
     reply = await controller.stub.GetAttestation(
         attestation_pb2.GetAttestationRequest(name=f"nodes/{node}")
     )
@@ -106,12 +107,12 @@ async def read(controller: Served, node: str = "n1") -> attestation_pb2.Attestat
     return attestation
 
 
-async def listed(controller: Served, condition: str) -> list[str]:
+async def listed(controller: Controller, condition: str) -> list[str]:
     reply = await controller.stub.ListNodes(node_pb2.ListNodesRequest(filter=condition))
     return [node.id for node in reply.nodes]
 
 
-async def test_a_policy_is_written_read_and_joined(controller: Served) -> None:
+async def test_a_policy_is_written_read_and_joined(controller: Controller) -> None:
     reply = await set_policy(
         controller, Spec(pinned_registers=["agent.program"], interval=Duration(seconds=600))
     )
@@ -146,12 +147,12 @@ async def test_a_policy_is_written_read_and_joined(controller: Served) -> None:
     ],
 )
 async def test_a_policy_that_cannot_be_is_refused(
-    controller: Served, spec: Spec, field: str
+    controller: Controller, spec: Spec, field: str
 ) -> None:
     await refuses(grpc.StatusCode.INVALID_ARGUMENT, set_policy(controller, spec), field=field)
 
 
-async def test_a_demand_is_a_fact_and_each_is_of_another_time(controller: Served) -> None:
+async def test_a_demand_is_a_fact_and_each_is_of_another_time(controller: Controller) -> None:
     request = attestation_pb2.AttestNodeRequest(name="nodes/n1", reason="look", request_id="one")
     first = await controller.stub.AttestNode(request)
     assert (await read(controller)).demand.reason == "look"
@@ -164,7 +165,7 @@ async def test_a_demand_is_a_fact_and_each_is_of_another_time(controller: Served
     )
 
 
-async def test_the_twin_shows_the_verdict_its_age_and_a_score(controller: Served) -> None:
+async def test_the_twin_shows_the_verdict_its_age_and_a_score(controller: Controller) -> None:
     await record(controller, 1)
     node = (await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))).node
     shown = node.trust.runtime_attestation
@@ -181,7 +182,7 @@ async def test_the_twin_shows_the_verdict_its_age_and_a_score(controller: Served
 
 
 async def test_nodes_are_found_by_their_attestation_which_runs_out_by_itself(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await record(controller, 2, "n1")
     await record(controller, 1, "n2", max_age_ms=300)
@@ -197,7 +198,7 @@ async def test_nodes_are_found_by_their_attestation_which_runs_out_by_itself(
     assert node.trust.runtime_attestation.integrity_state == EXPIRED
 
 
-async def test_history_holds_the_states_and_not_the_renewals(controller: Served) -> None:
+async def test_history_holds_the_states_and_not_the_renewals(controller: Controller) -> None:
     for number in (1, 1, 2, 1):
         await record(controller, number)
     reply = await controller.stub.ListNodeEvents(
@@ -217,7 +218,7 @@ async def test_history_holds_the_states_and_not_the_renewals(controller: Served)
     ]
 
 
-async def accept(controller: Served, digest: str, **fields: Any) -> Any:
+async def accept(controller: Controller, digest: str, **fields: Any) -> Any:
     fields.setdefault("reason", "the new release")
     return await controller.stub.AcceptMeasurements(
         attestation_pb2.AcceptMeasurementsRequest(
@@ -226,7 +227,7 @@ async def accept(controller: Served, digest: str, **fields: Any) -> Any:
     )
 
 
-async def test_what_was_looked_at_is_accepted_and_nothing_else(controller: Served) -> None:
+async def test_what_was_looked_at_is_accepted_and_nothing_else(controller: Controller) -> None:
     await set_policy(controller, Spec(pinned_registers=["r"]))
     await refuses(grpc.StatusCode.FAILED_PRECONDITION, accept(controller, value(1)))
     failed = await record(controller, 2)
@@ -246,7 +247,7 @@ async def test_what_was_looked_at_is_accepted_and_nothing_else(controller: Serve
     assert held.HasField("demand")
 
 
-async def test_what_a_rule_forbids_cannot_be_accepted(controller: Served) -> None:
+async def test_what_a_rule_forbids_cannot_be_accepted(controller: Controller) -> None:
     rule = attestation_pb2.RegisterRule(register="r", allowed=[value(1)])
     await set_policy(controller, Spec(rules=[rule]))
     failed = await record(controller, 2)
@@ -257,7 +258,7 @@ async def test_what_a_rule_forbids_cannot_be_accepted(controller: Served) -> Non
     )
 
 
-async def items(controller: Served) -> list[Any]:
+async def items(controller: Controller) -> list[Any]:
     kinds = [
         attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED,
         attention_pb2.ATTENTION_KIND_ATTESTATION_MISSING,
@@ -268,7 +269,7 @@ async def items(controller: Served) -> list[Any]:
     return list(reply.items)
 
 
-async def until_items(controller: Served, *kinds: int) -> list[Any]:
+async def until_items(controller: Controller, *kinds: int) -> list[Any]:
     async def are_there() -> bool:
         return [item.kind for item in await items(controller)] == list(kinds)
 
@@ -276,7 +277,7 @@ async def until_items(controller: Served, *kinds: int) -> list[Any]:
     return await items(controller)
 
 
-async def test_a_failure_and_a_verification_that_ran_out_are_raised(controller: Served) -> None:
+async def test_a_failure_and_a_verification_that_ran_out_are_raised(controller: Controller) -> None:
     await set_policy(controller, Spec(pinned_registers=["r"]))
     await record(controller, 2)
     failed = attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED
@@ -289,7 +290,7 @@ async def test_a_failure_and_a_verification_that_ran_out_are_raised(controller: 
     await until_items(controller)
 
 
-async def test_nothing_is_raised_where_nothing_is_to_follow(controller: Served) -> None:
+async def test_nothing_is_raised_where_nothing_is_to_follow(controller: Controller) -> None:
     nothing = attestation_pb2.FAILURE_ACTION_NOTHING
     await set_policy(controller, Spec(pinned_registers=["r"], on_failure=nothing))
     await record(controller, 2)
@@ -298,7 +299,7 @@ async def test_nothing_is_raised_where_nothing_is_to_follow(controller: Served) 
     await until_items(controller, attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED)
 
 
-async def transition(controller: Served, name: str, **fields: Any) -> Any:
+async def transition(controller: Controller, name: str, **fields: Any) -> Any:
     reply = await controller.stub.TransitionNode(
         node_pb2.TransitionNodeRequest(
             name="nodes/n1", transition=f"LIFECYCLE_TRANSITION_{name}", reason="why", **fields
@@ -307,7 +308,7 @@ async def transition(controller: Served, name: str, **fields: Any) -> Any:
     return reply.node.lifecycle
 
 
-async def quarantine(controller: Served) -> None:
+async def quarantine(controller: Controller) -> None:
     held = lifecycle_pb2.LifecycleState(
         phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED, requires_attestation=True
     )
@@ -315,7 +316,7 @@ async def quarantine(controller: Served) -> None:
     await write(controller, LIFECYCLE, held)
 
 
-async def test_release_asks_for_a_verification_since(controller: Served) -> None:
+async def test_release_asks_for_a_verification_since(controller: Controller) -> None:
     await record(controller, 1)
     await record(controller, 2)
     await quarantine(controller)
@@ -330,7 +331,7 @@ async def test_release_asks_for_a_verification_since(controller: Served) -> None
     assert freed.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
 
 
-async def test_other_hardware_is_no_way_out_of_a_quarantine(controller: Served) -> None:
+async def test_other_hardware_is_no_way_out_of_a_quarantine(controller: Controller) -> None:
     await record(controller, 1)
     await record(controller, 2)
     await quarantine(controller)
@@ -346,7 +347,7 @@ async def test_other_hardware_is_no_way_out_of_a_quarantine(controller: Served) 
     assert moved.phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
 
 
-async def test_release_may_be_forced_with_a_reason(controller: Served) -> None:
+async def test_release_may_be_forced_with_a_reason(controller: Controller) -> None:
     await record(controller, 2)
     await quarantine(controller)
     await refuses(
@@ -358,7 +359,9 @@ async def test_release_may_be_forced_with_a_reason(controller: Served) -> None:
     assert freed.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
 
 
-async def test_whoever_gives_an_agents_key_up_gives_up_its_attesters(controller: Served) -> None:
+async def test_whoever_gives_an_agents_key_up_gives_up_its_attesters(
+    controller: Controller,
+) -> None:
     await write(controller, AGENT_KEY, reconnect_pb2.AgentKey(public_key=KEY))
     baseline = attestation_pb2.AttestationBaseline(public_key=KEY)
     baseline.registers.add(register="r", value=value(1))
@@ -371,7 +374,7 @@ async def test_whoever_gives_an_agents_key_up_gives_up_its_attesters(controller:
     assert [each.register for each in held.registers] == ["r"]
 
 
-async def test_silence_of_a_node_is_told(controller: Served) -> None:
+async def test_silence_of_a_node_is_told(controller: Controller) -> None:
     made = next_record(
         None, Verdict(Evidence.SILENT), expected("r"), time.time_ns() // 1_000_000, "c", None
     )

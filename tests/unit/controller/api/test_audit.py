@@ -21,12 +21,8 @@ from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, policy_pb2, stream_pb2
-from tests.unit.controller.live_controllers import (
-    Federation,
-    LiveController,
-    as_caller,
-    federation_in,
-)
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import Federation, federation_in
 
 AUDIT, LOG = "LANE_AUDIT", "LANE_UNSPECIFIED"
 
@@ -38,7 +34,7 @@ async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
 
 
 @pytest.fixture
-async def top(federation: Federation) -> LiveController:
+async def top(federation: Federation) -> Controller:
     return await federation.start_root()
 
 
@@ -53,29 +49,29 @@ def record(number: int, **fields: Any) -> audit_pb2.AuditRecord:
     return audit_pb2.AuditRecord(**given)
 
 
-async def audit(at: LiveController, number: int, domain: str = "global", **fields: Any) -> None:
+async def audit(at: Controller, number: int, domain: str = "global", **fields: Any) -> None:
     def decide(proposal: Proposal) -> None:
         write_audit(proposal, record(number, **fields), domain=domain)
 
     await at.submit(decide)
 
 
-async def listed(at: LiveController, page_size: int = 0, **fields: Any) -> list[str]:
+async def listed(at: Controller, page_size: int = 0, **fields: Any) -> list[str]:
     """Resources of all entries, page by page."""
     found: list[str] = []
     token = ""
     while True:
         request = audit_pb2.ListAuditEntriesRequest(page_size=page_size, page_token=token, **fields)
-        reply = await at.audit.list_audit_entries(request, as_caller())
+        reply = await at.api.list_audit_entries(request, as_caller())
         found += [entry.record.resource for entry in reply.entries]
         token = reply.next_page_token
         if not token:
             return found
 
 
-async def verified(at: LiveController, **fields: Any) -> list[audit_pb2.VerifyAuditResponse]:
+async def verified(at: Controller, **fields: Any) -> list[audit_pb2.VerifyAuditResponse]:
     request = audit_pb2.VerifyAuditRequest(**fields)
-    return [step async for step in at.audit.verify_audit(request, as_caller())]
+    return [step async for step in at.api.verify_audit(request, as_caller())]
 
 
 def faults(steps: list[audit_pb2.VerifyAuditResponse]) -> dict[str, str]:
@@ -84,7 +80,7 @@ def faults(steps: list[audit_pb2.VerifyAuditResponse]) -> dict[str, str]:
     }
 
 
-def edit_commit(at: LiveController, offset: int, change: Any) -> None:
+def edit_commit(at: Controller, offset: int, change: Any) -> None:
     """Changes a stored commit behind the controller's back."""
     with closing(sqlite3.connect(at.log_path)) as connection, connection:
         [stored] = connection.execute(
@@ -96,7 +92,7 @@ def edit_commit(at: LiveController, offset: int, change: Any) -> None:
 
 
 async def test_entries_are_listed_newest_first_over_streams_and_pages(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
     await audit(top, 0)
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
@@ -112,7 +108,7 @@ async def test_entries_are_listed_newest_first_over_streams_and_pages(
 
 
 async def test_entries_that_come_late_are_listed_at_their_time(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
     """As a restored controller takes back what its peers hold, or one that was cut off brings what it has."""
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
@@ -129,7 +125,7 @@ async def test_entries_that_come_late_are_listed_at_their_time(
     assert await listed(top, 3) == expected
 
 
-async def test_several_entries_of_one_commit_are_listed_once_each(top: LiveController) -> None:
+async def test_several_entries_of_one_commit_are_listed_once_each(top: Controller) -> None:
     def decide(proposal: Proposal) -> None:
         for number in range(7):
             write_audit(proposal, record(number), domain="global")
@@ -141,21 +137,21 @@ async def test_several_entries_of_one_commit_are_listed_once_each(top: LiveContr
 
 
 async def test_entries_written_meanwhile_neither_repeat_nor_hide_others(
-    top: LiveController,
+    top: Controller,
 ) -> None:
     for number in range(4):
         await audit(top, number)
     request = audit_pb2.ListAuditEntriesRequest(page_size=2)
-    first = await top.audit.list_audit_entries(request, as_caller())
+    first = await top.api.list_audit_entries(request, as_caller())
     await audit(top, 9)
     request.page_token = first.next_page_token
-    second = await top.audit.list_audit_entries(request, as_caller())
+    second = await top.api.list_audit_entries(request, as_caller())
     assert [e.record.resource for e in second.entries] == ["nodes/n1", "nodes/n0"]
     assert second.next_page_token == ""
 
 
 async def test_entries_no_longer_in_memory_are_read_from_the_log(
-    top: LiveController, monkeypatch: pytest.MonkeyPatch
+    top: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.replica.replica.MAX_RECENT_COMMITS", 1)
     for number in range(6):
@@ -166,7 +162,7 @@ async def test_entries_no_longer_in_memory_are_read_from_the_log(
 
 
 async def test_filters_match_exactly_and_a_long_search_goes_on_with_a_token(
-    top: LiveController, monkeypatch: pytest.MonkeyPatch
+    top: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(6):
         await audit(
@@ -187,26 +183,26 @@ async def test_filters_match_exactly_and_a_long_search_goes_on_with_a_token(
     ]
 
 
-async def test_a_token_of_another_query_or_of_nobody_is_refused(top: LiveController) -> None:
+async def test_a_token_of_another_query_or_of_nobody_is_refused(top: Controller) -> None:
     for number in range(3):
         await audit(top, number)
     request = audit_pb2.ListAuditEntriesRequest(page_size=1)
-    token = (await top.audit.list_audit_entries(request, as_caller())).next_page_token
+    token = (await top.api.list_audit_entries(request, as_caller())).next_page_token
     for bad in (
         audit_pb2.ListAuditEntriesRequest(page_token=token, principal="user:bob"),
         audit_pb2.ListAuditEntriesRequest(page_token="junk"),
         audit_pb2.ListAuditEntriesRequest(page_size=-1),
     ):
         with pytest.raises(InvalidWrite):
-            await top.audit.list_audit_entries(bad, as_caller())
+            await top.api.list_audit_entries(bad, as_caller())
 
 
 async def test_a_watch_sends_entries_as_they_are_committed(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
     await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     request = audit_pb2.WatchAuditEntriesRequest(domain="edge-zone-a1")
-    async with aclosing(top.audit.watch_audit_entries(request, as_caller())) as watch:  # type: ignore[type-var]
+    async with aclosing(top.api.watch_audit_entries(request, as_caller())) as watch:  # type: ignore[type-var]
         assert not (await anext(watch)).HasField("changed")
         first = asyncio.ensure_future(anext(watch))
         await audit(top, 1)
@@ -217,14 +213,14 @@ async def test_a_watch_sends_entries_as_they_are_committed(
 
 
 async def test_a_follower_that_reconnects_misses_nothing(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
 
     async def follow(request: audit_pb2.WatchAuditEntriesRequest, count: int) -> list[str]:
         """Reads so many entries, then hangs up; the request goes on from there."""
         seen: list[str] = []
-        async with aclosing(top.audit.watch_audit_entries(request, as_caller())) as watch:  # type: ignore[type-var]
+        async with aclosing(top.api.watch_audit_entries(request, as_caller())) as watch:  # type: ignore[type-var]
             async for step in watch:
                 request.resume_token = step.resume_token
                 if step.HasField("changed"):
@@ -245,7 +241,7 @@ async def test_a_follower_that_reconnects_misses_nothing(
     assert sorted(rest) == sorted(f"nodes/n{number}" for number in (1, 2, 3, 4, *range(10, 15)))
 
     live = audit_pb2.WatchAuditEntriesRequest()
-    async with aclosing(top.audit.watch_audit_entries(live, as_caller())) as watch:  # type: ignore[type-var]
+    async with aclosing(top.api.watch_audit_entries(live, as_caller())) as watch:  # type: ignore[type-var]
         await anext(watch)
         await audit(top, 20)
         live.resume_token = (await anext(watch)).resume_token
@@ -254,7 +250,7 @@ async def test_a_follower_that_reconnects_misses_nothing(
 
 
 async def test_an_intact_log_is_verified_with_every_seal_of_every_lane(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(5):
@@ -284,7 +280,7 @@ async def test_an_intact_log_is_verified_with_every_seal_of_every_lane(
 
 @pytest.mark.parametrize("place", ["first", "middle", "last"])
 async def test_a_byte_changed_in_the_stored_log_is_found_and_named(
-    top: LiveController, place: str
+    top: Controller, place: str
 ) -> None:
     for number in range(8):
         await audit(top, number, message="nothing to see here")
@@ -300,7 +296,7 @@ async def test_a_byte_changed_in_the_stored_log_is_found_and_named(
 
 
 async def test_a_byte_changed_outside_all_events_is_found_by_the_logs_own_chain(
-    top: LiveController,
+    top: Controller,
 ) -> None:
     for number in range(3):
         await audit(top, number)
@@ -310,7 +306,7 @@ async def test_a_byte_changed_outside_all_events_is_found_by_the_logs_own_chain(
 
 
 async def test_a_forged_history_with_hashes_made_right_is_found_by_its_seals(
-    top: LiveController,
+    top: Controller,
 ) -> None:
     await audit(top, 1, message="alice did it")
     with closing(sqlite3.connect(top.log_path)) as connection, connection:
@@ -339,7 +335,7 @@ async def test_a_forged_history_with_hashes_made_right_is_found_by_its_seals(
     assert "the seal is not good" in found[AUDIT]
 
 
-async def hash_of_stream_before(top: LiveController, run: Any) -> bytes:
+async def hash_of_stream_before(top: Controller, run: Any) -> bytes:
     """The chain hash of a run's stream before the run."""
     chain_hash = chain_start(stream_from_message(run.stream))
     for commit in await top.replica.read_commits(0, 1 << 20):
@@ -349,7 +345,7 @@ async def hash_of_stream_before(top: LiveController, run: Any) -> bytes:
     return chain_hash
 
 
-async def test_commits_taken_out_are_missed(top: LiveController) -> None:
+async def test_commits_taken_out_are_missed(top: Controller) -> None:
     for number in range(4):
         await audit(top, number)
     with closing(sqlite3.connect(top.log_path)) as connection, connection:
@@ -361,11 +357,11 @@ async def test_commits_taken_out_are_missed(top: LiveController) -> None:
 
 
 async def test_verifications_are_bounded_in_number(
-    top: LiveController, monkeypatch: pytest.MonkeyPatch
+    top: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.features.audit.api.MAX_VERIFICATIONS", 1)
     request = audit_pb2.VerifyAuditRequest()
-    async with aclosing(top.audit.verify_audit(request, as_caller())) as running:  # type: ignore[type-var]
+    async with aclosing(top.api.verify_audit(request, as_caller())) as running:  # type: ignore[type-var]
         await anext(running)
         with pytest.raises(ServiceError, match="run already"):
             await verified(top)

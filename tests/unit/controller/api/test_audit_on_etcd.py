@@ -10,7 +10,8 @@ from controller.replica.writes import write_audit
 from souverix.v1 import audit_pb2, stream_pb2
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
-from tests.unit.controller.live_controllers import as_caller, federation_in
+from tests.unit.controller.harness import as_caller
+from tests.unit.controller.unlinked_federation import federation_in
 
 PREFIX = "/audit"
 
@@ -34,7 +35,7 @@ async def test_a_byte_changed_in_etcd_is_found(
         await client.close()
 
         request = audit_pb2.VerifyAuditRequest()
-        steps = [step async for step in top.audit.verify_audit(request, as_caller())]
+        steps = [step async for step in top.api.verify_audit(request, as_caller())]
 
         faults = {s.stream.stream.lane: s.stream.fault for s in steps if s.stream.fault}
         assert set(faults) == {stream_pb2.LANE_AUDIT, stream_pb2.LANE_UNSPECIFIED}

@@ -25,7 +25,8 @@ from souverix.v1 import (
     policy_pb2,
     revocation_pb2,
 )
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
 
 ALLOWED, DENIED = audit_pb2.AUDIT_OUTCOME_ALLOWED, audit_pb2.AUDIT_OUTCOME_DENIED
 REJECTED = audit_pb2.AUDIT_OUTCOME_REJECTED
@@ -40,7 +41,7 @@ ADMIN, ALICE, OPERATOR = "user:admin", "user:alice", "user:operator"
 class Decision:
     """A call, and what the audit log must say of it."""
 
-    act: Callable[[Served, Any], Awaitable[Any]]
+    act: Callable[[Controller, Any], Awaitable[Any]]
     principal: str
     action: str
     outcome: audit_pb2.AuditOutcome
@@ -91,7 +92,7 @@ def desired(version: str) -> node_pb2.UpdateNodeRequest:
     )
 
 
-async def refused_by_the_gate(controller: Served, who: Any) -> None:
+async def refused_by_the_gate(controller: Controller, who: Any) -> None:
     await controller.stub.UpdateSupplyPolicy(gate_closed(), **as_(ADMIN))
     await controller.stub.UpdateNode(desired("2"), **who)
 
@@ -192,9 +193,11 @@ def as_(principal: str) -> Any:
 
 
 @pytest.fixture
-async def enforced(tmp_path: Path) -> AsyncIterator[Served]:
+async def enforced(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with roles enforced, a node, a binding, and somebody with half the rights."""
-    async with root_served(tmp_path / "root", AccessSection("enforce", (ADMIN,))) as controller:
+    async with root_served(
+        tmp_path / "root", access=AccessSection("enforce", (ADMIN,))
+    ) as controller:
         node = node_pb2.CreateNodeRequest(domain="global", node_id="n1")
         await controller.stub.CreateNode(node, **as_(ADMIN))
         given = access_pb2.RoleBindingSpec(
@@ -208,13 +211,13 @@ async def enforced(tmp_path: Path) -> AsyncIterator[Served]:
         yield controller
 
 
-def entries(controller: Served, since: int) -> list[audit_pb2.AuditRecord]:
+def entries(controller: Controller, since: int) -> list[audit_pb2.AuditRecord]:
     return [item.write.body() for item in list(controller.replica.state.audits)[since:]]
 
 
 @pytest.mark.parametrize("name", DECISIONS)
 async def test_a_decision_is_on_record_with_who_what_where_and_why(
-    enforced: Served, name: str
+    enforced: Controller, name: str
 ) -> None:
     decision = DECISIONS[name]
     before = len(enforced.replica.state.audits)

@@ -14,7 +14,8 @@ from controller.rpc.past import PastReader
 from federation.events.aspects import LINK_STATE
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, refusal, report, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, report, root_served
 
 HOUR_MS = 3_600_000
 #: 2023-11-01, long before the tests write anything.
@@ -24,13 +25,13 @@ AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
 
 
 @pytest.fixture
-async def root(tmp_path: Path) -> AsyncIterator[Served]:
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path) as served:
         await served.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain=ROOT))
         yield served
 
 
-async def went(root: Served, mode: Any, hour: float, previous: Any = 0) -> None:
+async def went(root: Controller, mode: Any, hour: float, previous: Any = 0) -> None:
     """The mode of n1 changes, so many hours after the start of the period."""
     since = timestamp(START_MS + int(hour * HOUR_MS))
     body = connectivity_pb2.LinkState(mode=mode, previous_mode=previous, since=since)
@@ -38,7 +39,7 @@ async def went(root: Served, mode: Any, hour: float, previous: Any = 0) -> None:
 
 
 async def reported(
-    root: Served, hours: float = 24, **asked: Any
+    root: Controller, hours: float = 24, **asked: Any
 ) -> tuple[list[availability_pb2.NodeAvailability], availability_pb2.AvailabilitySummary]:
     request = availability_pb2.ReportAvailabilityRequest(
         start_time=timestamp(START_MS), end_time=timestamp(START_MS + int(hours * HOUR_MS)), **asked
@@ -52,7 +53,7 @@ def hours(node: availability_pb2.NodeAvailability) -> tuple[float, float, float]
     return tuple(span.ToSeconds() / 3600 for span in (node.up, node.down, node.unknown))  # type: ignore[return-value]
 
 
-async def test_times_are_counted_between_the_transitions_of_the_period(root: Served) -> None:
+async def test_times_are_counted_between_the_transitions_of_the_period(root: Controller) -> None:
     await went(root, LIVE, -100)
     await went(root, AUTONOMOUS, 6, LIVE)
     await went(root, LIVE, 8, AUTONOMOUS)
@@ -63,7 +64,7 @@ async def test_times_are_counted_between_the_transitions_of_the_period(root: Ser
     assert (summary.nodes, summary.incomplete_nodes) == (1, 0)
 
 
-async def test_a_node_counts_from_its_first_contact_until_its_deletion(root: Served) -> None:
+async def test_a_node_counts_from_its_first_contact_until_its_deletion(root: Controller) -> None:
     assert (await reported(root))[0] == []
     await went(root, LIVE, 20)
     ((node,), _) = await reported(root)
@@ -72,7 +73,7 @@ async def test_a_node_counts_from_its_first_contact_until_its_deletion(root: Ser
     assert [hours(each) for each in (await reported(root))[0]] == [(4, 0, 0)]
 
 
-async def test_more_transitions_than_are_kept_at_hand_are_all_counted(root: Served) -> None:
+async def test_more_transitions_than_are_kept_at_hand_are_all_counted(root: Controller) -> None:
     await went(root, LIVE, -1)
     for hour in range(200):
         await went(root, AUTONOMOUS, hour + 0.5, LIVE)
@@ -83,7 +84,7 @@ async def test_more_transitions_than_are_kept_at_hand_are_all_counted(root: Serv
 
 
 async def test_time_before_the_log_is_unknown_and_said(
-    root: Served, monkeypatch: pytest.MonkeyPatch
+    root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await went(root, LIVE, -10)
     await went(root, AUTONOMOUS, 6, LIVE)
@@ -99,7 +100,7 @@ async def test_time_before_the_log_is_unknown_and_said(
     assert summary.incomplete_nodes == 1
 
 
-async def test_a_period_that_is_none_is_refused(root: Served) -> None:
+async def test_a_period_that_is_none_is_refused(root: Controller) -> None:
     request = availability_pb2.ReportAvailabilityRequest(end_time=timestamp(START_MS))
     code, info, _ = await refusal(root.stub.ReportAvailability(request).read())
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "start_time")

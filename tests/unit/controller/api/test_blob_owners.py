@@ -29,10 +29,11 @@ from tests.unit.controller.api.neighbours import (
     record,
     start_enforcing,
 )
-from tests.unit.controller.api.served import refusal
 from tests.unit.controller.api.supplied import bom
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import PlayedChild, tree_in
+from tests.unit.controller.single_controllers import refusal
 from tests.unit.controller.sync.blob_steps import acknowledged, observe
-from tests.unit.controller.sync.tree import Place, PlayedChild, tree_in
 from tools.lab.waiting import DEADLINE_S, until
 
 DOCUMENT = bom()
@@ -40,7 +41,7 @@ DIGEST = sha256_digest(DOCUMENT)
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Place]:
+async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     """The foreign node has reported the document."""
     async with neighbours(tmp_path) as place:
         await place.host.blobs.put(DIGEST, DOCUMENT, THEIRS)
@@ -48,23 +49,23 @@ async def top(tmp_path: Path) -> AsyncIterator[Place]:
         yield place
 
 
-async def name_document(place: Place, domain: str, node: str) -> None:
+async def name_document(place: Controller, domain: str, node: str) -> None:
     blob = observation_pb2.BlobRef(name="sbom", digest=DIGEST, size_bytes=len(DOCUMENT))
     inventory = observation_pb2.Inventory(blobs=[blob])
     await record(place, Key(domain, f"nodes/{node}", INVENTORY), inventory)
 
 
-async def download(place: Place, caller: Any, digest: str = DIGEST) -> bytes:
+async def download(place: Controller, caller: Any, digest: str = DIGEST) -> bytes:
     call = place.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest), **caller)
     return b"".join([piece.data async for piece in call])
 
 
-async def upload(place: Place, caller: Any, domain: str, document: bytes = DOCUMENT) -> Any:
+async def upload(place: Controller, caller: Any, domain: str, document: bytes = DOCUMENT) -> Any:
     request = artifact_pb2.UploadSbomRequest(data=document, domain=domain)
     return (await place.stub.UploadSbom(iter([request]), **caller)).sbom
 
 
-async def exposure_once_read(place: Place, domain: str, field: str) -> None:
+async def exposure_once_read(place: Controller, domain: str, field: str) -> None:
     """Waits until the one node of a domain is counted in this field."""
     request = artifact_pb2.FindAffectedNodesRequest(purl="pkg:deb/debian/c1", domain=domain)
     async with asyncio.timeout(DEADLINE_S):
@@ -76,7 +77,7 @@ async def exposure_once_read(place: Place, domain: str, field: str) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_foreign_blob_is_like_one_that_does_not_exist(top: Place) -> None:
+async def test_a_foreign_blob_is_like_one_that_does_not_exist(top: Controller) -> None:
     assert await download(top, ADMIN) == DOCUMENT
     other = sha256_digest(b"nobody has this")
     code, _, text = await refusal(download(top, ALICE))
@@ -84,7 +85,7 @@ async def test_a_foreign_blob_is_like_one_that_does_not_exist(top: Place) -> Non
     assert text.replace(DIGEST, other) == (await refusal(download(top, ALICE, other)))[2]
 
 
-async def test_an_inventory_that_names_a_foreign_blob_gives_no_right(top: Place) -> None:
+async def test_an_inventory_that_names_a_foreign_blob_gives_no_right(top: Controller) -> None:
     await exposure_once_read(top, THEIRS, "affected")
     await name_document(top, OURS, "own")
     code, _, _ = await refusal(download(top, ALICE))
@@ -96,12 +97,14 @@ async def test_an_inventory_that_names_a_foreign_blob_gives_no_right(top: Place)
     await exposure_once_read(top, OURS, "affected")
 
 
-async def test_the_blobs_of_a_node_move_with_it(top: Place) -> None:
+async def test_the_blobs_of_a_node_move_with_it(top: Controller) -> None:
     await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/foreign", domain=OURS), **ADMIN)
     assert await download(top, ALICE) == DOCUMENT
 
 
-async def test_an_artifact_that_names_a_foreign_sbom_is_not_verified_with_it(top: Place) -> None:
+async def test_an_artifact_that_names_a_foreign_sbom_is_not_verified_with_it(
+    top: Controller,
+) -> None:
     async def findings(artifact: str) -> set[str]:
         spec = artifact_pb2.ArtifactSpec(
             kind="ARTIFACT_KIND_FILES", component="c", version=artifact, digest=DIGEST, sbom=sbom
@@ -121,7 +124,7 @@ async def test_an_artifact_that_names_a_foreign_sbom_is_not_verified_with_it(top
 
 
 @pytest.mark.parametrize("domain", ["", "global", THEIRS, "missing"])
-async def test_an_operator_stores_nothing_for_other_domains(top: Place, domain: str) -> None:
+async def test_an_operator_stores_nothing_for_other_domains(top: Controller, domain: str) -> None:
     document = bom(4)
     code, _, _ = await refusal(upload(top, ALICE, domain, document))
     assert code is grpc.StatusCode.PERMISSION_DENIED

@@ -33,7 +33,8 @@ from tests.federation_fixture import ROOT
 from tests.unit.controller.api.bundle_results import result_of
 from tests.unit.controller.enrolling import DOMAIN, enrolling, laid_out
 from tests.unit.controller.gated_log import GatedLog
-from tests.unit.controller.live_controllers import LiveController, federation_in
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.unlinked_federation import federation_in
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -65,11 +66,11 @@ async def test_an_export_is_on_record_before_any_of_it_is_sent(tmp_path: Path) -
             assert len(zone.audited("souverix.v1.ControllerService/ExportBundle")) == 1
 
 
-def payloads_of(controller: LiveController) -> Payloads:
+def payloads_of(controller: Controller) -> Payloads:
     return Payloads(PayloadStore(controller.directory / "payloads", 2**40), None)
 
 
-async def written_for(root: LiveController, zone: LiveController) -> bytes:
+async def written_for(root: Controller, zone: Controller) -> bytes:
     """A bundle of more events than are proposed to the zone's log at once."""
     spec = policy_pb2.PolicySpec(display_name="p" * (PROPOSED_BYTES // POLICIES_A_COMMIT))
     for commit in range(COMMITS):
@@ -91,7 +92,7 @@ async def written_for(root: LiveController, zone: LiveController) -> bytes:
 
 
 @contextlib.asynccontextmanager
-async def importing(zone: LiveController) -> AsyncIterator[Any]:
+async def importing(zone: Controller) -> AsyncIterator[Any]:
     """The zone's bundles on a real server."""
     blobs, directory = BlobStore(zone.directory / "values"), zone.directory / "bundles"
     service = BundleMethods(zone.replica, Links(), blobs, payloads_of(zone), directory, None)
@@ -116,7 +117,7 @@ def brought(stub: Any, data: bytes) -> Any:
     return stub.ImportBundle(iter(requests), timeout=DEADLINE_S)
 
 
-def received(zone: LiveController) -> int:
+def received(zone: Controller) -> int:
     """Events of the root that the zone's log holds."""
     return sum(
         held.received

@@ -22,8 +22,9 @@ from controller.rpc import calls
 from controller.rpc.calls import ANONYMOUS, REFUSALS_BURST, CallInterceptor, RefusalAudit, caller_of
 from federation.errors import NotFound, OutOfReach
 from souverix.v1 import audit_pb2, node_pb2, policy_pb2
-from tests.unit.controller.api.served import Served, refusal
-from tests.unit.controller.sync.tree import tree_in
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S, until
 
 
@@ -72,7 +73,7 @@ class Calling:
 
     service: Scripted
     channel: grpc.aio.Channel
-    served: Served
+    served: Controller
 
     def unary(
         self, method: str = "UpdateThing", request: bytes | None = None, **options: Any
@@ -91,7 +92,7 @@ class Calling:
 
 
 @pytest.fixture
-async def calling(root: Served) -> AsyncIterator[Calling]:
+async def calling(root: Controller) -> AsyncIterator[Calling]:
     service = Scripted()
     parse = policy_pb2.GetPolicyRequest.FromString
     serialise = policy_pb2.GetPolicyResponse.SerializeToString

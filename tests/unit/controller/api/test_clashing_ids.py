@@ -40,8 +40,9 @@ from tests.unit.controller.api.neighbours import (
     record,
     start_enforcing,
 )
-from tests.unit.controller.api.served import refusal
-from tests.unit.controller.sync.tree import Place, Tree, tree_in
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
 #: It sorts before `OURS`, so it is what a look-up without a domain finds first.
@@ -51,7 +52,7 @@ LEAVING = "taking a node out of the enforced"
 BOB: Any = {**ALICE, "metadata": (("souverix-principal", "user:bob"),)}
 
 
-async def arrived(place: Place, key: Key) -> None:
+async def arrived(place: Controller, key: Key) -> None:
     await until(lambda: place.replica.state.winner(key), f"{key} at {place.domain}")
 
 
@@ -80,13 +81,13 @@ async def hand_to_root(tree: Tree) -> None:
     await until(lambda: table.is_decided_by(top.controller, OURS), "the transfer")
 
 
-async def bind(place: Place, domain: str, role: Any, member: str) -> None:
+async def bind(place: Controller, domain: str, role: Any, member: str) -> None:
     spec = access_pb2.RoleBindingSpec(role=role, members=[member])
     request = access_pb2.CreateRoleBindingRequest(domain=domain, binding_id="b", spec=spec)
     await place.stub.CreateRoleBinding(request, **ADMIN)
 
 
-async def enforce(top: Place, domain: str) -> None:
+async def enforce(top: Controller, domain: str) -> None:
     spec: Any = {"enforced": True, "tags": ["pci"], "target_version": "pinned"}
     request = policy_pb2.CreatePolicyRequest(domain=domain, policy_id="pin", spec=spec)
     await top.stub.CreatePolicy(request, **ADMIN)

@@ -14,7 +14,8 @@ from federation.events.clock import stamp_of
 from federation.events.identifiers import Key
 from souverix.v1 import conflict_pb2, domain_pb2, policy_pb2
 from tests.unit.controller.api.conflicting_pair import POLICY, Pair, pair_in
-from tests.unit.controller.live_controllers import LiveController, as_caller, federation_in
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import federation_in
 from tools.lab.waiting import until
 
 LAST_WRITE_WINS = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
@@ -28,10 +29,10 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
         yield await pair_in(federation)
 
 
-async def update(at: LiveController, *mask: str, **spec: Any) -> domain_pb2.Domain:
+async def update(at: Controller, *mask: str, **spec: Any) -> domain_pb2.Domain:
     request = domain_pb2.UpdateDomainRequest(domain={"name": f"domains/{ZONE}", "spec": spec})
     request.update_mask.paths.extend(mask)
-    return (await at.domains.update_domain(request, as_caller())).domain
+    return (await at.api.update_domain(request, as_caller())).domain
 
 
 async def disagree(pair: Pair) -> conflict_pb2.Conflict:
@@ -53,7 +54,7 @@ async def test_a_new_domain_has_last_write_wins_unless_it_names_a_strategy(
 ) -> None:
     spec = domain_pb2.DomainSpec(parent=ZONE, conflict_strategy=asked)
     request = domain_pb2.CreateDomainRequest(domain_id="lab", spec=spec)
-    made = (await pair.zone.domains.create_domain(request, as_caller())).domain
+    made = (await pair.zone.api.create_domain(request, as_caller())).domain
     assert made.spec.conflict_strategy == made.effective_conflict_strategy == given
 
 

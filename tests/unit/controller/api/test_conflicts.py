@@ -20,10 +20,8 @@ from federation.events.merge import etag_of
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, conflict_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.api.conflicting_pair import POLICY, Pair, pair_in
-from tests.unit.controller.live_controllers import (
-    as_caller,
-    federation_in,
-)
+from tests.unit.controller.harness import as_caller
+from tests.unit.controller.unlinked_federation import federation_in
 
 OPEN = conflict_pb2.CONFLICT_STATE_OPEN
 
@@ -62,7 +60,7 @@ async def test_a_loser_is_restored_by_a_write_that_saw_all_and_the_conflict_is_o
     pair: Pair,
 ) -> None:
     conflict = await pair.disagree()
-    reply = await pair.zone.federation.restore_conflict_value(
+    reply = await pair.zone.api.restore_conflict_value(
         restore(conflict, pair.top.name, request_id="r1"), as_caller()
     )
     assert reply.conflict.state == conflict_pb2.CONFLICT_STATE_RESOLVED
@@ -74,14 +72,12 @@ async def test_a_loser_is_restored_by_a_write_that_saw_all_and_the_conflict_is_o
     assert len(winner.resolves) == 2
     await pair.top.receive_from(pair.zone)
     assert pair.top.state.siblings(POLICY) == (winner,)
-    again = await pair.zone.federation.restore_conflict_value(
+    again = await pair.zone.api.restore_conflict_value(
         restore(conflict, pair.top.name, request_id="r1"), as_caller()
     )
     assert again.receipt.repeated_request
     with pytest.raises(WrongState, match="is resolved"):
-        await pair.zone.federation.restore_conflict_value(
-            restore(conflict, pair.top.name), as_caller()
-        )
+        await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
 
 
 async def test_a_restoration_is_forwarded_to_the_master_of_record(
@@ -89,10 +85,8 @@ async def test_a_restoration_is_forwarded_to_the_master_of_record(
 ) -> None:
     monkeypatch.setattr("controller.replica.arrivals.MAX_WAIT_S", 0.0)
     conflict = await pair.disagree()
-    pair.top.wires.up.add(pair.zone.name)
-    reply = await pair.top.federation.restore_conflict_value(
-        restore(conflict, pair.top.name), as_caller()
-    )
+    pair.top.scripted.up.add(pair.zone.name)
+    reply = await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
     assert reply.receipt.controller == pair.zone.name
     assert pair.zone.state.winner(POLICY).body().version == "from-above"  # type: ignore[union-attr]
 
@@ -100,9 +94,7 @@ async def test_a_restoration_is_forwarded_to_the_master_of_record(
 async def test_without_autonomy_no_value_is_restored_in_the_masters_place(pair: Pair) -> None:
     conflict = await pair.disagree()
     with pytest.raises(AuthorityError, match="cannot be reached"):
-        await pair.top.federation.restore_conflict_value(
-            restore(conflict, pair.top.name), as_caller()
-        )
+        await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
 
 
 async def test_bad_restorations_are_refused_with_the_reason(pair: Pair) -> None:
@@ -141,9 +133,7 @@ async def test_a_restored_placement_takes_the_next_epoch(pair: Pair) -> None:
         facts_pb2.Placement(domain="edge-zone-a1", epoch=4),
         facts_pb2.Placement(domain="edge-zone-a1", epoch=2),
     )
-    await pair.zone.federation.restore_conflict_value(
-        restore(conflict, pair.zone.name), as_caller()
-    )
+    await pair.zone.api.restore_conflict_value(restore(conflict, pair.zone.name), as_caller())
     assert pair.zone.state.winner(key).body().epoch == 5  # type: ignore[union-attr]
 
 
@@ -152,7 +142,7 @@ async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pai
     for number in range(5):
         key = Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY)
         names.append((await pair.disagree(key)).name)
-    await pair.zone.federation.restore_conflict_value(
+    await pair.zone.api.restore_conflict_value(
         restore(await pair.get(pair.zone, names[3]), pair.top.name), as_caller()
     )
 
@@ -160,7 +150,7 @@ async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pai
         found, token = [], ""
         while True:
             request = conflict_pb2.ListConflictsRequest(page_size=2, page_token=token, **fields)
-            reply = await pair.zone.federation.list_conflicts(request, as_caller())
+            reply = await pair.zone.api.list_conflicts(request, as_caller())
             assert len(reply.conflicts) <= 2
             found += [c.name for c in reply.conflicts]
             token = reply.next_page_token
@@ -182,7 +172,7 @@ async def test_a_page_of_blobs_ends_before_it_is_too_large_for_a_message(
     found, token, pages = set(), "", 0
     while pages == 0 or token:
         request = conflict_pb2.ListConflictsRequest(page_token=token)
-        reply = await pair.zone.federation.list_conflicts(request, as_caller())
+        reply = await pair.zone.api.list_conflicts(request, as_caller())
         found |= {c.name for c in reply.conflicts}
         token, pages = reply.next_page_token, pages + 1
     assert (len(found), pages) == (3, 3)
@@ -191,18 +181,16 @@ async def test_a_page_of_blobs_ends_before_it_is_too_large_for_a_message(
 async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: Pair) -> None:
     first = await pair.disagree()
     request = conflict_pb2.WatchConflictsRequest(domain="edge-zone-a1")
-    async with aclosing(pair.zone.federation.watch_conflicts(request, as_caller())) as watch:
+    async with aclosing(pair.zone.api.watch_conflicts(request, as_caller())) as watch:
         assert (await anext(watch)).changed == first
         token = (await anext(watch)).resume_token
         second = await pair.disagree(Key("edge-zone-a1", "policies/other", aspects.POLICY))
         assert (await anext(watch)).changed == second
-        await pair.zone.federation.restore_conflict_value(
-            restore(first, pair.top.name), as_caller()
-        )
+        await pair.zone.api.restore_conflict_value(restore(first, pair.top.name), as_caller())
         resolved = (await anext(watch)).changed
         assert (resolved.name, resolved.state) == (first.name, conflict_pb2.CONFLICT_STATE_RESOLVED)
     request.resume_token = token
-    async with aclosing(pair.zone.federation.watch_conflicts(request, as_caller())) as watch:
+    async with aclosing(pair.zone.api.watch_conflicts(request, as_caller())) as watch:
         missed = [(await anext(watch)).changed for _ in range(2)]
         assert {each.name: each.state == OPEN for each in missed} == {
             first.name: False,
@@ -240,13 +228,13 @@ async def test_desired_state_is_restored_under_autonomy_only_with_the_right_to_d
         taken = domain_pb2.TransferAuthorityRequest(
             domain="edge-zone-a1", to_controller=pair.top.name, force=True, reason="drill"
         )
-        await pair.top.domains.transfer_authority(taken, as_caller())
+        await pair.top.api.transfer_authority(taken, as_caller())
         await pair.zone.receive_from(pair.top)
         with pytest.raises(AuthorityError, match="can_deploy_versions"):
-            await pair.zone.federation.restore_conflict_value(
+            await pair.zone.api.restore_conflict_value(
                 restore(conflict, pair.top.name), as_caller()
             )
-        reply = await pair.zone.federation.restore_conflict_value(
+        reply = await pair.zone.api.restore_conflict_value(
             restore(conflict, pair.zone.name), as_caller()
         )
         assert reply.receipt.unconfirmed
@@ -255,7 +243,7 @@ async def test_desired_state_is_restored_under_autonomy_only_with_the_right_to_d
 async def test_conflicts_of_the_past_are_those_that_were_listed_then(pair: Pair) -> None:
     async def listed(**fields: Any) -> list[conflict_pb2.Conflict]:
         request = conflict_pb2.ListConflictsRequest(**fields)
-        return list((await pair.zone.federation.list_conflicts(request, as_caller())).conflicts)
+        return list((await pair.zone.api.list_conflicts(request, as_caller())).conflicts)
 
     times, before = [], []
     for number in range(2):
@@ -265,7 +253,7 @@ async def test_conflicts_of_the_past_are_those_that_were_listed_then(pair: Pair)
         before.append(await listed())
         await asyncio.sleep(0.01)
     first = before[0][0]
-    await pair.zone.federation.restore_conflict_value(restore(first, pair.top.name), as_caller())
+    await pair.zone.api.restore_conflict_value(restore(first, pair.top.name), as_caller())
 
     assert len(await listed(states=[OPEN])) == 1
     for then, wanted in zip(times, before, strict=True):

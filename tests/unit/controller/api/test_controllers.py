@@ -17,12 +17,8 @@ from federation.sync.phases import Phase
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import controller_pb2, domain_pb2, stream_pb2
-from tests.unit.controller.live_controllers import (
-    Federation,
-    LiveController,
-    as_caller,
-    federation_in,
-)
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import Federation, federation_in
 
 
 @pytest.fixture
@@ -32,7 +28,7 @@ async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
 
 
 @pytest.fixture
-async def top(federation: Federation) -> LiveController:
+async def top(federation: Federation) -> Controller:
     return await federation.start_root()
 
 
@@ -55,7 +51,7 @@ def view(**fields: Any) -> PeerView:
 
 
 async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshness(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
     region = await federation.start_below(top, "region-a-control", "region-a")
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
@@ -70,7 +66,7 @@ async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshne
     await top.receive_from(region)
 
     request = domain_pb2.ListDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
-    found = (await top.domains.list_domains(request, as_caller())).domains
+    found = (await top.api.list_domains(request, as_caller())).domains
 
     assert [d.id for d in found] == ["global", "region-a", "edge-zone-a1"]
     assert [d.parent for d in found] == ["", "global", "region-a"]
@@ -80,7 +76,7 @@ async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshne
 
 
 async def test_streams_tell_what_is_held_what_is_in_effect_and_why_the_rest_waits(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
     region = await federation.start_below(top, "region-a-control", "region-a")
     zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
@@ -90,7 +86,7 @@ async def test_streams_tell_what_is_held_what_is_in_effect_and_why_the_rest_wait
             if run.stream.controller == zone.name:
                 await top.submit(lambda p, run=run: p.receive("region-a-control", run))  # type: ignore[misc]
 
-    reply = await top.federation.list_streams(
+    reply = await top.api.list_streams(
         controller_pb2.ListStreamsRequest(domain="edge-zone-a1"), as_caller()
     )
 
@@ -101,15 +97,15 @@ async def test_streams_tell_what_is_held_what_is_in_effect_and_why_the_rest_wait
     ]
     assert (waiting.received, waiting.applied) == (1, 0)
     assert waiting.pending_reason == "KEY_UNKNOWN"
-    everything = await top.federation.list_streams(controller_pb2.ListStreamsRequest(), as_caller())
+    everything = await top.api.list_streams(controller_pb2.ListStreamsRequest(), as_caller())
     own = next(s for s in everything.streams if s.stream.controller == "global-control")
     assert own.applied == own.received > 0
     assert own.pending_reason == ""
 
 
-async def test_peers_are_shown_with_state_debt_and_skew(top: LiveController) -> None:
+async def test_peers_are_shown_with_state_debt_and_skew(top: Controller) -> None:
     behind = SyncDebt(9_000, 12, {"config": 3, "message": 9}, 4.0, 3_000)
-    top.wires.views = [
+    top.scripted.views = [
         view(),
         view(role=PeerRole.CHILD, controller="region-a-control", debt=behind),
         view(role=PeerRole.CHILD, controller="b", phase=Phase.COMPARING),
@@ -124,7 +120,7 @@ async def test_peers_are_shown_with_state_debt_and_skew(top: LiveController) -> 
             next_attempt_ms=7_000,
         ),
     ]
-    reply = await top.federation.list_peers(controller_pb2.ListPeersRequest(), as_caller())
+    reply = await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())
     level, late, handshake, cut = reply.peers
     assert level.state == controller_pb2.PEER_STATE_LIVE
     assert level.role == controller_pb2.PEER_ROLE_PARENT
@@ -142,13 +138,13 @@ async def test_peers_are_shown_with_state_debt_and_skew(top: LiveController) -> 
 
 
 async def test_a_peer_without_a_link_is_behind_by_what_its_bundles_acknowledged(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
     Ledger(zone.directory / "bundles").exported(top.name, 5_000)
-    zone.wires.views = [view(phase=Phase.CLOSED, debt=None)]
-    reply = await zone.federation.list_peers(controller_pb2.ListPeersRequest(), as_caller())
+    zone.scripted.views = [view(phase=Phase.CLOSED, debt=None)]
+    reply = await zone.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())
     [parent] = reply.peers
     assert parent.export_time.ToMilliseconds() == 5_000
     assert not parent.HasField("import_time")
@@ -156,9 +152,9 @@ async def test_a_peer_without_a_link_is_behind_by_what_its_bundles_acknowledged(
 
 
 async def test_status_names_the_master_its_token_and_the_logs_head(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
-    status = await top.federation.get_status(controller_pb2.GetStatusRequest(), as_caller())
+    status = await top.api.get_status(controller_pb2.GetStatusRequest(), as_caller())
     head = await top.replica.log.head()
     assert (status.controller, status.domain, status.replica) == ("global-control", "global", "r1")
     assert status.leader
@@ -173,18 +169,17 @@ async def test_status_names_the_master_its_token_and_the_logs_head(
     ]
     assert not status.HasField("sync")
     child = await federation.start_below(top, "region-a-control", "region-a")
-    status = await child.federation.get_status(controller_pb2.GetStatusRequest(), as_caller())
+    status = await child.api.get_status(controller_pb2.GetStatusRequest(), as_caller())
     assert status.HasField("sync")
 
 
 async def test_sync_now_tells_each_step_and_ends_level(
-    federation: Federation, top: LiveController
+    federation: Federation, top: Controller
 ) -> None:
     child = await federation.start_below(top, "region-a-control", "region-a")
-    child.wires.views = [view(phase=Phase.HANDSHAKE, debt=None), view()]
+    child.scripted.views = [view(phase=Phase.HANDSHAKE, debt=None), view()]
     steps = [
-        step
-        async for step in child.federation.sync_now(controller_pb2.SyncNowRequest(), as_caller())
+        step async for step in child.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())
     ]
     assert [s.in_sync for s in steps] == [False, False, True]
     assert steps[0].parent.state == controller_pb2.PEER_STATE_HANDSHAKE
@@ -192,10 +187,10 @@ async def test_sync_now_tells_each_step_and_ends_level(
 
 
 async def test_sync_now_is_refused_at_the_root_and_for_a_time_that_is_none(
-    top: LiveController,
+    top: Controller,
 ) -> None:
     with pytest.raises(WrongState, match="no parent"):
-        await anext(aiter(top.federation.sync_now(controller_pb2.SyncNowRequest(), as_caller())))
+        await anext(aiter(top.api.sync_now(controller_pb2.SyncNowRequest(), as_caller())))
     request = controller_pb2.SyncNowRequest(timeout=duration_pb2.Duration(seconds=-1))
     with pytest.raises(InvalidWrite, match="timeout"):
-        await anext(aiter(top.federation.sync_now(request, as_caller())))
+        await anext(aiter(top.api.sync_now(request, as_caller())))

@@ -14,8 +14,9 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.rpc import current_reads
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
-from tests.unit.controller.api.served import refusal
-from tests.unit.controller.sync.tree import PRINCIPAL, Place, Tree, tree_in
+from tests.unit.controller.harness import PRINCIPAL, Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.stubs import Stub
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -26,14 +27,14 @@ FACTS = FieldMask(paths=["id", "connectivity", "actual_state"])
 
 
 @pytest.fixture
-async def above(tmp_path: Path) -> AsyncIterator[tuple[Place, Tree]]:
+async def above(tmp_path: Path) -> AsyncIterator[tuple[Controller, Tree]]:
     """The root's controller, which knows of a zone below it."""
     async with tree_in(tmp_path / "tree") as tree:
         top = tree.add("global")
         tree.add("zone", "global")
         await tree.start()
         await until(tree["zone"].session_up, "the link")
-        await tree["zone"].write("zone", "p1")
+        await tree["zone"].create_policy("zone", "p1")
         await until(lambda: top.knows("zone", "p1"), "the zone's policy at the top")
         yield top, tree
 
@@ -49,19 +50,19 @@ async def three(tmp_path: Path) -> AsyncIterator[Tree]:
         fleet: Any = Stub(tree["zone"].channel)
         node = node_pb2.CreateNodeRequest(domain="zone", node_id="n1")
         await fleet.CreateNode(node, timeout=DEADLINE_S, metadata=PRINCIPAL)
-        await tree["zone"].write("zone", "p1")
+        await tree["zone"].create_policy("zone", "p1")
         await until(lambda: top.knows("zone", "p1"), "the zone's policy at the top")
         yield tree
 
 
-def policy(place: Place, metadata: Any = CURRENT) -> Any:
+def policy(place: Controller, metadata: Any = CURRENT) -> Any:
     """Asks for the zone's policy."""
     request = policy_pb2.GetPolicyRequest(name="domains/zone/policies/p1")
     return place.stub.GetPolicy(request, timeout=DEADLINE_S, metadata=metadata)
 
 
 def read(
-    place: Place, domain: str, metadata: Any = CURRENT, *, subtree: bool = False, **fields: Any
+    place: Controller, domain: str, metadata: Any = CURRENT, *, subtree: bool = False, **fields: Any
 ) -> Any:
     """Asks for the nodes of a domain."""
     fleet: Any = Stub(place.channel)
@@ -70,7 +71,7 @@ def read(
 
 
 async def test_what_may_have_changed_beyond_a_cut_is_refused_and_all_else_answered(
-    above: tuple[Place, Tree],
+    above: tuple[Controller, Tree],
 ) -> None:
     top, tree = above
     for domain in ("global", "zone", ""):
@@ -85,7 +86,9 @@ async def test_what_may_have_changed_beyond_a_cut_is_refused_and_all_else_answer
         assert "zone" in message
 
 
-async def test_an_answer_without_a_field_for_its_age_says_it_too(above: tuple[Place, Tree]) -> None:
+async def test_an_answer_without_a_field_for_its_age_says_it_too(
+    above: tuple[Controller, Tree],
+) -> None:
     top, tree = above
     request = policy_pb2.GetPolicyRequest(name="domains/zone/policies/p1")
 
@@ -103,7 +106,7 @@ async def test_an_answer_without_a_field_for_its_age_says_it_too(above: tuple[Pl
 
 
 async def test_a_current_list_waits_for_nodes_that_it_would_leave_out(
-    above: tuple[Place, Tree], monkeypatch: pytest.MonkeyPatch
+    above: tuple[Controller, Tree], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     top, _ = above
     fleet: Any = Stub(top.channel)
@@ -121,7 +124,7 @@ async def test_a_current_list_waits_for_nodes_that_it_would_leave_out(
 
 
 async def test_a_link_that_is_closed_until_the_next_sync_is_not_called_down(
-    above: tuple[Place, Tree],
+    above: tuple[Controller, Tree],
 ) -> None:
     top, tree = above
 
@@ -139,7 +142,7 @@ async def test_a_link_that_is_closed_until_the_next_sync_is_not_called_down(
 
 
 async def test_a_list_without_ages_says_that_a_part_of_it_is_old(
-    above: tuple[Place, Tree],
+    above: tuple[Controller, Tree],
 ) -> None:
     top, tree = above
 
@@ -190,7 +193,7 @@ async def test_beside_a_cut_facts_are_current_and_what_policies_above_decide_is_
 
 
 async def test_a_write_is_made_whatever_its_caller_demands_of_reads(
-    above: tuple[Place, Tree],
+    above: tuple[Controller, Tree],
 ) -> None:
     top, tree = above
     await tree["zone"].stop()
@@ -202,6 +205,6 @@ async def test_a_write_is_made_whatever_its_caller_demands_of_reads(
     assert made.receipt.unconfirmed
 
 
-async def test_a_demand_that_is_none_is_refused(above: tuple[Place, Tree]) -> None:
+async def test_a_demand_that_is_none_is_refused(above: tuple[Controller, Tree]) -> None:
     code, info, _ = await refusal(read(above[0], "global", (("souverix-read", "fresh"),)))
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "READ_DEMAND_UNKNOWN")

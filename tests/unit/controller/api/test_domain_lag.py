@@ -12,13 +12,14 @@ import pytest
 from controller.features.domains.lag_history import Lag, LagHistory
 from souverix.v1 import authority_pb2, domain_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, refusal, zone_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, zone_served
 
 CONTROLLER = "global-control"
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[Served]:
+async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
     async with zone_served(tmp_path, authority_pb2.Autonomy()) as (served, _):
         yield served
 
@@ -34,7 +35,7 @@ def now(tmp_path: Path) -> int:
 
 
 async def test_the_last_hour_is_returned_by_minutes_without_those_that_are_missing(
-    zone: Served, now: int
+    zone: Controller, now: int
 ) -> None:
     reply = await zone.stub.GetDomainLag(domain_pb2.GetDomainLagRequest(domain=ROOT))
     assert reply.controller == CONTROLLER
@@ -49,7 +50,7 @@ async def test_the_last_hour_is_returned_by_minutes_without_those_that_are_missi
 
 
 async def test_a_long_time_is_returned_in_few_points_with_the_largest_values(
-    zone: Served, now: int
+    zone: Controller, now: int
 ) -> None:
     request = domain_pb2.GetDomainLagRequest(domain=ROOT, max_points=10)
     request.start_time.FromSeconds((now - 2000) * 60)
@@ -62,7 +63,7 @@ async def test_a_long_time_is_returned_in_few_points_with_the_largest_values(
         assert point.behind.seconds == now - first
 
 
-async def test_small_values_are_always_usual(zone: Served, tmp_path: Path) -> None:
+async def test_small_values_are_always_usual(zone: Controller, tmp_path: Path) -> None:
     now = int(time.time()) // 60
     for ago in range(1500, 3100):
         LagHistory(tmp_path / "lag").add({CONTROLLER: Lag(now - ago, 0, 0)})
@@ -70,13 +71,13 @@ async def test_small_values_are_always_usual(zone: Served, tmp_path: Path) -> No
     assert (reply.usual.behind.seconds, reply.usual.waiting_events) == (60, 100)
 
 
-async def test_a_domain_of_this_controller_has_no_lag(zone: Served) -> None:
+async def test_a_domain_of_this_controller_has_no_lag(zone: Controller) -> None:
     reply = await zone.stub.GetDomainLag(domain_pb2.GetDomainLagRequest(domain="edge-a1"))
     assert reply.controller == "edge-a1-control"
     assert not reply.points
 
 
-async def test_wrong_requests_are_refused(zone: Served) -> None:
+async def test_wrong_requests_are_refused(zone: Controller) -> None:
     for request, expected in (
         (domain_pb2.GetDomainLagRequest(), grpc.StatusCode.INVALID_ARGUMENT),
         (domain_pb2.GetDomainLagRequest(domain="nowhere"), grpc.StatusCode.NOT_FOUND),

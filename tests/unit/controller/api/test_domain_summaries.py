@@ -7,6 +7,8 @@ from typing import Any
 
 import grpc
 from google.protobuf.timestamp_pb2 import Timestamp
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.single_controllers import refusal
 
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.lag_recorder import LagRecorder
@@ -14,20 +16,18 @@ from controller.features.domains.node_counts import NodeCountRecorder
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, lifecycle_pb2, node_pb2
-from tests.unit.controller.api.served import Served, refusal
-from tests.unit.controller.live_controllers import as_caller
 from tools.lab.waiting import DEADLINE_S
 
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
 
 
-async def region(root: Served) -> None:
+async def region(root: Controller) -> None:
     creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
     creation.spec.parent = "global"
     await root.stub.CreateDomain(creation)
 
 
-async def register(root: Served, domain: str, ids: Sequence[str]) -> None:
+async def register(root: Controller, domain: str, ids: Sequence[str]) -> None:
     desired = node_pb2.DesiredState(target_version="1.4.7")
     items = [
         node_pb2.CreateNodeRequest(node_id=i, domain=domain, desired_state=desired) for i in ids
@@ -36,7 +36,7 @@ async def register(root: Served, domain: str, ids: Sequence[str]) -> None:
     assert all(result.status.code == 0 for result in reply.results)
 
 
-async def report(root: Served, domain: str, node: str, aspect: Aspect, body: Any) -> None:
+async def report(root: Controller, domain: str, node: str, aspect: Aspect, body: Any) -> None:
     await root.replica.journal().submit(
         lambda p: p.write(domain, f"nodes/{node}", aspect, body, principal=f"node:{node}")
     )
@@ -46,7 +46,7 @@ def counts(messages: Any, field: str) -> dict[Any, int]:
     return {getattr(each, field): each.node_count for each in messages}
 
 
-async def test_overviews_count_a_domain_and_those_below_it(root: Served) -> None:
+async def test_overviews_count_a_domain_and_those_below_it(root: Controller) -> None:
     await region(root)
     await register(root, "global", ["g"])
     await register(root, "region-a", ["a", "b", "c"])
@@ -81,7 +81,9 @@ async def test_overviews_count_a_domain_and_those_below_it(root: Served) -> None
     assert reply.HasField("as_of_time")
 
 
-async def test_distributions_show_the_most_frequent_values_and_count_the_rest(root: Served) -> None:
+async def test_distributions_show_the_most_frequent_values_and_count_the_rest(
+    root: Controller,
+) -> None:
     await register(root, "global", [f"n{number}" for number in range(40)])
     for number in range(40):
         actual = node_pb2.ActualState(reported_version=f"1.0.{max(0, number - 3)}")
@@ -94,7 +96,7 @@ async def test_distributions_show_the_most_frequent_values_and_count_the_rest(ro
     assert (len(versions.values), versions.other_node_count, versions.value_count) == (32, 5, 37)
 
 
-async def test_a_watch_shows_a_domain_again_when_its_sums_change(root: Served) -> None:
+async def test_a_watch_shows_a_domain_again_when_its_sums_change(root: Controller) -> None:
     await region(root)
     await register(root, "region-a", ["a"])
     watch = root.stub.WatchDomains(domain_pb2.WatchDomainsRequest(view=SUMMARY))
@@ -110,7 +112,7 @@ async def test_a_watch_shows_a_domain_again_when_its_sums_change(root: Served) -
     ]  # fmt: skip
 
 
-async def test_overviews_of_a_past_time_count_what_was(root: Served) -> None:
+async def test_overviews_of_a_past_time_count_what_was(root: Controller) -> None:
     await region(root)
     await register(root, "region-a", ["a", "b"])
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
@@ -133,7 +135,7 @@ async def test_overviews_of_a_past_time_count_what_was(root: Served) -> None:
     assert found[1].as_of_time.ToMilliseconds() == then.ToMilliseconds()
 
 
-async def test_a_domain_of_a_past_time_is_as_it_was(root: Served) -> None:
+async def test_a_domain_of_a_past_time_is_as_it_was(root: Controller) -> None:
     await region(root)
     await asyncio.sleep(0.01)
     then = Timestamp()
@@ -157,7 +159,7 @@ async def test_a_domain_of_a_past_time_is_as_it_was(root: Served) -> None:
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_summaries_shown_again_are_those_of_now(root: Served) -> None:
+async def test_summaries_shown_again_are_those_of_now(root: Controller) -> None:
     request = domain_pb2.ListDomainsRequest(domain="global", view=SUMMARY)
 
     async def shown() -> list[tuple[str, int, int, dict[Any, int]]]:

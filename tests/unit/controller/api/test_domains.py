@@ -10,14 +10,15 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.v1 import authority_pb2, data_policy_pb2, domain_pb2, node_pb2
 from tests.clock import Clock
-from tests.unit.controller.api.served import Served, refusal, zone_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, zone_served
 from tools.lab.waiting import DEADLINE_S
 
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
 
 
 async def create(
-    root: Served, domain: str, parent: str = "global", **fields: object
+    root: Controller, domain: str, parent: str = "global", **fields: object
 ) -> domain_pb2.Domain:
     spec = domain_pb2.DomainSpec(parent=parent, **fields)  # type: ignore[arg-type]
     request = domain_pb2.CreateDomainRequest(domain_id=domain, spec=spec)
@@ -25,7 +26,7 @@ async def create(
     return created
 
 
-async def test_created_domain_stands_in_the_tree_under_its_parents_master(root: Served) -> None:
+async def test_created_domain_stands_in_the_tree_under_its_parents_master(root: Controller) -> None:
     request = domain_pb2.CreateDomainRequest(
         domain_id="region-a",
         spec=domain_pb2.DomainSpec(parent="global", kind=domain_pb2.DOMAIN_KIND_REGION),
@@ -41,7 +42,7 @@ async def test_created_domain_stands_in_the_tree_under_its_parents_master(root: 
     assert reply.receipt.domain == "region-a"
 
 
-async def test_domain_id_is_never_used_again(root: Served) -> None:
+async def test_domain_id_is_never_used_again(root: Controller) -> None:
     await create(root, "region-a")
     await root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/region-a"))
 
@@ -53,7 +54,7 @@ async def test_domain_id_is_never_used_again(root: Served) -> None:
     assert code is grpc.StatusCode.ALREADY_EXISTS
 
 
-async def test_domain_needs_a_parent_that_is_known(root: Served) -> None:
+async def test_domain_needs_a_parent_that_is_known(root: Controller) -> None:
     for parent, wanted in (
         ("", grpc.StatusCode.INVALID_ARGUMENT),
         ("nowhere", grpc.StatusCode.FAILED_PRECONDITION),
@@ -65,7 +66,7 @@ async def test_domain_needs_a_parent_that_is_known(root: Served) -> None:
         assert code is wanted
 
 
-async def test_validated_domain_is_shown_and_not_written(root: Served) -> None:
+async def test_validated_domain_is_shown_and_not_written(root: Controller) -> None:
     reply = await root.stub.CreateDomain(
         domain_pb2.CreateDomainRequest(
             domain_id="d1",
@@ -80,7 +81,7 @@ async def test_validated_domain_is_shown_and_not_written(root: Served) -> None:
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_parent_of_a_domain_cannot_be_changed(root: Served) -> None:
+async def test_parent_of_a_domain_cannot_be_changed(root: Controller) -> None:
     await create(root, "a")
     await create(root, "b")
 
@@ -95,7 +96,9 @@ async def test_parent_of_a_domain_cannot_be_changed(root: Served) -> None:
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.parent")
 
 
-async def test_update_replaces_all_but_the_parent_and_the_conflict_strategy(root: Served) -> None:
+async def test_update_replaces_all_but_the_parent_and_the_conflict_strategy(
+    root: Controller,
+) -> None:
     created = await create(root, "a", display_name="A", tags=["x"])
 
     reply = await root.stub.UpdateDomain(
@@ -113,7 +116,9 @@ async def test_update_replaces_all_but_the_parent_and_the_conflict_strategy(root
     assert reply.domain.etag != created.etag
 
 
-async def test_rules_for_nodes_are_inherited_until_a_domain_declares_its_own(root: Served) -> None:
+async def test_rules_for_nodes_are_inherited_until_a_domain_declares_its_own(
+    root: Controller,
+) -> None:
     correct = domain_pb2.DRIFT_CORRECTION_CORRECT
     failed = domain_pb2.QuarantineRules(failed_after=timedelta(hours=1))
     region = await create(root, "region")
@@ -164,7 +169,7 @@ async def test_rules_for_nodes_are_inherited_until_a_domain_declares_its_own(roo
     ],
 )
 async def test_rules_of_domains_are_checked(
-    root: Served, field: str, spec: domain_pb2.DomainSpec
+    root: Controller, field: str, spec: domain_pb2.DomainSpec
 ) -> None:
     changed = domain_pb2.Domain(name="domains/global", spec=spec)
     request = domain_pb2.UpdateDomainRequest(domain=changed)
@@ -172,7 +177,7 @@ async def test_rules_of_domains_are_checked(
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_only_a_child_can_be_limited(root: Served) -> None:
+async def test_only_a_child_can_be_limited(root: Controller) -> None:
     await create(root, "a")
     await create(root, "a1", parent="a")
 
@@ -187,7 +192,7 @@ async def test_only_a_child_can_be_limited(root: Served) -> None:
         assert info.metadata["field"] == "spec.child_limits[0].domain"
 
 
-async def test_a_domain_without_a_controller_of_its_own_cannot_keep_data(root: Served) -> None:
+async def test_a_domain_without_a_controller_of_its_own_cannot_keep_data(root: Controller) -> None:
     await create(root, "a")
     spec = domain_pb2.DomainSpec(kept_data=[data_policy_pb2.DATA_KIND_BLOBS])
     for domain, expected in [("a", grpc.StatusCode.INVALID_ARGUMENT), ("global", None)]:
@@ -200,7 +205,7 @@ async def test_a_domain_without_a_controller_of_its_own_cannot_keep_data(root: S
             assert (code, info.metadata["field"]) == (expected, "spec.kept_data")
 
 
-async def test_domain_that_holds_something_is_not_deleted(root: Served) -> None:
+async def test_domain_that_holds_something_is_not_deleted(root: Controller) -> None:
     await create(root, "a")
     await create(root, "b", "a")
     delete_a = domain_pb2.DeleteDomainRequest(name="domains/a")
@@ -220,7 +225,7 @@ async def test_domain_that_holds_something_is_not_deleted(root: Served) -> None:
     assert [d.id for d in listed.domains] == ["global"]
 
 
-async def test_root_is_not_deleted(root: Served) -> None:
+async def test_root_is_not_deleted(root: Controller) -> None:
     code, _, _ = await refusal(
         root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/global"))
     )
@@ -228,7 +233,7 @@ async def test_root_is_not_deleted(root: Served) -> None:
     assert code is grpc.StatusCode.FAILED_PRECONDITION
 
 
-async def test_list_shows_parents_before_children_and_pages(root: Served) -> None:
+async def test_list_shows_parents_before_children_and_pages(root: Controller) -> None:
     await create(root, "region-b")
     await create(root, "region-a")
     await create(root, "edge-z", "region-a")
@@ -243,7 +248,7 @@ async def test_list_shows_parents_before_children_and_pages(root: Served) -> Non
     assert second.next_page_token == ""
 
 
-async def test_counts_follow_the_subtree(root: Served) -> None:
+async def test_counts_follow_the_subtree(root: Controller) -> None:
     await create(root, "region-a")
     await create(root, "edge-z", "region-a")
     await root.stub.BatchCreateNodes(
@@ -293,7 +298,7 @@ async def test_freshness_of_another_controllers_domain_is_its_last_word(
         assert above.as_of_time.ToNanoseconds() < own.as_of_time.ToNanoseconds()
 
 
-async def test_domains_are_watched_and_a_resumed_watch_names_the_deleted(root: Served) -> None:
+async def test_domains_are_watched_and_a_resumed_watch_names_the_deleted(root: Controller) -> None:
     async with asyncio.timeout(DEADLINE_S):
         await create(root, "region-a")
         request = domain_pb2.WatchDomainsRequest()
@@ -316,7 +321,7 @@ async def test_domains_are_watched_and_a_resumed_watch_names_the_deleted(root: S
 
 
 async def test_a_deleted_domain_leaves_the_subtree_also_before_any_node_was_listed(
-    root: Served,
+    root: Controller,
 ) -> None:
     tree = root.replica.nodes.tree
     creation = domain_pb2.CreateDomainRequest(domain_id="edge-a1")

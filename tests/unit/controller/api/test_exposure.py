@@ -12,8 +12,9 @@ import pytest
 from souverix.node.host.packages import DebianPackage, Packages, PythonPackage
 from souverix.node.host.sbom import sbom_value
 from souverix.v1 import artifact_pb2, observation_pb2
-from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.supplied import report
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
 
 NODE = "host-1"
@@ -46,7 +47,7 @@ def scanned(*purls: str, **more: Any) -> bytes:
     return json.dumps(document).encode()
 
 
-async def read(root: Served, document: bytes) -> None:
+async def read(root: Controller, document: bytes) -> None:
     """Brings the SBOM of a node, and waits until it is read."""
     await report(root, NODE, document)
     async with asyncio.timeout(DEADLINE_S):
@@ -57,14 +58,14 @@ async def read(root: Served, document: bytes) -> None:
             await asyncio.sleep(0.02)
 
 
-async def ask(root: Served, purl: str, range_: str = "") -> Any:
+async def ask(root: Controller, purl: str, range_: str = "") -> Any:
     request = artifact_pb2.FindAffectedNodesRequest(
         purl=purl, version_range=range_, include_unknown=True
     )
     return await root.stub.FindAffectedNodes(request)
 
 
-async def exposure(root: Served, purl: str, range_: str = "") -> str:
+async def exposure(root: Controller, purl: str, range_: str = "") -> str:
     """What is told of the node, by a word."""
     reply = await ask(root, purl, range_)
     if not reply.nodes:
@@ -73,7 +74,7 @@ async def exposure(root: Served, purl: str, range_: str = "") -> str:
     return artifact_pb2.Exposure.Name(reply.nodes[0].exposure).removeprefix("EXPOSURE_")
 
 
-async def test_kinds_of_packages_that_nobody_looked_for_are_unknown(root: Served) -> None:
+async def test_kinds_of_packages_that_nobody_looked_for_are_unknown(root: Controller) -> None:
     await read(root, agents_document(DEBIAN_HOST))
 
     reply = await ask(root, "pkg:maven/org.apache.logging.log4j/log4j-core", "<2.17.1")
@@ -88,7 +89,7 @@ async def test_kinds_of_packages_that_nobody_looked_for_are_unknown(root: Served
     assert await exposure(root, "pkg:pypi/zope-interface", "<7") == "AFFECTED"
 
 
-async def test_source_packages_find_what_was_built_from_them(root: Served) -> None:
+async def test_source_packages_find_what_was_built_from_them(root: Controller) -> None:
     await read(root, agents_document(DEBIAN_HOST))
 
     reply = await ask(root, "pkg:deb/debian/gcc-12?arch=source", "<=12.2.0-14")
@@ -102,13 +103,13 @@ async def test_source_packages_find_what_was_built_from_them(root: Served) -> No
     assert await exposure(root, "pkg:deb/debian/libc6") == "AFFECTED"
 
 
-async def test_sources_that_no_scanner_told_are_unknown(root: Served) -> None:
+async def test_sources_that_no_scanner_told_are_unknown(root: Controller) -> None:
     await read(root, scanned("pkg:deb/debian/libssl3@3.0.9-1", "pkg:deb/debian/bash@5.2-1"))
     assert await exposure(root, "pkg:deb/debian/openssl?arch=source") == "UNKNOWN_NOT_COVERED"
     assert await exposure(root, "pkg:deb/debian/bash?arch=source", "<6") == "UNKNOWN_VERSION"
 
 
-async def test_ranges_of_advisories_are_read_as_they_are_meant(root: Served) -> None:
+async def test_ranges_of_advisories_are_read_as_they_are_meant(root: Controller) -> None:
     await read(
         root,
         scanned(
@@ -150,7 +151,7 @@ async def test_ranges_of_advisories_are_read_as_they_are_meant(root: Served) -> 
     ],
 )
 async def test_questions_that_cannot_be_read_are_refused_with_their_place(
-    root: Served, purl: str, range_: str, place: str
+    root: Controller, purl: str, range_: str, place: str
 ) -> None:
     code, _, message = await refusal(ask(root, purl, range_))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
@@ -166,7 +167,7 @@ async def test_questions_that_cannot_be_read_are_refused_with_their_place(
     ],
     ids=["syft and trivy", "cdxgen", "no namespace"],
 )
-async def test_an_epoch_counts_wherever_it_is_written(root: Served, purl: str) -> None:
+async def test_an_epoch_counts_wherever_it_is_written(root: Controller, purl: str) -> None:
     await read(root, scanned(purl))
     assert await exposure(root, "pkg:rpm/redhat/dbus", "<1:1.12.20-7.el9_1") == "NOT_AFFECTED"
     assert await exposure(root, "pkg:rpm/redhat/dbus", "<2:0") == "AFFECTED"
@@ -174,7 +175,7 @@ async def test_an_epoch_counts_wherever_it_is_written(root: Served, purl: str) -
     assert await exposure(root, "pkg:rpm/rhel/dbus", within) == "AFFECTED"
 
 
-async def test_one_package_is_found_by_each_of_its_spellings(root: Served) -> None:
+async def test_one_package_is_found_by_each_of_its_spellings(root: Controller) -> None:
     await read(
         root,
         scanned(
@@ -197,7 +198,7 @@ async def test_one_package_is_found_by_each_of_its_spellings(root: Served) -> No
     assert await exposure(root, "pkg:deb/debian/openssl@3.0.9-1") == "NOT_AFFECTED"
 
 
-async def test_what_may_be_the_package_is_unknown(root: Served) -> None:
+async def test_what_may_be_the_package_is_unknown(root: Controller) -> None:
     nameless = {"type": "library", "name": "log4j-core", "version": "2.14.1"}
     document = json.loads(scanned("pkg:npm/lodash", "pkg:deb/curl@7.88", "pkg:maven/a/b@1"))
     document["components"].append(nameless)
@@ -213,7 +214,7 @@ async def test_what_may_be_the_package_is_unknown(root: Served) -> None:
     ("aggregate", "told"), [("complete", "NOT_AFFECTED"), ("incomplete", "UNKNOWN_NOT_COVERED")]
 )
 async def test_an_sbom_may_say_itself_whether_it_is_complete(
-    root: Served, aggregate: str, told: str
+    root: Controller, aggregate: str, told: str
 ) -> None:
     await read(root, scanned("pkg:npm/lodash@4.17.21", compositions=[{"aggregate": aggregate}]))
     assert await exposure(root, "pkg:npm/semver") == told

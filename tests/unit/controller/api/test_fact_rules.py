@@ -67,7 +67,7 @@ async def zone(tmp_path: Path) -> AsyncIterator[CutOffZone]:
 
 
 async def restore(zone: CutOffZone, request: Any, caller: Caller) -> Any:
-    return await zone.here.federation.restore_conflict_value(request, caller)
+    return await zone.here.api.restore_conflict_value(request, caller)
 
 
 def stage(entered: Stage, **fields: Any) -> lifecycle_pb2.LifecycleState:
@@ -146,9 +146,9 @@ async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(
     subject, loser, winner = OF_ADMINS["role_binding"]
     request = await zone.lose(Key(ZONE, subject, ROLE_BINDING), loser, winner)
     await zone.top.receive_from(zone.here)
-    zone.top.wires.up.add(zone.here.name)
+    zone.top.scripted.up.add(zone.here.name)
     with pytest.raises(Exception, match="needs the role domain-admin"):
-        await zone.top.federation.restore_conflict_value(request, OPERATOR)
+        await zone.top.api.restore_conflict_value(request, OPERATOR)
 
 
 async def test_a_deleted_binding_comes_back_only_by_somebody_who_may_give_it(
@@ -253,7 +253,7 @@ async def test_a_binding_is_restored_under_autonomy_only_with_the_permission_for
     taken = domain_pb2.TransferAuthorityRequest(
         domain=ZONE, to_controller=zone.top.name, force=True, reason="drill"
     )
-    await zone.top.domains.transfer_authority(taken, FLEET_ADMIN)
+    await zone.top.api.transfer_authority(taken, FLEET_ADMIN)
     await zone.here.receive_from(zone.top)
     with pytest.raises(AuthorityError, match="can_modify_policies"):
         await restore(zone, request, ADMIN)

@@ -7,12 +7,8 @@ import pytest
 
 from federation.errors import AuthorityError, EtagMismatch, InvalidWrite, NotFound, WrongState
 from souverix.v1 import authority_pb2, domain_pb2
-from tests.unit.controller.live_controllers import (
-    Federation,
-    LiveController,
-    as_caller,
-    federation_in,
-)
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import Federation, federation_in
 from tools.lab.waiting import until
 
 
@@ -25,7 +21,7 @@ async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
 class Tree:
     """global-control above region-a-control above edge-zone-a1-control."""
 
-    def __init__(self, top: LiveController, region: LiveController, zone: LiveController) -> None:
+    def __init__(self, top: Controller, region: Controller, zone: Controller) -> None:
         self.top, self.region, self.zone = top, region, zone
 
 
@@ -49,13 +45,13 @@ def transfer(
     return domain_pb2.TransferAuthorityRequest(domain=domain, to_controller=to, **fields)  # type: ignore[arg-type]
 
 
-async def authority_of(controller: LiveController, domain: str) -> domain_pb2.DomainAuthority:
+async def authority_of(controller: Controller, domain: str) -> domain_pb2.DomainAuthority:
     request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
-    return (await controller.domains.get_domain(request, as_caller())).domain.authority
+    return (await controller.api.get_domain(request, as_caller())).domain.authority
 
 
 async def test_a_planned_transfer_waits_for_the_release_and_ends_one_term_later(tree: Tree) -> None:
-    begun = await tree.region.domains.transfer_authority(
+    begun = await tree.region.api.transfer_authority(
         transfer("region-a-control", reason="maintenance"), as_caller()
     )
     assert begun.domain.authority.record.master_of_record == "edge-zone-a1-control"
@@ -78,12 +74,10 @@ async def test_a_planned_transfer_waits_for_the_release_and_ends_one_term_later(
 async def test_a_master_below_is_released_at_once_when_it_is_the_parents_own_controller(
     tree: Tree,
 ) -> None:
-    await tree.region.domains.transfer_authority(
+    await tree.region.api.transfer_authority(
         transfer("region-a-control", force=True, reason="site lost"), as_caller()
     )
-    back = await tree.region.domains.transfer_authority(
-        transfer("edge-zone-a1-control"), as_caller()
-    )
+    back = await tree.region.api.transfer_authority(transfer("edge-zone-a1-control"), as_caller())
     assert back.domain.authority.record.master_of_record == "edge-zone-a1-control"
     assert back.domain.authority.record.term == 3
     assert not back.domain.authority.record.forced
@@ -91,10 +85,10 @@ async def test_a_master_below_is_released_at_once_when_it_is_the_parents_own_con
 
 async def test_a_forced_transfer_needs_a_reason_and_is_complete_at_once(tree: Tree) -> None:
     with pytest.raises(InvalidWrite, match="reason is required"):
-        await tree.region.domains.transfer_authority(
+        await tree.region.api.transfer_authority(
             transfer("region-a-control", force=True), as_caller()
         )
-    done = await tree.region.domains.transfer_authority(
+    done = await tree.region.api.transfer_authority(
         transfer("region-a-control", force=True, reason="site lost"), as_caller()
     )
     assert done.domain.authority.record.forced
@@ -106,14 +100,14 @@ async def test_a_release_given_before_a_call_off_does_not_complete_a_later_trans
     tree: Tree,
 ) -> None:
     region, zone = tree.region, tree.zone
-    await region.domains.transfer_authority(transfer("region-a-control"), as_caller())
+    await region.api.transfer_authority(transfer("region-a-control"), as_caller())
     await zone.receive_from(region)
     await until(lambda: zone.audited("authority.released"), "the release")
 
-    off = await region.domains.transfer_authority(transfer("edge-zone-a1-control"), as_caller())
+    off = await region.api.transfer_authority(transfer("edge-zone-a1-control"), as_caller())
     assert off.domain.authority.record.next_master == ""
     assert list(off.domain.authority.record.since) == [1, 1, 1]
-    again = await region.domains.transfer_authority(transfer("global-control"), as_caller())
+    again = await region.api.transfer_authority(transfer("global-control"), as_caller())
     await region.receive_from(zone)
 
     assert again.domain.authority.record.next_master == "global-control"
@@ -131,7 +125,7 @@ async def test_a_release_given_before_a_call_off_does_not_complete_a_later_trans
 
 
 async def test_a_release_found_after_a_restart_is_still_answered(tree: Tree) -> None:
-    await tree.region.domains.transfer_authority(transfer("region-a-control"), as_caller())
+    await tree.region.api.transfer_authority(transfer("region-a-control"), as_caller())
     await tree.zone.receive_from(tree.region)
     await until(lambda: tree.zone.audited("authority.released"), "the release")
     await tree.region.receive_from(tree.zone)
@@ -150,27 +144,25 @@ async def test_a_transfer_is_forwarded_to_the_master_of_the_parent(
     tree: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.replica.arrivals.MAX_WAIT_S", 0.0)
-    tree.top.wires.up.add("region-a-control")
-    done = await tree.top.domains.transfer_authority(transfer("global-control"), as_caller())
+    tree.top.scripted.up.add("region-a-control")
+    done = await tree.top.api.transfer_authority(transfer("global-control"), as_caller())
     assert done.receipt.controller == "region-a-control"
     assert tree.region.state.authority.records["edge-zone-a1"].next_master == "global-control"
 
 
 async def test_autonomy_does_not_reach_to_the_authority_of_others(tree: Tree) -> None:
-    await tree.top.domains.transfer_authority(
+    await tree.top.api.transfer_authority(
         transfer("global-control", "region-a", force=True, reason="take over"), as_caller()
     )
     await tree.region.receive_from(tree.top)
     with pytest.raises(AuthorityError, match="only the master-of-record of region-a"):
-        await tree.region.domains.transfer_authority(transfer("region-a-control"), as_caller())
+        await tree.region.api.transfer_authority(transfer("region-a-control"), as_caller())
 
 
 async def test_what_cannot_be_transferred_is_refused_with_the_reason(tree: Tree) -> None:
     call = tree.region.domains.transfer_authority
     with pytest.raises(WrongState, match="is the root"):
-        await tree.top.domains.transfer_authority(
-            transfer("region-a-control", "global"), as_caller()
-        )
+        await tree.top.api.transfer_authority(transfer("region-a-control", "global"), as_caller())
     with pytest.raises(NotFound, match="no authority record"):
         await call(transfer("region-a-control", "nowhere"), as_caller())
     with pytest.raises(NotFound, match="no key was granted"):
@@ -178,7 +170,7 @@ async def test_what_cannot_be_transferred_is_refused_with_the_reason(tree: Tree)
     with pytest.raises(WrongState, match="master-of-record of edge-zone-a1 already"):
         await call(transfer("edge-zone-a1-control"), as_caller())
     with pytest.raises(InvalidWrite, match="neither region-a nor above it"):
-        await tree.top.domains.transfer_authority(
+        await tree.top.api.transfer_authority(
             transfer("edge-zone-a1-control", "region-a"), as_caller()
         )
     with pytest.raises(EtagMismatch):
@@ -188,7 +180,7 @@ async def test_what_cannot_be_transferred_is_refused_with_the_reason(tree: Tree)
 async def test_the_etag_changes_with_the_record_and_is_given_for_the_root_too(tree: Tree) -> None:
     before = await authority_of(tree.region, "edge-zone-a1")
     assert list(before.term_path) == [1, 1, 1]
-    await tree.region.domains.transfer_authority(
+    await tree.region.api.transfer_authority(
         transfer("region-a-control", etag=before.etag), as_caller()
     )
     assert (await authority_of(tree.region, "edge-zone-a1")).etag != before.etag
@@ -197,16 +189,16 @@ async def test_the_etag_changes_with_the_record_and_is_given_for_the_root_too(tr
 
 async def test_a_repeated_request_and_a_validation_write_nothing_more(tree: Tree) -> None:
     region = tree.region
-    only_checked = await region.domains.transfer_authority(
+    only_checked = await region.api.transfer_authority(
         transfer("region-a-control", validate_only=True), as_caller()
     )
     assert only_checked.domain.authority.record.next_master == "region-a-control"
     assert region.state.authority.records["edge-zone-a1"].next_master == ""
-    first = await region.domains.transfer_authority(
+    first = await region.api.transfer_authority(
         transfer("region-a-control", request_id="r1"), as_caller()
     )
     offset = region.state.next_offset
-    second = await region.domains.transfer_authority(
+    second = await region.api.transfer_authority(
         transfer("region-a-control", request_id="r1"), as_caller()
     )
     assert second.receipt.repeated_request
@@ -215,9 +207,7 @@ async def test_a_repeated_request_and_a_validation_write_nothing_more(tree: Tree
 
 
 async def test_the_caller_is_named_in_the_audit_log(tree: Tree) -> None:
-    await tree.region.domains.transfer_authority(
-        transfer("region-a-control"), as_caller("user:bob")
-    )
+    await tree.region.api.transfer_authority(transfer("region-a-control"), as_caller("user:bob"))
     [record] = tree.region.audited("souverix.v1.DomainService/TransferAuthority")
     assert record.principal == "user:bob"
     assert record.resource == "domains/edge-zone-a1"

@@ -21,7 +21,6 @@ from souverix.v1 import command_pb2, domain_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.api.cut_off_zone import ADMIN as ZONE_ADMIN
 from tests.unit.controller.api.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zone
-from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.two_people import (
     ADMIN,
     ALICE,
@@ -37,24 +36,26 @@ from tests.unit.controller.api.two_people import (
     version_of,
     write,
 )
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Served]:
+async def served(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_people(tmp_path) as controller:
         await add_node(controller, "n1")
         yield controller
 
 
-async def freeze(served: Served, domain: str, **fields: Any) -> None:
+async def freeze(served: Controller, domain: str, **fields: Any) -> None:
     held = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections", **fields)
     await set_domain(served, domain, freezes=[held])
 
 
-async def restart(served: Served, by: Any) -> str:
+async def restart(served: Controller, by: Any) -> str:
     """Restarts n1 in an emergency, and returns the topmost domain whose freezes the command overrides."""
     request = command_pb2.IssueCommandRequest(
         targets={"nodes": ["n1"]}, action={"restart": {}}, override_constraints="it hangs"
@@ -63,7 +64,7 @@ async def restart(served: Served, by: Any) -> str:
     return str(COMMAND.require(served.replica.state, "zone", name).override_domain)
 
 
-async def test_a_freeze_yields_only_to_a_role_in_its_domain(served: Served) -> None:
+async def test_a_freeze_yields_only_to_a_role_in_its_domain(served: Controller) -> None:
     await freeze(served, "region")
     await freeze(served, "zone", allows_local_emergencies=True)
     for call in (restart(served, ALICE), start(served, target=V2, override_constraints="mine")):
@@ -76,7 +77,7 @@ async def test_a_freeze_yields_only_to_a_role_in_its_domain(served: Served) -> N
     assert await restart(served, ADMIN) == "global"
 
 
-async def test_a_freeze_can_allow_local_emergencies_which_are_audited(served: Served) -> None:
+async def test_a_freeze_can_allow_local_emergencies_which_are_audited(served: Controller) -> None:
     await freeze(served, "global", allows_local_emergencies=True)
     assert await restart(served, ALICE) == "zone"
     await start(served, target=V2, override_constraints="CVE-2026-1")
@@ -86,7 +87,7 @@ async def test_a_freeze_can_allow_local_emergencies_which_are_audited(served: Se
     assert noted == [("user:alice", "it hangs"), ("user:alice", "CVE-2026-1")]
 
 
-async def test_an_override_in_advance_does_not_pass_a_later_freeze(served: Served) -> None:
+async def test_an_override_in_advance_does_not_pass_a_later_freeze(served: Controller) -> None:
     await start(served, target=V2, override_constraints="just in case")
     await until(lambda: version_of(served, "n1") == "2.0")
     await freeze(served, "region")
@@ -97,14 +98,14 @@ async def test_an_override_in_advance_does_not_pass_a_later_freeze(served: Serve
     assert not version_of(served, "n2")
 
 
-async def test_nobody_edits_the_emergency_of_somebody_with_more_rights(served: Served) -> None:
+async def test_nobody_edits_the_emergency_of_somebody_with_more_rights(served: Controller) -> None:
     await freeze(served, "global")
     await start(served, ADMIN, target=V2, node_filter="id = n1", override_constraints="CVE-2026-1")
     await until(lambda: version_of(served, "n1") == "2.0")
     assert (await refusal(edit(served, ALICE, node_filter="")))[0] is DENIED
 
 
-async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(served: Served) -> None:
+async def test_a_move_out_of_a_freeze_needs_a_role_in_its_domain(served: Controller) -> None:
     await freeze(served, "global")
     await move(served, "n1", "other")
     await freeze(served, "region", allows_local_emergencies=True)
@@ -117,7 +118,7 @@ async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path)
     async with cut_off_zone(tmp_path) as zone:
         frozen = domain_pb2.DomainSpec(freezes=[{"end_time": timestamp(2**41)}])
         await zone.declare(Key(ROOT, f"domains/{ROOT}", DOMAIN_SPEC), frozen)
-        zone.top.wires.up.add(zone.here.name)
+        zone.top.scripted.up.add(zone.here.name)
         above = RolloutMethods(zone.top.replica)
         creation = rollout_pb2.CreateRolloutRequest(
             domain=ZONE, rollout_id="r1", spec={"target": V2, "override_constraints": "urgent"}
@@ -128,7 +129,7 @@ async def test_a_forwarded_override_needs_the_role_of_its_author(tmp_path: Path)
         assert declaration_of(zone.here.state, ZONE, "rollouts/r1").revision.override_domain == ROOT
 
 
-async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(served: Served) -> None:
+async def test_a_dry_run_counts_the_nodes_that_must_not_be_changed(served: Controller) -> None:
     async def ready_and_held(action: str, **fields: Any) -> tuple[int, int]:
         request = command_pb2.IssueCommandRequest(
             targets={"domain": "zone"}, action={action: {}}, validate_only=True, **fields

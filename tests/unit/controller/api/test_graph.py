@@ -18,7 +18,8 @@ from tests.unit.controller.api.graph_steps import (
     create,
     fleet_of,
 )
-from tests.unit.controller.api.served import Served, refusal, zone_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, zone_served
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -35,7 +36,7 @@ from tools.lab.waiting import DEADLINE_S
     ],
 )
 async def test_an_edge_is_held_by_the_nearest_domain_that_holds_both_ends(
-    root: Served, spec: graph_pb2.RelationshipSpec, holder: str
+    root: Controller, spec: graph_pb2.RelationshipSpec, holder: str
 ) -> None:
     await fleet_of(root)
     created = await create(root, spec)
@@ -49,7 +50,7 @@ async def test_an_edge_is_held_by_the_nearest_domain_that_holds_both_ends(
 
 
 async def test_a_higher_domain_may_be_named_and_one_that_does_not_hold_both_is_refused(
-    root: Served,
+    root: Controller,
 ) -> None:
     await fleet_of(root)
     assert (await create(root, between("n1", "n2"), domain="global")).domain == "global"
@@ -58,7 +59,9 @@ async def test_a_higher_domain_may_be_named_and_one_that_does_not_hold_both_is_r
     assert "zone-2" in message
 
 
-async def test_the_same_edge_is_declared_once_unless_it_is_given_another_id(root: Served) -> None:
+async def test_the_same_edge_is_declared_once_unless_it_is_given_another_id(
+    root: Controller,
+) -> None:
     await fleet_of(root)
     first = await create(root, between("n1", "n2"))
     code, info, _ = await refusal(create(root, between("n1", "n2")))
@@ -94,21 +97,21 @@ async def test_the_same_edge_is_declared_once_unless_it_is_given_another_id(root
     ],
 )
 async def test_what_is_no_edge_is_refused_naming_the_field(
-    root: Served, spec: graph_pb2.RelationshipSpec, field: str
+    root: Controller, spec: graph_pb2.RelationshipSpec, field: str
 ) -> None:
     await fleet_of(root)
     code, info, _ = await refusal(create(root, spec))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_an_end_that_is_not_there_is_not_found(root: Served) -> None:
+async def test_an_end_that_is_not_there_is_not_found(root: Controller) -> None:
     await fleet_of(root)
     code, info, message = await refusal(create(root, between("n1", "n9")))
     assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, "nodes/n9")
     assert "name the domain" in message
 
 
-async def test_membership_leads_to_a_cluster(root: Served) -> None:
+async def test_membership_leads_to_a_cluster(root: Controller) -> None:
     await fleet_of(root)
     spec = graph_pb2.RelationshipSpec(from_node="n1", to_domain="cluster-x", type=MEMBER)
     created = await create(root, spec)
@@ -116,7 +119,7 @@ async def test_membership_leads_to_a_cluster(root: Served) -> None:
     assert not created.HasField("health")
 
 
-async def test_an_update_keeps_the_ends_and_obeys_etag_and_mask(root: Served) -> None:
+async def test_an_update_keeps_the_ends_and_obeys_etag_and_mask(root: Controller) -> None:
     await fleet_of(root)
     old = await create(root, between("n1", "n2", description="old", tags=["core"]))
     request = graph_pb2.UpdateRelationshipRequest(
@@ -139,7 +142,7 @@ async def test_an_update_keeps_the_ends_and_obeys_etag_and_mask(root: Served) ->
     assert "never change" in message
 
 
-async def test_a_deleted_edge_is_gone_and_its_id_free_again(root: Served) -> None:
+async def test_a_deleted_edge_is_gone_and_its_id_free_again(root: Controller) -> None:
     await fleet_of(root)
     made = await create(root, between("n1", "n2"))
     stale = graph_pb2.DeleteRelationshipRequest(name=made.name, etag="other")
@@ -154,7 +157,9 @@ async def test_a_deleted_edge_is_gone_and_its_id_free_again(root: Served) -> Non
     assert (await create(root, between("n1", "n2"))).name == made.name
 
 
-async def test_a_repeated_request_is_made_once_and_a_check_domains_nothing(root: Served) -> None:
+async def test_a_repeated_request_is_made_once_and_a_check_domains_nothing(
+    root: Controller,
+) -> None:
     await fleet_of(root)
     before = root.replica.state.next_offset
     shown = await create(root, between("n1", "n2"), validate_only=True)
@@ -167,7 +172,7 @@ async def test_a_repeated_request_is_made_once_and_a_check_domains_nothing(root:
     assert first.relationship == again.relationship
 
 
-async def test_every_write_is_audited(root: Served) -> None:
+async def test_every_write_is_audited(root: Controller) -> None:
     await fleet_of(root)
     made = await create(root, between("n1", "n2"))
     await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made.name))
@@ -182,13 +187,13 @@ async def test_every_write_is_audited(root: Served) -> None:
     ]
 
 
-async def names(served: Served, **fields: Any) -> list[str]:
+async def names(served: Controller, **fields: Any) -> list[str]:
     request = graph_pb2.ListRelationshipsRequest(**fields)
     found = (await served.stub.ListRelationships(request)).relationships
     return [each.id for each in found]
 
 
-async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: Served) -> None:
+async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2", tags=["a", "b"]), relationship_id="one")
     await create(root, between("n2", "n1", MEDIA), relationship_id="two")
@@ -220,7 +225,7 @@ async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: 
     assert await names(root, vertex="nodes/n2") == ["one"]
 
 
-async def test_a_watch_sends_what_is_there_then_changes_and_what_is_gone(root: Served) -> None:
+async def test_a_watch_sends_what_is_there_then_changes_and_what_is_gone(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"), relationship_id="one")
     async with asyncio.timeout(DEADLINE_S):
@@ -253,18 +258,18 @@ async def test_a_watch_sends_what_is_there_then_changes_and_what_is_gone(root: S
 async def test_a_write_for_another_master_is_passed_on(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy()
     async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
-        zone.forwarder.up.add("global-control")
+        zone.scripted.up.add("global-control")
         answer = graph_pb2.CreateRelationshipResponse(
             relationship=graph_pb2.Relationship(name="domains/edge-a1/relationships/x")
         )
-        zone.forwarder.answer = answer.SerializeToString()
+        zone.scripted.answer = answer.SerializeToString()
         spec = graph_pb2.RelationshipSpec(from_node="a", to_node="b", type=SIGNALING)
         request = graph_pb2.CreateRelationshipRequest(
             domain="edge-a1", relationship_id="x", spec=spec, request_id="q-1"
         )
         reply = await zone.stub.CreateRelationship(request)
         assert reply == answer
-        ((controller, method, sent),) = zone.forwarder.asked
+        ((controller, method, sent),) = zone.scripted.asked
         assert controller == "global-control"
         assert method == "/souverix.v1.GraphService/CreateRelationship"
         assert graph_pb2.CreateRelationshipRequest.FromString(sent) == request

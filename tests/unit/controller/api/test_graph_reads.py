@@ -27,14 +27,15 @@ from tests.unit.controller.api.graph_steps import (
     fleet_of,
     link,
 )
-from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
 
 BYPASS = graph_pb2.EDGE_TYPE_BYPASS
 OK, DEGRADED = graph_pb2.EDGE_HEALTH_STATE_OK, graph_pb2.EDGE_HEALTH_STATE_DEGRADED
 DOWN, UNKNOWN = graph_pb2.EDGE_HEALTH_STATE_DOWN, graph_pb2.EDGE_HEALTH_STATE_UNKNOWN
 
 
-async def around(served: Served, root: str = "", **fields: Any) -> graph_pb2.GetGraphResponse:
+async def around(served: Controller, root: str = "", **fields: Any) -> graph_pb2.GetGraphResponse:
     reply: graph_pb2.GetGraphResponse = await served.stub.GetGraph(
         graph_pb2.GetGraphRequest(root=root, **fields)
     )
@@ -48,13 +49,13 @@ def edges_of(reply: graph_pb2.GetGraphResponse) -> set[tuple[str, str, str]]:
     }
 
 
-async def health(served: Served, edge: graph_pb2.Relationship) -> graph_pb2.EdgeHealth:
+async def health(served: Controller, edge: graph_pb2.Relationship) -> graph_pb2.EdgeHealth:
     got = await served.stub.GetRelationship(graph_pb2.GetRelationshipRequest(name=edge.name))
     found: graph_pb2.EdgeHealth = got.relationship.health
     return found
 
 
-async def test_the_tree_its_controllers_nodes_and_trust_are_in_the_graph(root: Served) -> None:
+async def test_the_tree_its_controllers_nodes_and_trust_are_in_the_graph(root: Controller) -> None:
     await fleet_of(root)
     reply = await around(root, depth=3)
     assert reply.vertices[0].name == "domains/global"
@@ -77,7 +78,7 @@ async def test_the_tree_its_controllers_nodes_and_trust_are_in_the_graph(root: S
     assert by_name["nodes/n1"].phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
 
 
-async def test_declared_edges_join_it_and_filters_narrow_it(root: Served) -> None:
+async def test_declared_edges_join_it_and_filters_narrow_it(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"))
     await create(root, between("n2", "n3", MEDIA))
@@ -106,7 +107,7 @@ async def test_declared_edges_join_it_and_filters_narrow_it(root: Served) -> Non
     assert {v.kind for v in no_nodes.vertices} == {graph_pb2.VERTEX_KIND_DOMAIN}
 
 
-async def test_pages_make_up_the_whole(root: Served) -> None:
+async def test_pages_make_up_the_whole(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n3"))
     whole = await around(root, depth=5)
@@ -139,19 +140,19 @@ async def test_pages_make_up_the_whole(root: Served) -> None:
     ],
 )
 async def test_what_cannot_be_asked_is_refused(
-    root: Served, fields: dict[str, Any], field: str
+    root: Controller, fields: dict[str, Any], field: str
 ) -> None:
     code, info, _ = await refusal(around(root, **fields))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_an_unknown_vertex_is_not_found(root: Served) -> None:
+async def test_an_unknown_vertex_is_not_found(root: Controller) -> None:
     for vertex in ("nodes/x", "domains/x", "controllers/x", "trust-domains/x"):
         code, info, _ = await refusal(around(root, vertex))
         assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, vertex)
 
 
-async def test_health_follows_from_what_is_known_of_both_ends(root: Served) -> None:
+async def test_health_follows_from_what_is_known_of_both_ends(root: Controller) -> None:
     await fleet_of(root)
     edge = await create(root, between("n1", "n2"))
     never = await health(root, edge)
@@ -170,7 +171,7 @@ async def test_health_follows_from_what_is_known_of_both_ends(root: Served) -> N
     assert (await health(root, edge)).state == DOWN
 
 
-async def test_a_nodes_own_report_and_its_isolation_count(root: Served) -> None:
+async def test_a_nodes_own_report_and_its_isolation_count(root: Controller) -> None:
     await fleet_of(root)
     edge = await create(root, between("n1", "n2"))
     for node in ("n1", "n2"):
@@ -196,7 +197,7 @@ async def test_a_nodes_own_report_and_its_isolation_count(root: Served) -> None:
     assert (isolated.state, isolated.reason) == (DOWN, "nodes/n2 is QUARANTINED")
 
 
-async def test_an_edge_to_a_deleted_node_is_down_and_the_vertex_missing(root: Served) -> None:
+async def test_an_edge_to_a_deleted_node_is_down_and_the_vertex_missing(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"))
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n2"))
@@ -210,7 +211,7 @@ async def test_an_edge_to_a_deleted_node_is_down_and_the_vertex_missing(root: Se
     assert "deleted" in edge.health.reason
 
 
-async def test_a_node_behind_a_relay_is_controlled_by_way_of_it(root: Served) -> None:
+async def test_a_node_behind_a_relay_is_controlled_by_way_of_it(root: Controller) -> None:
     await fleet_of(root)
     await add_node(root, "relay-1", "zone-1", kind=node_pb2.NODE_KIND_RELAY)
     await link(root, "relay-1", "zone-1", "LIVE")
@@ -231,7 +232,7 @@ async def test_a_node_behind_a_relay_is_controlled_by_way_of_it(root: Served) ->
     )
 
 
-async def test_impact_tells_who_loses_what_and_who_keeps_another_way(root: Served) -> None:
+async def test_impact_tells_who_loses_what_and_who_keeps_another_way(root: Controller) -> None:
     await fleet_of(root)
     await add_node(root, "core", "zone-2")
     await create(root, between("n1", "core"))
@@ -268,7 +269,7 @@ async def test_impact_tells_who_loses_what_and_who_keeps_another_way(root: Serve
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "edge_types")
 
 
-async def test_a_domain_fails_with_all_that_is_in_it(root: Served) -> None:
+async def test_a_domain_fails_with_all_that_is_in_it(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n3"))
     await create(root, between("n1", "n2"))
@@ -280,7 +281,7 @@ async def test_a_domain_fails_with_all_that_is_in_it(root: Served) -> None:
     assert {i.vertex for i in whole.impacts} == {"nodes/n1", "nodes/n2", "nodes/n3"}
 
 
-async def test_paths_lead_along_what_flows_shortest_first(root: Served) -> None:
+async def test_paths_lead_along_what_flows_shortest_first(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"))
     await create(root, between("n2", "n3", MEDIA))
@@ -318,14 +319,14 @@ async def test_what_lies_beyond_a_broken_link_is_unreachable_since(tmp_path: Pat
         top.submit(write)
         controller_below(top, "edge-b1-control", "edge-b1")
         await hand_over(top, zone)
-        zone.forwarder.up.add(top.name)
+        zone.scripted.up.add(top.name)
         reply = await around(zone, "domains/global", depth=2)
         states = {(getattr(e, "from"), e.to): e.health for e in reply.edges}
         session = ("controllers/edge-a1-control", "controllers/global-control")
         assert states[session].state == OK
         assert states["nodes/far", "controllers/global-control"].state == OK
-        zone.forwarder.up.clear()
-        zone.forwarder.known_s[top.name] = time.monotonic()
+        zone.scripted.up.clear()
+        zone.scripted.known_s[top.name] = time.monotonic()
         cut_s = time.time()
         reply = await around(zone, "domains/global", depth=2)
         states = {(getattr(e, "from"), e.to): e.health for e in reply.edges}
@@ -340,7 +341,7 @@ async def test_what_lies_beyond_a_broken_link_is_unreachable_since(tmp_path: Pat
         assert far.HasField("unreachable_since_time")
 
 
-async def test_the_adjacency_follows_what_is_written_after_it_was_read(root: Served) -> None:
+async def test_the_adjacency_follows_what_is_written_after_it_was_read(root: Controller) -> None:
     await fleet_of(root)
     signaling = [graph_pb2.EDGE_TYPE_SIGNALING]
     assert not (await around(root, "nodes/n1", edge_types=signaling)).edges
@@ -353,7 +354,7 @@ async def test_the_adjacency_follows_what_is_written_after_it_was_read(root: Ser
     assert [e.relationship for e in reply.edges] == [made[1].name]
 
 
-async def test_the_graph_of_the_past_is_what_it_was_then(root: Served) -> None:
+async def test_the_graph_of_the_past_is_what_it_was_then(root: Controller) -> None:
     await fleet_of(root)
     edge = await create(root, between("n1", "n2"))
     for node in ("n1", "n2"):

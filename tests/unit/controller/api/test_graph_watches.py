@@ -11,7 +11,8 @@ import pytest
 from controller.features.graph import watches as graph_watches
 from souverix.v1 import graph_pb2
 from tests.unit.controller.api.graph_steps import between, create, fleet_of, link
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 
 Steps = AsyncIterator[graph_pb2.WatchGraphResponse]
 
@@ -21,7 +22,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(graph_watches, "POLL_INTERVAL_S", 0.01)
 
 
-def watching(served: Served, token: str = "", **fields: Any) -> Steps:
+def watching(served: Controller, token: str = "", **fields: Any) -> Steps:
     request = graph_pb2.WatchGraphRequest(**{"root": "nodes/n1", "resume_token": token, **fields})
     stream: Steps = served.stub.WatchGraph(request, timeout=20)
     return stream
@@ -44,7 +45,7 @@ def edges_in(steps: list[graph_pb2.WatchGraphResponse]) -> dict[str, int]:
     }
 
 
-async def test_a_change_of_health_is_told_though_no_edge_was_written(root: Served) -> None:
+async def test_a_change_of_health_is_told_though_no_edge_was_written(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"))
     for node in ("n1", "n2"):
@@ -60,7 +61,7 @@ async def test_a_change_of_health_is_told_though_no_edge_was_written(root: Serve
     assert told[-2].edge.health.reason == "nodes/n2 is DISCONNECTED"
 
 
-async def test_what_goes_is_told_edges_before_their_vertices(root: Served) -> None:
+async def test_what_goes_is_told_edges_before_their_vertices(root: Controller) -> None:
     await fleet_of(root)
     edge = await create(root, between("n1", "n2"))
     steps = watching(root, depth=1, edge_types=[graph_pb2.EDGE_TYPE_SIGNALING])
@@ -75,7 +76,7 @@ async def test_what_goes_is_told_edges_before_their_vertices(root: Served) -> No
 
 
 async def test_a_watch_goes_on_with_a_bookmark_where_nothing_has_changed_and_anew_where_it_has(
-    root: Served,
+    root: Controller,
 ) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"))
@@ -90,7 +91,7 @@ async def test_a_watch_goes_on_with_a_bookmark_where_nothing_has_changed_and_ane
     assert anew[-1].bookmark.resume_token != token
 
 
-async def test_tokens_of_others_are_refused(root: Served) -> None:
+async def test_tokens_of_others_are_refused(root: Controller) -> None:
     await fleet_of(root)
     first = await until_bookmark(watching(root))
     token = first[-1].bookmark.resume_token
@@ -103,7 +104,7 @@ async def test_tokens_of_others_are_refused(root: Served) -> None:
 
 
 async def test_a_large_graph_is_cut_and_says_so(
-    root: Served, monkeypatch: pytest.MonkeyPatch
+    root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(graph_watches, "MAX_WATCHED_VERTICES", 2)
     await fleet_of(root)

@@ -45,24 +45,25 @@ from tests.unit.controller.api.neighbours import (
     record,
     start_enforcing,
 )
-from tests.unit.controller.api.served import refusal
-from tests.unit.controller.live_controllers import as_caller, federation_in
-from tests.unit.controller.sync.tree import Place, tree_in
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.linked_federation import tree_in
+from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.unlinked_federation import federation_in
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Place]:
+async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     async with neighbours(tmp_path) as place:
         yield place
 
 
-async def set_health(top: Place, health: node_pb2.RuntimeHealth) -> None:
+async def set_health(top: Controller, health: node_pb2.RuntimeHealth) -> None:
     report = node_pb2.ActualState(runtime={"health": health})
     await record(top, Key(THEIRS, "nodes/foreign", ACTUAL_STATE), report)
 
 
-async def foreign_item(top: Place) -> str:
+async def foreign_item(top: Controller) -> str:
     """Returns the name of an attention item of the foreign node."""
     await set_health(top, node_pb2.RUNTIME_HEALTH_FAILED)
     queue = top.host.get(AttentionFeed).queue
@@ -120,7 +121,7 @@ def requests_about(method: MethodDescriptor, name: str) -> Iterator[Any]:
         yield request
 
 
-async def refused(top: Place, method: MethodDescriptor, request: Any) -> str:
+async def refused(top: Controller, method: MethodDescriptor, request: Any) -> str:
     """Returns all that Alice learns from the refusal of a call, or "allowed"."""
     call = getattr(top.stub, method.name)(request, **ALICE)
     try:
@@ -137,7 +138,7 @@ async def refused(top: Place, method: MethodDescriptor, request: Any) -> str:
 
 
 async def test_a_refusal_is_the_same_for_what_is_foreign_and_what_does_not_exist(
-    top: Place,
+    top: Controller,
 ) -> None:
     command = command_pb2.IssueCommandRequest(
         targets={"nodes": ["foreign"]}, action={"restart": {}}
@@ -176,7 +177,7 @@ async def test_a_refusal_is_the_same_for_what_is_foreign_and_what_does_not_exist
     assert len(compared) > 90
 
 
-async def test_a_refusal_that_hides_a_domain_is_audited_there(top: Place) -> None:
+async def test_a_refusal_that_hides_a_domain_is_audited_there(top: Controller) -> None:
     _, info, text = await refusal(
         top.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE)
     )
@@ -187,7 +188,7 @@ async def test_a_refusal_that_hides_a_domain_is_audited_there(top: Place) -> Non
 
 
 @pytest.mark.parametrize("domain", [THEIRS, OURS])
-async def test_a_page_token_leads_to_events_of_no_other_node(top: Place, domain: str) -> None:
+async def test_a_page_token_leads_to_events_of_no_other_node(top: Controller, domain: str) -> None:
     other = Key(domain, "nodes/other", DESIRED_STATE)
     await record(top, other, node_pb2.DesiredState(target_version="secret"))
     (write,) = top.replica.state.siblings(other)
@@ -198,7 +199,7 @@ async def test_a_page_token_leads_to_events_of_no_other_node(top: Place, domain:
     assert not (await top.stub.ListNodeEvents(request, **ALICE)).events
 
 
-async def test_the_past_of_a_moved_node_stays_with_its_former_domain(top: Place) -> None:
+async def test_the_past_of_a_moved_node_stays_with_its_former_domain(top: Controller) -> None:
     key = Key(THEIRS, "nodes/foreign", DESIRED_STATE)
     await record(top, key, node_pb2.DesiredState(target_version="secret"))
     then_ms = wall_clock_ms()
@@ -217,7 +218,7 @@ async def test_the_past_of_a_moved_node_stays_with_its_former_domain(top: Place)
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_a_resumed_watch_of_nodes_names_no_foreign_node_or_domain(top: Place) -> None:
+async def test_a_resumed_watch_of_nodes_names_no_foreign_node_or_domain(top: Controller) -> None:
     first = top.stub.WatchNodes(node_pb2.WatchNodesRequest(), **ALICE)
     token = (await until_bookmark(first))[-1].resume_token
     first.cancel()
@@ -231,7 +232,7 @@ async def test_a_resumed_watch_of_nodes_names_no_foreign_node_or_domain(top: Pla
     assert (step.deleted, step.moved_to_domain) == ("nodes/own", "")
 
 
-async def test_a_resumed_watch_of_attention_names_no_foreign_item(top: Place) -> None:
+async def test_a_resumed_watch_of_attention_names_no_foreign_item(top: Controller) -> None:
     await foreign_item(top)
     request = attention_pb2.WatchAttentionItemsRequest()
     first = top.stub.WatchAttentionItems(request, **ALICE)
@@ -247,16 +248,16 @@ async def test_a_resumed_watch_of_conflicts_names_no_foreign_conflict(tmp_path: 
     async with federation_in(tmp_path) as federation:
         pair = await pair_in(federation)
         request = conflict_pb2.WatchConflictsRequest(domain="global")
-        first = pair.top.federation.watch_conflicts(request, as_caller())
+        first = pair.top.api.watch_conflicts(request, as_caller())
         request.resume_token = (await anext(first)).resume_token
         await first.aclose()
         await pair.disagree()
-        watch = pair.top.federation.watch_conflicts(request, as_caller())
+        watch = pair.top.api.watch_conflicts(request, as_caller())
         assert (await anext(watch)).bookmark
         await watch.aclose()
 
 
-async def test_a_list_of_commands_shows_no_delivery_to_a_foreign_node(top: Place) -> None:
+async def test_a_list_of_commands_shows_no_delivery_to_a_foreign_node(top: Controller) -> None:
     both = command_pb2.IssueCommandRequest(
         targets={"nodes": ["own", "foreign"]}, action={"restart": {}}
     )

@@ -35,8 +35,8 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import controller_pb2, enrollment_pb2, revocation_pb2
-from tests.unit.controller.api.served import refusal
 from tests.unit.controller.enrolling import DOMAIN, RELAY, Enrolling, enrolling, kept, laid_out
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until
 

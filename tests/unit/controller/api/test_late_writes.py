@@ -15,13 +15,14 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT, MemoryController
-from tests.unit.controller.api.served import Served, hand_over, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, root_served
 from tools.lab.waiting import DEADLINE_S
 
 NODE = "nodes/n1"
 
 
-async def declare_zone(root: Served) -> MemoryController:
+async def declare_zone(root: Controller) -> MemoryController:
     """A zone below the root, its controller in memory."""
     zone = MemoryController("edge-a1-control", "edge-a1", Ed25519Signer.generate())
     zone.state = State(zone.name, Ed25519Verifier(), root.root_key)

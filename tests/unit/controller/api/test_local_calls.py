@@ -13,20 +13,21 @@ from controller.rpc.calls import RefusalAudit
 from controller.rpc.services import LocalCalls, Services
 from federation.errors import EtagMismatch
 from souverix.v1 import policy_pb2
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
 
 METHOD = "/souverix.v1.PolicyService"
 CALLER = Caller("user:alice", "controller:region-control", 5.0, ())
 
 
 @pytest.fixture
-async def root(tmp_path: Path) -> AsyncIterator[Served]:
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path / "root") as controller:
         yield controller
 
 
 @pytest.fixture
-def calls(root: Served) -> LocalCalls:
+def calls(root: Controller) -> LocalCalls:
     services = Services()
     services.add(policy_pb2.DESCRIPTOR, PolicyMethods(root.replica), to=[])
     return LocalCalls(RefusalAudit(root.replica), root.replica.authorizer, services)
@@ -39,7 +40,7 @@ def creation(policy: str) -> bytes:
 
 
 async def test_a_forwarded_write_is_made_by_the_same_handler_under_the_users_name(
-    root: Served, calls: LocalCalls
+    root: Controller, calls: LocalCalls
 ) -> None:
     data = await calls.execute(f"{METHOD}/CreatePolicy", creation("p"), CALLER)
     response = policy_pb2.CreatePolicyResponse.FromString(data)
@@ -70,7 +71,7 @@ async def test_what_cannot_be_called_is_said(
 
 
 async def test_a_refusal_is_raised_as_it_is_and_audited_where_it_was_decided(
-    root: Served, calls: LocalCalls
+    root: Controller, calls: LocalCalls
 ) -> None:
     await calls.execute(f"{METHOD}/CreatePolicy", creation("p"), CALLER)
     request = policy_pb2.UpdatePolicyRequest(

@@ -18,7 +18,8 @@ from federation.events.aspects import DESIRED_STATE, EXISTENCE
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, node_pb2
-from tests.unit.controller.api.served import Served, refusal, zone_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, zone_served
 
 
 def creations(count: int, **fields: object) -> list[node_pb2.CreateNodeRequest]:
@@ -33,7 +34,9 @@ def declarations(count: int, version: str) -> list[node_pb2.UpdateNodeRequest]:
     ]
 
 
-async def test_batch_is_one_commit_with_one_audit_event_that_counts_its_items(root: Served) -> None:
+async def test_batch_is_one_commit_with_one_audit_event_that_counts_its_items(
+    root: Controller,
+) -> None:
     before = root.replica.state.next_offset
 
     reply = await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(200)))
@@ -48,7 +51,7 @@ async def test_batch_is_one_commit_with_one_audit_event_that_counts_its_items(ro
     assert node.etag == reply.results[199].etag
 
 
-async def test_items_succeed_and_fail_each_for_itself(root: Served) -> None:
+async def test_items_succeed_and_fail_each_for_itself(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(3)))
     items = declarations(3, "v1")
     items[1].node.etag = "stale"
@@ -75,7 +78,7 @@ async def test_items_succeed_and_fail_each_for_itself(root: Served) -> None:
     assert winner.body().target_version == "v1"
 
 
-async def test_repeated_batch_writes_nothing_and_answers_the_same(root: Served) -> None:
+async def test_repeated_batch_writes_nothing_and_answers_the_same(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(3)))
     items = declarations(3, "v1")
     first = await root.stub.BatchUpdateNodes(
@@ -93,7 +96,7 @@ async def test_repeated_batch_writes_nothing_and_answers_the_same(root: Served) 
     assert root.replica.state.next_offset == before + 1
 
 
-async def test_no_id_of_a_caller_stands_for_an_item_of_a_batch(root: Served) -> None:
+async def test_no_id_of_a_caller_stands_for_an_item_of_a_batch(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(1)))
     batch = node_pb2.BatchUpdateNodesRequest(items=declarations(1, "v1"), request_id="b-1")
     await root.stub.BatchUpdateNodes(batch)
@@ -106,7 +109,7 @@ async def test_no_id_of_a_caller_stands_for_an_item_of_a_batch(root: Served) -> 
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_callers_see_the_id_that_they_gave_a_batch(root: Served) -> None:
+async def test_callers_see_the_id_that_they_gave_a_batch(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(1)))
     batch = node_pb2.BatchUpdateNodesRequest(items=declarations(1, "v1"), request_id="b-1")
     await root.stub.BatchUpdateNodes(batch)
@@ -121,7 +124,7 @@ async def test_callers_see_the_id_that_they_gave_a_batch(root: Served) -> None:
     assert "request_id 'b-1' was used" in refused.status.message
 
 
-async def test_batch_without_ids_makes_the_same_ids_when_repeated(root: Served) -> None:
+async def test_batch_without_ids_makes_the_same_ids_when_repeated(root: Controller) -> None:
     request = node_pb2.BatchCreateNodesRequest(
         items=[node_pb2.CreateNodeRequest(), node_pb2.CreateNodeRequest()], request_id="b-2"
     )
@@ -134,7 +137,7 @@ async def test_batch_without_ids_makes_the_same_ids_when_repeated(root: Served) 
     assert all(r.receipt.repeated_request for r in again.results)
 
 
-async def test_batch_of_no_or_too_many_items_or_one_node_twice_is_refused(root: Served) -> None:
+async def test_batch_of_no_or_too_many_items_or_one_node_twice_is_refused(root: Controller) -> None:
     for items in ([], creations(MAX_ITEMS + 1), [*creations(2), *creations(1)]):
         code, info, _ = await refusal(
             root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
@@ -144,7 +147,7 @@ async def test_batch_of_no_or_too_many_items_or_one_node_twice_is_refused(root: 
     assert not list(root.replica.state.subjects_of("global", "nodes"))
 
 
-async def test_validate_only_checks_each_item_and_writes_nothing(root: Served) -> None:
+async def test_validate_only_checks_each_item_and_writes_nothing(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(1)))
     before = root.replica.state.next_offset
 
@@ -161,7 +164,7 @@ async def test_validate_only_checks_each_item_and_writes_nothing(root: Served) -
     "field", [{"validate_only": True}, {"request_id": "r-1"}, {"durable_at": "global"}]
 )
 async def test_an_item_with_a_field_of_the_batch_is_refused(
-    root: Served, field: dict[str, object]
+    root: Controller, field: dict[str, object]
 ) -> None:
     items = [*creations(1, **field), node_pb2.CreateNodeRequest(node_id="other")]
 
@@ -173,7 +176,7 @@ async def test_an_item_with_a_field_of_the_batch_is_refused(
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_large_items_are_cut_into_submissions_that_fit_the_log(root: Served) -> None:
+async def test_large_items_are_cut_into_submissions_that_fit_the_log(root: Controller) -> None:
     spec = node_pb2.NodeSpec(labels={f"l{i}": "x" * 500 for i in range(40)})
 
     reply = await root.stub.BatchCreateNodes(
@@ -193,8 +196,8 @@ async def test_items_of_another_master_are_forwarded_or_refused_with_its_name(
         request = node_pb2.BatchCreateNodesRequest(items=[other, mine], request_id="b-1")
 
         cut_off = await zone.stub.BatchCreateNodes(request)
-        zone.forwarder.up.add("global-control")
-        zone.forwarder.answer = node_pb2.BatchCreateNodesResponse(
+        zone.scripted.up.add("global-control")
+        zone.scripted.answer = node_pb2.BatchCreateNodesResponse(
             results=[
                 node_pb2.NodeWriteResult(status=node_pb2.ItemStatus(), name="nodes/n1", etag="e")
             ]
@@ -209,7 +212,7 @@ async def test_items_of_another_master_are_forwarded_or_refused_with_its_name(
         assert [r.status.code for r in linked.results] == [0, 0]
         assert linked.results[0].etag == "e"
         assert linked.results[1].receipt.repeated_request
-        sent = node_pb2.BatchCreateNodesRequest.FromString(zone.forwarder.asked[0][2])
+        sent = node_pb2.BatchCreateNodesRequest.FromString(zone.scripted.asked[0][2])
         assert [item.node_id for item in sent.items] == ["n1"]
 
 
@@ -231,7 +234,7 @@ async def test_autonomy_is_asked_item_by_item(tmp_path: Path) -> None:
 
 
 async def test_decision_that_runs_again_tells_of_its_last_run_only(
-    root: Served, monkeypatch: pytest.MonkeyPatch
+    root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(1)))
     execute = root.replica.writer.execute

@@ -11,7 +11,8 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, hand_over, root_served, zone_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, root_served, zone_served
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 AUTONOMOUS = connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
@@ -55,7 +56,7 @@ async def test_a_node_whose_controller_cannot_be_reached_is_unknown_and_never_li
         root.submit(lambda p: write_node(p, ROOT))
         root.submit(lambda p: write_link(p, ROOT, LIVE))
         await hand_over(root, served)
-        served.forwarder.up.add(root.name)
+        served.scripted.up.add(root.name)
         get = node_pb2.GetNodeRequest(name="nodes/n1")
         known = (await served.stub.GetNode(get)).node.connectivity
         assert known.link.mode == LIVE
@@ -63,8 +64,8 @@ async def test_a_node_whose_controller_cannot_be_reached_is_unknown_and_never_li
         assert known.sync_debt.behind.ToMilliseconds() == 0
         assert await _summary(served) == {LIVE: 1}
 
-        served.forwarder.up.clear()
-        served.forwarder.known_s[root.name] = time.monotonic()
+        served.scripted.up.clear()
+        served.scripted.known_s[root.name] = time.monotonic()
         cut_s = time.time()
         unknown = (await served.stub.GetNode(get)).node.connectivity
         assert not unknown.HasField("link")
@@ -77,7 +78,7 @@ async def test_a_node_whose_controller_cannot_be_reached_is_unknown_and_never_li
         assert (await served.stub.GetDomain(domain)).domain.controller_mode == AUTONOMOUS
 
 
-async def _summary(served: Served) -> dict[int, int]:
+async def _summary(served: Controller) -> dict[int, int]:
     request = domain_pb2.GetDomainRequest(
         name=f"domains/{ROOT}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
     )

@@ -12,7 +12,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 
 IN_SPEC = drift_pb2.DRIFT_STATE_IN_SPEC
 UNKNOWN = drift_pb2.DRIFT_STATE_UNKNOWN
@@ -24,14 +25,14 @@ def soon(seconds: int = 3600) -> Timestamp:
     return Timestamp(seconds=int(time.time()) + seconds)
 
 
-async def create_node(root: Served, node_id: str, domain: str = "", version: str = "") -> None:
+async def create_node(root: Controller, node_id: str, domain: str = "", version: str = "") -> None:
     request = node_pb2.CreateNodeRequest(node_id=node_id, domain=domain)
     if version:
         request.desired_state.target_version = version
     await root.stub.CreateNode(request)
 
 
-async def report(root: Served, node_id: str, domain: str = "global", **actual: Any) -> None:
+async def report(root: Controller, node_id: str, domain: str = "global", **actual: Any) -> None:
     """What the node link writes when a node reports."""
     config = actual.pop("config", None)
     body = node_pb2.ActualState(**actual)
@@ -44,19 +45,19 @@ async def report(root: Served, node_id: str, domain: str = "global", **actual: A
     )
 
 
-async def node(root: Served, node_id: str, **query: Any) -> node_pb2.Node:
+async def node(root: Controller, node_id: str, **query: Any) -> node_pb2.Node:
     reply = await root.stub.GetNode(node_pb2.GetNodeRequest(name=f"nodes/{node_id}", **query))
     found: node_pb2.Node = reply.node
     return found
 
 
-async def ids(root: Served, **query: Any) -> list[str]:
+async def ids(root: Controller, **query: Any) -> list[str]:
     reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(**query))
     return [each.id for each in reply.nodes]
 
 
 @pytest.fixture
-async def drifting(root: Served) -> Served:
+async def drifting(root: Controller) -> Controller:
     """A controller with a node in spec, one that drifts in its version, and one that never reported."""
     for node_id in ("exact", "old", "silent"):
         await create_node(root, node_id, version="1.4.7")
@@ -65,7 +66,7 @@ async def drifting(root: Served) -> Served:
     return root
 
 
-async def test_a_node_is_read_with_its_whole_drift(drifting: Served) -> None:
+async def test_a_node_is_read_with_its_whole_drift(drifting: Controller) -> None:
     old = (await node(drifting, "old")).drift
     assert (old.state, old.score, old.version_drifts[0].actual) == (DRIFTING, 2.0, "1.3.0")
     assert old.HasField("last_evaluated_time")
@@ -79,7 +80,7 @@ async def test_a_node_is_read_with_its_whole_drift(drifting: Served) -> None:
     assert part.drift.score == 2.0
 
 
-async def test_lists_show_counts_and_filter_by_drift(drifting: Served) -> None:
+async def test_lists_show_counts_and_filter_by_drift(drifting: Controller) -> None:
     reply = await drifting.stub.ListNodes(node_pb2.ListNodesRequest())
     shown = {each.id: each.drift for each in reply.nodes}
     assert {name: each.state for name, each in shown.items()} == {
@@ -95,7 +96,7 @@ async def test_lists_show_counts_and_filter_by_drift(drifting: Served) -> None:
     assert await ids(drifting, filter="score >= 1", read_mask=FieldMask(paths=["id"])) == ["old"]
 
 
-async def test_domains_are_shown_as_a_heat_map(drifting: Served) -> None:
+async def test_domains_are_shown_as_a_heat_map(drifting: Controller) -> None:
     creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
     creation.spec.parent = "global"
     await drifting.stub.CreateDomain(creation)
@@ -111,7 +112,7 @@ async def test_domains_are_shown_as_a_heat_map(drifting: Served) -> None:
     assert (root.score, root.highest_score) == (7.0, 5.0)
 
 
-async def test_a_domain_sums_up_its_nodes_as_one_release(drifting: Served) -> None:
+async def test_a_domain_sums_up_its_nodes_as_one_release(drifting: Controller) -> None:
     request = domain_pb2.GetDomainRequest(name="domains/global", view=SUMMARY)
     domain = (await drifting.stub.GetDomain(request)).domain
     assert domain.summary.drift.drifting_object_count == 1
@@ -119,7 +120,7 @@ async def test_a_domain_sums_up_its_nodes_as_one_release(drifting: Served) -> No
     assert domain.cluster_state.actual.version in ("1.4.7", "1.3.0")
 
 
-async def test_a_drift_is_waived_and_the_waiver_is_taken_back(drifting: Served) -> None:
+async def test_a_drift_is_waived_and_the_waiver_is_taken_back(drifting: Controller) -> None:
     etag = (await node(drifting, "old")).etag
     waived = await drifting.stub.WaiveDrift(
         node_pb2.WaiveDriftRequest(
@@ -151,7 +152,7 @@ async def test_a_drift_is_waived_and_the_waiver_is_taken_back(drifting: Served) 
     assert not (await node(drifting, "old")).drift_waivers
 
 
-async def test_a_waiver_is_repeated_and_validated_like_other_writes(drifting: Served) -> None:
+async def test_a_waiver_is_repeated_and_validated_like_other_writes(drifting: Controller) -> None:
     request = node_pb2.WaiveDriftRequest(
         name="nodes/old",
         field="target_version",
@@ -192,7 +193,7 @@ async def test_a_waiver_is_repeated_and_validated_like_other_writes(drifting: Se
     ],
 )
 async def test_a_waiver_that_cannot_be_is_refused(
-    drifting: Served, fields: dict[str, Any], code: grpc.StatusCode, field: str
+    drifting: Controller, fields: dict[str, Any], code: grpc.StatusCode, field: str
 ) -> None:
     given: dict[str, Any] = {
         "name": "nodes/old",
@@ -205,14 +206,14 @@ async def test_a_waiver_that_cannot_be_is_refused(
     assert not (await node(drifting, "old")).drift_waivers
 
 
-async def test_a_waiver_that_is_not_there_cannot_be_revoked(drifting: Served) -> None:
+async def test_a_waiver_that_is_not_there_cannot_be_revoked(drifting: Controller) -> None:
     request = node_pb2.RevokeDriftWaiverRequest(name="nodes/old", field="target_version")
     code, _, text = await refusal(drifting.stub.RevokeDriftWaiver(request))
     assert code == grpc.StatusCode.NOT_FOUND
     assert "waived are: none" in text
 
 
-async def test_a_waiver_moves_with_its_node(drifting: Served) -> None:
+async def test_a_waiver_moves_with_its_node(drifting: Controller) -> None:
     creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
     creation.spec.parent = "global"
     await drifting.stub.CreateDomain(creation)
@@ -226,7 +227,7 @@ async def test_a_waiver_moves_with_its_node(drifting: Served) -> None:
     assert (moved.domain, moved.drift.state) == ("region-a", IN_SPEC)
 
 
-async def test_a_watch_shows_drift_that_a_policy_brings(drifting: Served) -> None:
+async def test_a_watch_shows_drift_that_a_policy_brings(drifting: Controller) -> None:
     watch = drifting.stub.WatchNodes(
         node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20
     )
@@ -248,7 +249,7 @@ async def test_a_watch_shows_drift_that_a_policy_brings(drifting: Served) -> Non
     watch.cancel()
 
 
-async def test_a_watch_says_when_a_drift_has_healed(drifting: Served) -> None:
+async def test_a_watch_says_when_a_drift_has_healed(drifting: Controller) -> None:
     watch = drifting.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="score >= 1"), timeout=20)
     steps = aiter(watch)
     assert (await anext(steps)).changed.id == "old"
@@ -260,7 +261,7 @@ async def test_a_watch_says_when_a_drift_has_healed(drifting: Served) -> None:
     watch.cancel()
 
 
-async def test_rules_of_a_policy_are_checked_before_they_are_written(root: Served) -> None:
+async def test_rules_of_a_policy_are_checked_before_they_are_written(root: Controller) -> None:
     wrong = policy_pb2.PolicySpec()
     wrong.drift_rules.severities["stir"] = drift_pb2.DRIFT_SEVERITY_UNSPECIFIED
     endless = policy_pb2.PolicySpec()
@@ -271,7 +272,7 @@ async def test_rules_of_a_policy_are_checked_before_they_are_written(root: Serve
         assert code == grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_resumed_watch_shows_what_a_policy_changed_meanwhile(drifting: Served) -> None:
+async def test_a_resumed_watch_shows_what_a_policy_changed_meanwhile(drifting: Controller) -> None:
     first = drifting.stub.WatchNodes(
         node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20
     )

@@ -17,7 +17,8 @@ from souverix.v1 import (
     node_pb2,
     policy_pb2,
 )
-from tests.unit.controller.api.served import Served, refusal, report
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, report
 
 NODE = "nodes/n1"
 DECIDES = history_pb2.EXPLANATION_ROLE_DECIDES
@@ -26,13 +27,13 @@ EARLIER = history_pb2.EXPLANATION_ROLE_EARLIER
 INPUT = history_pb2.EXPLANATION_ROLE_INPUT
 
 
-async def explain(root: Served, field: str) -> node_pb2.ExplainNodeResponse:
+async def explain(root: Controller, field: str) -> node_pb2.ExplainNodeResponse:
     request = node_pb2.ExplainNodeRequest(name=NODE, field=field)
     reply: node_pb2.ExplainNodeResponse = await root.stub.ExplainNode(request)
     return reply
 
 
-async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Served) -> None:
+async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Controller) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.target_version = "2.0.0"
     await upgraded.stub.CreatePolicy(policy)
@@ -65,7 +66,7 @@ async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Se
     assert above.chain[0].event.principal.startswith("user:")
 
 
-async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Served) -> None:
+async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Controller) -> None:
     for name, priority in (("b", 1), ("z", 0), ("a", 0)):
         policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id=name)
         policy.spec.target_version = f"2.0.{priority}"
@@ -89,7 +90,7 @@ async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Se
 
 
 async def test_every_field_that_drifts_is_explained_by_the_name_that_drift_has_for_it(
-    upgraded: Served,
+    upgraded: Controller,
 ) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.target_version, policy.spec.version = "2.0.0", "p2"
@@ -121,7 +122,7 @@ async def test_every_field_that_drifts_is_explained_by_the_name_that_drift_has_f
 
 
 async def test_policy_in_force_is_explained_by_the_report_and_the_policy_to_follow(
-    upgraded: Served,
+    upgraded: Controller,
 ) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.priority = 1
@@ -145,7 +146,7 @@ async def test_policy_in_force_is_explained_by_the_report_and_the_policy_to_foll
     ],
 )
 async def test_of_a_losing_value_the_one_reason_is_told(
-    upgraded: Served, winner: dict[str, Any], loser: dict[str, Any], reason: str
+    upgraded: Controller, winner: dict[str, Any], loser: dict[str, Any], reason: str
 ) -> None:
     def decide(proposal: Proposal) -> None:
         for version, claims in (("lost", loser), ("won", winner)):
@@ -161,7 +162,7 @@ async def test_of_a_losing_value_the_one_reason_is_told(
     assert reason in lost.note
 
 
-async def test_modes_and_phases_are_explained_by_their_transitions(upgraded: Served) -> None:
+async def test_modes_and_phases_are_explained_by_their_transitions(upgraded: Controller) -> None:
     for mode, reason in ((1, "first_contact"), (4, "connection_lost")):
         link = connectivity_pb2.LinkState(mode=mode, reason=reason, evidence="seen so")  # type: ignore[arg-type]
         await report(upgraded, link, LINK_STATE)
@@ -176,7 +177,7 @@ async def test_modes_and_phases_are_explained_by_their_transitions(upgraded: Ser
     assert phase.chain[0].note == "created"
 
 
-async def test_reports_drift_and_authority_are_explained(upgraded: Served) -> None:
+async def test_reports_drift_and_authority_are_explained(upgraded: Controller) -> None:
     declared = node_pb2.DesiredState(target_version="1.4.9")
     await upgraded.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=NODE, desired_state=declared))
@@ -198,7 +199,7 @@ async def test_reports_drift_and_authority_are_explained(upgraded: Served) -> No
     assert not nothing.chain
 
 
-async def test_a_field_that_is_none_is_refused_with_those_there_are(upgraded: Served) -> None:
+async def test_a_field_that_is_none_is_refused_with_those_there_are(upgraded: Controller) -> None:
     for field in ("", "colour", "spec.colour"):
         request = node_pb2.ExplainNodeRequest(name=NODE, field=field)
         code, info, text = await refusal(upgraded.stub.ExplainNode(request))

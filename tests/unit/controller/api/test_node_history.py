@@ -25,15 +25,16 @@ from souverix.v1 import (
     observation_pb2,
     policy_pb2,
 )
-from tests.unit.controller.api.served import Served, refusal, report
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.readmodel.fleets import RandomFleet
+from tests.unit.controller.single_controllers import refusal, report
 
 NODE = "nodes/n1"
 INFO = observation_pb2.EVENT_SEVERITY_INFO
 ERROR = observation_pb2.EVENT_SEVERITY_ERROR
 
 
-async def events(root: Served, **query: Any) -> list[history_pb2.NodeEvent]:
+async def events(root: Controller, **query: Any) -> list[history_pb2.NodeEvent]:
     """All pages."""
     request = node_pb2.ListNodeEventsRequest(name=NODE, **query)
     found: list[history_pb2.NodeEvent] = []
@@ -45,7 +46,7 @@ async def events(root: Served, **query: Any) -> list[history_pb2.NodeEvent]:
         request.page_token = reply.next_page_token
 
 
-async def test_events_are_listed_newest_first_with_who_wrote_them(upgraded: Served) -> None:
+async def test_events_are_listed_newest_first_with_who_wrote_them(upgraded: Controller) -> None:
     reports = await events(upgraded, aspects=["actual_state"])
 
     assert [e.document["reported_version"] for e in reports] == ["1.4.7", "1.4.6", "1.4.5"]
@@ -62,7 +63,7 @@ async def test_events_are_listed_newest_first_with_who_wrote_them(upgraded: Serv
 
 
 async def test_an_event_of_a_later_release_is_listed_as_unknown(
-    upgraded: Served, monkeypatch: pytest.MonkeyPatch
+    upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(codec.BODY_TAGS, "unknown_state", b"\xfa\x3f")  # field 1023
     await report(upgraded, node_pb2.ActualState(), ASPECTS["unknown_state"])
@@ -72,7 +73,9 @@ async def test_an_event_of_a_later_release_is_listed_as_unknown(
     assert not newest.HasField("document")
 
 
-async def test_after_a_move_only_the_events_of_the_new_domain_are_current(upgraded: Served) -> None:
+async def test_after_a_move_only_the_events_of_the_new_domain_are_current(
+    upgraded: Controller,
+) -> None:
     creation = domain_pb2.CreateDomainRequest(domain_id="edge-a1")
     creation.spec.parent = "global"
     await upgraded.stub.CreateDomain(creation)
@@ -90,7 +93,7 @@ async def test_after_a_move_only_the_events_of_the_new_domain_are_current(upgrad
 
 
 @pytest.mark.parametrize("page_size", [1, 2, 3, 100])
-async def test_pages_of_events_join_to_all_of_them(upgraded: Served, page_size: int) -> None:
+async def test_pages_of_events_join_to_all_of_them(upgraded: Controller, page_size: int) -> None:
     await upgraded.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(
             node=node_pb2.Node(name=NODE, spec=node_pb2.NodeSpec(zone="north"))
@@ -108,13 +111,13 @@ async def test_pages_of_events_join_to_all_of_them(upgraded: Served, page_size: 
     assert len({(e.aspect, e.sequence) for e in found}) == len(found)
 
 
-async def test_a_deleted_node_keeps_its_events(upgraded: Served) -> None:
+async def test_a_deleted_node_keeps_its_events(upgraded: Controller) -> None:
     before = len(await events(upgraded))
     await upgraded.stub.DeleteNode(node_pb2.DeleteNodeRequest(name=NODE))
     assert len(await events(upgraded)) == before + 1
 
 
-async def test_events_of_a_time_are_those_received_then(upgraded: Served) -> None:
+async def test_events_of_a_time_are_those_received_then(upgraded: Controller) -> None:
     reports = await events(upgraded, aspects=["actual_state"])
     middle = reports[1].receive_time
     within = await events(
@@ -129,7 +132,7 @@ async def test_events_of_a_time_are_those_received_then(upgraded: Served) -> Non
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "aspects")
 
 
-async def test_events_of_the_node_are_history_only(upgraded: Served) -> None:
+async def test_events_of_the_node_are_history_only(upgraded: Controller) -> None:
     """They are listed, by severity if wanted, and touch neither the twin nor a read model."""
     before = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     for severity in (INFO, ERROR, INFO):
@@ -150,7 +153,7 @@ async def test_events_of_the_node_are_history_only(upgraded: Served) -> None:
 
 
 async def test_a_page_ends_where_reading_takes_long_and_the_next_goes_on(
-    upgraded: Served, monkeypatch: pytest.MonkeyPatch
+    upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = await events(upgraded)
     monkeypatch.setattr(node_past, "MAX_LOOKS", 1)
@@ -160,13 +163,13 @@ async def test_a_page_ends_where_reading_takes_long_and_the_next_goes_on(
     assert await events(upgraded) == whole
 
 
-async def test_a_made_up_token_is_refused(upgraded: Served) -> None:
+async def test_a_made_up_token_is_refused(upgraded: Controller) -> None:
     request = node_pb2.ListNodeEventsRequest(name=NODE, page_token="made-up")
     code, info, _ = await refusal(upgraded.stub.ListNodeEvents(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
-async def test_a_node_is_shown_as_it_was(root: Served) -> None:
+async def test_a_node_is_shown_as_it_was(root: Controller) -> None:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"))
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.target_version = "1.0.0"
@@ -198,7 +201,7 @@ async def test_a_node_is_shown_as_it_was(root: Served) -> None:
 
 
 async def test_times_without_an_answer_are_refused(
-    upgraded: Served, monkeypatch: pytest.MonkeyPatch
+    upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=1))
     code, _, _ = await refusal(upgraded.stub.GetNode(before))
@@ -214,7 +217,7 @@ async def test_times_without_an_answer_are_refused(
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_the_past_is_what_was_present_then(root: Served, seed: int) -> None:
+async def test_the_past_is_what_was_present_then(root: Controller, seed: int) -> None:
     """On a random history, facts read back to a commit are those of the state folded up to it."""
     made = RandomFleet(seed, nodes=5)
     replica = root.replica
@@ -242,7 +245,7 @@ async def test_the_past_is_what_was_present_then(root: Served, seed: int) -> Non
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_a_list_of_the_past_is_what_was_listed_then(root: Served, seed: int) -> None:
+async def test_a_list_of_the_past_is_what_was_listed_then(root: Controller, seed: int) -> None:
     """On a random history, all nodes read back at once, by the log since, are those of the state folded up to then."""
     made = RandomFleet(seed, nodes=5)
     replica = root.replica
@@ -270,7 +273,7 @@ async def test_a_list_of_the_past_is_what_was_listed_then(root: Served, seed: in
         assert not wanted
 
 
-async def test_a_list_is_filtered_ordered_and_paged_by_what_was(root: Served) -> None:
+async def test_a_list_is_filtered_ordered_and_paged_by_what_was(root: Controller) -> None:
     for node in ("n1", "n2", "n3"):
         await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node))
     spec = node_pb2.NodeSpec(tags=["lab"])
@@ -304,7 +307,7 @@ async def test_a_list_is_filtered_ordered_and_paged_by_what_was(root: Served) ->
 
 
 async def test_a_list_of_the_past_that_is_too_wide_or_too_far_is_refused(
-    upgraded: Served, monkeypatch: pytest.MonkeyPatch
+    upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = node_pb2.ListNodesRequest(as_of_time=Timestamp(seconds=1))
     assert not (await upgraded.stub.ListNodes(request)).nodes
@@ -328,7 +331,7 @@ def _all_nodes(state: Any, now_ms: int) -> dict[str, node_pb2.Node]:
     return found
 
 
-async def test_updates_are_shown_from_the_delivery_on(root: Served) -> None:
+async def test_updates_are_shown_from_the_delivery_on(root: Controller) -> None:
     spec = node_pb2.NodeSpec()
     spec.hardware.firmware_baseline, spec.hardware.qc_signature = "1.0", "ed25519:ab"
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", spec=spec))

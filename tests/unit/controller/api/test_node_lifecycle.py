@@ -14,14 +14,15 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, refusal, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import DEADLINE_S
 
 ALICE = (("souverix-principal", "user:alice"),)
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with the node n1, just registered."""
     async with root_served(tmp_path) as served:
         hardware = supply_chain_pb2.HardwareIdentity(serial="HW-1")
@@ -39,7 +40,7 @@ def asking(transition: str, **fields: Any) -> node_pb2.TransitionNodeRequest:
     )
 
 
-async def move(controller: Served, *transitions: str, **fields: Any) -> Any:
+async def move(controller: Controller, *transitions: str, **fields: Any) -> Any:
     reply = None
     for transition in transitions:
         request = asking(transition, **fields)
@@ -47,14 +48,14 @@ async def move(controller: Served, *transitions: str, **fields: Any) -> Any:
     return reply
 
 
-async def timeline(controller: Served) -> list[Any]:
+async def timeline(controller: Controller) -> list[Any]:
     """The states that the node has entered, oldest first."""
     request = node_pb2.ListNodeEventsRequest(name="nodes/n1", aspects=["lifecycle"])
     events = reversed((await controller.stub.ListNodeEvents(request)).events)
     return [ParseDict(MessageToDict(e.document), lifecycle_pb2.LifecycleState()) for e in events]
 
 
-async def test_a_node_tells_which_transitions_its_state_allows(controller: Served) -> None:
+async def test_a_node_tells_which_transitions_its_state_allows(controller: Controller) -> None:
     await move(controller, "ENROLL", "ACTIVATE")
     await move(controller, "QUARANTINE", reason="a bad seal", exit_condition="a good one")
     reply = await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
@@ -64,7 +65,7 @@ async def test_a_node_tells_which_transitions_its_state_allows(controller: Serve
 
 
 async def test_a_node_is_enrolled_activated_and_quarantined_with_a_timeline(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await move(controller, "ENROLL", "ACTIVATE")
     reply = await move(
@@ -88,7 +89,7 @@ async def test_a_node_is_enrolled_activated_and_quarantined_with_a_timeline(
     assert [(p.phase, p.node_count) for p in summary.phases] == [(lifecycle.phase, 1)]
 
 
-async def test_an_illegal_transition_is_refused_with_the_legal_ones(controller: Served) -> None:
+async def test_an_illegal_transition_is_refused_with_the_legal_ones(controller: Controller) -> None:
     code, info, message = await refusal(controller.stub.TransitionNode(asking("ACTIVATE")))
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     assert info.metadata["state"] == "PROVISIONING"
@@ -106,12 +107,16 @@ async def test_an_illegal_transition_is_refused_with_the_legal_ones(controller: 
         (asking("ENTER_MAINTENANCE"), "expire_time"),
     ],
 )
-async def test_bad_input_is_refused_by_field(controller: Served, request_: Any, field: str) -> None:
+async def test_bad_input_is_refused_by_field(
+    controller: Controller, request_: Any, field: str
+) -> None:
     code, info, _ = await refusal(controller.stub.TransitionNode(request_))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_etags_requests_and_validation_work_as_for_other_writes(controller: Served) -> None:
+async def test_etags_requests_and_validation_work_as_for_other_writes(
+    controller: Controller,
+) -> None:
     stale = asking("ENROLL", etag="stale")
     code, _, _ = await refusal(controller.stub.TransitionNode(stale))
     assert code is grpc.StatusCode.ABORTED
@@ -126,7 +131,7 @@ async def test_etags_requests_and_validation_work_as_for_other_writes(controller
     assert (await controller.stub.TransitionNode(unchanged)).node.etag != first.node.etag
 
 
-async def test_maintenance_ends_by_itself(controller: Served) -> None:
+async def test_maintenance_ends_by_itself(controller: Controller) -> None:
     await move(controller, "ENROLL", "ACTIVATE")
     request = asking("ENTER_MAINTENANCE", reason="new fan")
     request.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + 300)
@@ -144,7 +149,7 @@ async def test_maintenance_ends_by_itself(controller: Served) -> None:
 
 
 async def test_a_clock_that_jumps_ahead_for_a_while_ends_no_maintenance(
-    controller: Served, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2"))
     true_ns, ends_ms = time.time_ns, {"nodes/n1": 3_600_000, "nodes/n2": 2_000}
@@ -170,7 +175,7 @@ async def test_a_clock_that_jumps_ahead_for_a_while_ends_no_maintenance(
     assert await state("nodes/n1") == "MAINTENANCE_SCHEDULED"
 
 
-async def test_replaced_hardware_leaves_the_twin_and_its_history(controller: Served) -> None:
+async def test_replaced_hardware_leaves_the_twin_and_its_history(controller: Controller) -> None:
     await move(controller, "ENROLL")
     fresh = supply_chain_pb2.HardwareIdentity(serial="HW-2")
     reply = await move(controller, "REPLACE_HARDWARE", reason="broken", hardware=fresh)

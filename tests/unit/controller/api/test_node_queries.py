@@ -7,11 +7,12 @@ import grpc
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, drift_pb2, node_pb2, policy_pb2, reads_pb2
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
 
 
-async def register(root: Served, *ids: str, tags: list[str] | None = None) -> None:
+async def register(root: Controller, *ids: str, tags: list[str] | None = None) -> None:
     items = [
         node_pb2.CreateNodeRequest(
             node_id=node_id,
@@ -24,14 +25,14 @@ async def register(root: Served, *ids: str, tags: list[str] | None = None) -> No
     assert all(result.status.code == 0 for result in reply.results)
 
 
-async def report(root: Served, node: str, version: str) -> None:
+async def report(root: Controller, node: str, version: str) -> None:
     body = node_pb2.ActualState(reported_version=version)
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal=f"node:{node}")
     )
 
 
-async def listed(root: Served, **query: object) -> node_pb2.ListNodesResponse:
+async def listed(root: Controller, **query: object) -> node_pb2.ListNodesResponse:
     reply: node_pb2.ListNodesResponse = await root.stub.ListNodes(
         node_pb2.ListNodesRequest(**query)  # type: ignore[arg-type]
     )
@@ -42,7 +43,9 @@ def ids(reply: node_pb2.ListNodesResponse) -> list[str]:
     return [node.id for node in reply.nodes]
 
 
-async def test_filter_holds_beside_the_other_fields_and_matches_are_counted(root: Served) -> None:
+async def test_filter_holds_beside_the_other_fields_and_matches_are_counted(
+    root: Controller,
+) -> None:
     await register(root, "a", "b", "c", tags=["lab"])
     await register(root, "d")
     for node, version in (("a", "1.4.9"), ("b", "1.4.10"), ("d", "1.4.9")):
@@ -57,7 +60,7 @@ async def test_filter_holds_beside_the_other_fields_and_matches_are_counted(root
     assert first.read_model.next_offset == root.replica.state.next_offset
 
 
-async def test_order_goes_on_over_pages_and_tokens_belong_to_it(root: Served) -> None:
+async def test_order_goes_on_over_pages_and_tokens_belong_to_it(root: Controller) -> None:
     await register(root, "a", "b", "c", "d")
     for node, version in (("a", "1.4.10"), ("b", "2.0.0"), ("c", "1.4.9")):
         await report(root, node, version)
@@ -74,7 +77,9 @@ async def test_order_goes_on_over_pages_and_tokens_belong_to_it(root: Served) ->
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
-async def test_nodes_with_large_configurations_are_listed_on_shorter_pages(root: Served) -> None:
+async def test_nodes_with_large_configurations_are_listed_on_shorter_pages(
+    root: Controller,
+) -> None:
     desired = node_pb2.DesiredState()
     desired.configuration.update({"text": "x" * 60_000})
     names = [f"n{number:02}" for number in range(50)]
@@ -98,7 +103,7 @@ async def test_nodes_with_large_configurations_are_listed_on_shorter_pages(root:
     assert found == names[::-1]
 
 
-async def test_lists_show_drift_without_details_as_single_reads_do(root: Served) -> None:
+async def test_lists_show_drift_without_details_as_single_reads_do(root: Controller) -> None:
     await register(root, "a", "b")
     await report(root, "a", "1.3.0")
 
@@ -112,7 +117,7 @@ async def test_lists_show_drift_without_details_as_single_reads_do(root: Served)
         assert node.drift == alone
 
 
-async def test_refused_filters_and_orders_name_the_field(root: Served) -> None:
+async def test_refused_filters_and_orders_name_the_field(root: Controller) -> None:
     for query in ({"filter": "colour = red"}, {"order_by": "colour"}):
         request = node_pb2.ListNodesRequest(**query)  # type: ignore[arg-type]
         code, info, text = await refusal(root.stub.ListNodes(request))
@@ -125,7 +130,7 @@ async def test_refused_filters_and_orders_name_the_field(root: Served) -> None:
 
 
 async def test_watch_with_a_filter_shows_what_comes_to_match_and_what_ceases_to(
-    root: Served,
+    root: Controller,
 ) -> None:
     await register(root, "a", "b")
     await report(root, "a", "1.3.0")
@@ -147,7 +152,7 @@ async def test_watch_with_a_filter_shows_what_comes_to_match_and_what_ceases_to(
     watch.cancel()
 
 
-async def test_deleted_nodes_are_gone_and_modes_are_found(root: Served) -> None:
+async def test_deleted_nodes_are_gone_and_modes_are_found(root: Controller) -> None:
     await register(root, "a", "b")
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
     for node in ("a", "b"):
@@ -164,7 +169,7 @@ async def test_deleted_nodes_are_gone_and_modes_are_found(root: Served) -> None:
     assert (await listed(root)).total_size == 1
 
 
-async def test_lists_and_watches_show_the_version_that_a_policy_demands(root: Served) -> None:
+async def test_lists_and_watches_show_the_version_that_a_policy_demands(root: Controller) -> None:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="a"))
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.target_version = "2.0.0"
@@ -179,7 +184,7 @@ async def test_lists_and_watches_show_the_version_that_a_policy_demands(root: Se
     assert node.effective_desired_state.desired_state.target_version == "2.0.0"
 
 
-async def test_nodes_are_counted_now_and_at_a_past_time(root: Served) -> None:
+async def test_nodes_are_counted_now_and_at_a_past_time(root: Controller) -> None:
     await register(root, "a", "b", "c", tags=["lab"])
     await register(root, "d")
     for node, version in (("a", "1.4.9"), ("b", "1.4.10"), ("c", "1.4.10"), ("d", "1.4.9")):

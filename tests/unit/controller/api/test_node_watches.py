@@ -6,7 +6,8 @@ from typing import Any
 import grpc
 
 from souverix.v1 import domain_pb2, node_pb2, reads_pb2
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -24,7 +25,9 @@ async def until_bookmark(stream: Any) -> tuple[list[Any], str]:
         steps.append(step)
 
 
-async def create(root: Served, node_id: str, domain: str = "", tags: tuple[str, ...] = ()) -> None:
+async def create(
+    root: Controller, node_id: str, domain: str = "", tags: tuple[str, ...] = ()
+) -> None:
     await root.stub.CreateNode(
         node_pb2.CreateNodeRequest(
             node_id=node_id, domain=domain, spec=node_pb2.NodeSpec(tags=tags)
@@ -32,7 +35,7 @@ async def create(root: Served, node_id: str, domain: str = "", tags: tuple[str, 
     )
 
 
-async def set_tags(root: Served, node_id: str, *tags: str) -> None:
+async def set_tags(root: Controller, node_id: str, *tags: str) -> None:
     await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(
             node=node_pb2.Node(name=f"nodes/{node_id}", spec=node_pb2.NodeSpec(tags=tags)),
@@ -41,13 +44,13 @@ async def set_tags(root: Served, node_id: str, *tags: str) -> None:
     )
 
 
-async def create_domain(root: Served, domain: str) -> None:
+async def create_domain(root: Controller, domain: str) -> None:
     request = domain_pb2.CreateDomainRequest(domain_id=domain)
     request.spec.parent = "global"
     await root.stub.CreateDomain(request)
 
 
-async def test_watch_sends_the_state_then_a_bookmark_then_changes(root: Served) -> None:
+async def test_watch_sends_the_state_then_a_bookmark_then_changes(root: Controller) -> None:
     await create(root, "b")
     await create(root, "a")
     stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest())
@@ -66,7 +69,7 @@ async def test_watch_sends_the_state_then_a_bookmark_then_changes(root: Served) 
 
 
 async def test_node_that_moves_out_or_stops_matching_is_removed_with_the_cause(
-    root: Served,
+    root: Controller,
 ) -> None:
     await create_domain(root, "edge-a1")
     await create_domain(root, "edge-a2")
@@ -89,7 +92,7 @@ async def test_node_that_moves_out_or_stops_matching_is_removed_with_the_cause(
     assert matched.changed.id == "n2"
 
 
-async def test_resumed_watch_sends_what_changed_meanwhile_and_no_more(root: Served) -> None:
+async def test_resumed_watch_sends_what_changed_meanwhile_and_no_more(root: Controller) -> None:
     for node_id in ("a", "b", "c"):
         await create(root, node_id)
     stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest())
@@ -105,7 +108,7 @@ async def test_resumed_watch_sends_what_changed_meanwhile_and_no_more(root: Serv
     assert [step.changed.id or step.deleted for step in steps] == ["b", "nodes/c"]
 
 
-async def test_token_of_another_watch_or_log_ends_out_of_range(root: Served) -> None:
+async def test_token_of_another_watch_or_log_ends_out_of_range(root: Controller) -> None:
     stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest())
     _, token = await until_bookmark(stream)
     stream.cancel()
@@ -118,7 +121,7 @@ async def test_token_of_another_watch_or_log_ends_out_of_range(root: Served) -> 
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_changes_that_the_read_mask_hides_are_left_out(root: Served) -> None:
+async def test_changes_that_the_read_mask_hides_are_left_out(root: Controller) -> None:
     await create(root, "a")
     mask = {"paths": ["spec.tags"]}
     stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest(read_mask=mask))

@@ -11,18 +11,19 @@ from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.v1 import authority_pb2, domain_pb2, lifecycle_pb2, node_pb2
-from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
 
 WHOLE = FieldMask(paths=["spec", "desired_state"])
 
 
-async def create(root: Served, node_id: str = "n1", **fields: object) -> node_pb2.Node:
+async def create(root: Controller, node_id: str = "n1", **fields: object) -> node_pb2.Node:
     reply = await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node_id, **fields))  # type: ignore[arg-type]
     node: node_pb2.Node = reply.node
     return node
 
 
-async def test_created_node_is_shown_with_its_facts(root: Served) -> None:
+async def test_created_node_is_shown_with_its_facts(root: Controller) -> None:
     reply = await root.stub.CreateNode(
         node_pb2.CreateNodeRequest(
             node_id="n1",
@@ -52,7 +53,7 @@ async def test_created_node_is_shown_with_its_facts(root: Served) -> None:
     ).node.etag == node.etag
 
 
-async def test_id_is_never_used_again(root: Served) -> None:
+async def test_id_is_never_used_again(root: Controller) -> None:
     await create(root)
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1"))
 
@@ -61,7 +62,7 @@ async def test_id_is_never_used_again(root: Served) -> None:
     assert (code, info.reason) == (grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS")
 
 
-async def test_server_makes_an_id_and_the_same_again_for_a_repeat(root: Served) -> None:
+async def test_server_makes_an_id_and_the_same_again_for_a_repeat(root: Controller) -> None:
     request = node_pb2.CreateNodeRequest(request_id="r-1")
 
     first = await root.stub.CreateNode(request)
@@ -72,7 +73,9 @@ async def test_server_makes_an_id_and_the_same_again_for_a_repeat(root: Served) 
     assert second.receipt.commit_offset == first.receipt.commit_offset
 
 
-async def test_validate_only_shows_the_node_as_it_would_be_and_writes_nothing(root: Served) -> None:
+async def test_validate_only_shows_the_node_as_it_would_be_and_writes_nothing(
+    root: Controller,
+) -> None:
     before = root.replica.state.next_offset
 
     reply = await root.stub.CreateNode(
@@ -88,7 +91,7 @@ async def test_validate_only_shows_the_node_as_it_would_be_and_writes_nothing(ro
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_bad_field_is_named(root: Served) -> None:
+async def test_bad_field_is_named(root: Controller) -> None:
     for request, field in (
         (node_pb2.CreateNodeRequest(node_id="N_1"), "node_id"),
         (node_pb2.CreateNodeRequest(domain="a/b"), "domain"),
@@ -126,7 +129,7 @@ async def test_bad_field_is_named(root: Served) -> None:
         assert field in message
 
 
-async def test_update_changes_what_the_mask_names(root: Served) -> None:
+async def test_update_changes_what_the_mask_names(root: Controller) -> None:
     await create(root, spec=node_pb2.NodeSpec(display_name="one", region="north", tags=["a"]))
 
     reply = await root.stub.UpdateNode(
@@ -152,7 +155,7 @@ async def test_update_changes_what_the_mask_names(root: Served) -> None:
     ],
 )
 async def test_a_mask_that_names_what_cannot_be_changed_is_refused_with_its_path(
-    root: Served, path: str, problem: str
+    root: Controller, path: str, problem: str
 ) -> None:
     await create(root)
     request = node_pb2.UpdateNodeRequest(
@@ -163,7 +166,7 @@ async def test_a_mask_that_names_what_cannot_be_changed_is_refused_with_its_path
     assert problem in message
 
 
-async def test_update_without_mask_changes_the_fields_that_are_set(root: Served) -> None:
+async def test_update_without_mask_changes_the_fields_that_are_set(root: Controller) -> None:
     await create(root, spec=node_pb2.NodeSpec(display_name="one", tags=["a"]))
 
     reply = await root.stub.UpdateNode(
@@ -175,7 +178,7 @@ async def test_update_without_mask_changes_the_fields_that_are_set(root: Served)
     assert reply.node.spec == node_pb2.NodeSpec(display_name="one", tags=["b"])
 
 
-async def test_stale_etag_is_refused_and_the_present_one_named(root: Served) -> None:
+async def test_stale_etag_is_refused_and_the_present_one_named(root: Controller) -> None:
     old = await create(root)
     new = await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(
@@ -199,7 +202,7 @@ async def test_stale_etag_is_refused_and_the_present_one_named(root: Served) -> 
     assert info.metadata["etag"] == new.node.etag != old.etag
 
 
-async def test_configuration_gets_its_hash(root: Served) -> None:
+async def test_configuration_gets_its_hash(root: Controller) -> None:
     await create(root)
     desired = node_pb2.DesiredState(config_name="c1")
     desired.configuration.update({"b": 1, "a": [True, None, "ü"]})
@@ -212,7 +215,7 @@ async def test_configuration_gets_its_hash(root: Served) -> None:
     assert reply.node.authority.HasField("last_authoritative_update_time")
 
 
-async def test_a_node_that_was_read_and_changed_can_be_written_back(root: Served) -> None:
+async def test_a_node_that_was_read_and_changed_can_be_written_back(root: Controller) -> None:
     desired = node_pb2.DesiredState()
     desired.configuration.update({"a": 1})
     node = await create(root, desired_state=desired)
@@ -228,7 +231,7 @@ async def test_a_node_that_was_read_and_changed_can_be_written_back(root: Served
     assert not (await root.stub.UpdateNode(cleared)).node.HasField("desired_state")
 
 
-async def test_desired_state_replaced_by_nothing_is_declared_no_more(root: Served) -> None:
+async def test_desired_state_replaced_by_nothing_is_declared_no_more(root: Controller) -> None:
     await create(root, desired_state=node_pb2.DesiredState(target_version="v1"))
 
     reply = await root.stub.UpdateNode(
@@ -240,7 +243,7 @@ async def test_desired_state_replaced_by_nothing_is_declared_no_more(root: Serve
     assert not reply.node.HasField("desired_state")
 
 
-async def test_a_new_version_keeps_the_configuration(root: Served) -> None:
+async def test_a_new_version_keeps_the_configuration(root: Controller) -> None:
     declared = node_pb2.DesiredState(target_version="v1", config_name="c1")
     declared.configuration.update({"b": 1})
     before = (await create(root, desired_state=declared)).desired_state
@@ -264,7 +267,7 @@ async def test_a_new_version_keeps_the_configuration(root: Served) -> None:
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec")
 
 
-async def test_each_item_of_a_batch_keeps_what_it_does_not_name(root: Served) -> None:
+async def test_each_item_of_a_batch_keeps_what_it_does_not_name(root: Controller) -> None:
     await create(root, desired_state=node_pb2.DesiredState(policy="base"))
     item = node_pb2.UpdateNodeRequest(
         node=node_pb2.Node(
@@ -277,7 +280,7 @@ async def test_each_item_of_a_batch_keeps_what_it_does_not_name(root: Served) ->
     assert node.desired_state == node_pb2.DesiredState(policy="base", target_version="v2")
 
 
-async def test_request_id_of_another_request_is_refused(root: Served) -> None:
+async def test_request_id_of_another_request_is_refused(root: Controller) -> None:
     await create(root, "n1", request_id="r-1")
 
     code, info, _ = await refusal(
@@ -287,7 +290,7 @@ async def test_request_id_of_another_request_is_refused(root: Served) -> None:
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
 
 
-async def test_repeated_deletion_is_the_earlier_outcome(root: Served) -> None:
+async def test_repeated_deletion_is_the_earlier_outcome(root: Controller) -> None:
     await create(root)
     request = node_pb2.DeleteNodeRequest(name="nodes/n1", request_id="r-2")
 
@@ -299,7 +302,7 @@ async def test_repeated_deletion_is_the_earlier_outcome(root: Served) -> None:
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_durability_at_an_unknown_level_is_refused(root: Served) -> None:
+async def test_durability_at_an_unknown_level_is_refused(root: Controller) -> None:
     code, _, message = await refusal(
         root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", durable_at="edge-a1"))
     )
@@ -308,7 +311,7 @@ async def test_durability_at_an_unknown_level_is_refused(root: Served) -> None:
     assert "durable_at" in message
 
 
-async def test_read_mask_leaves_out_the_rest(root: Served) -> None:
+async def test_read_mask_leaves_out_the_rest(root: Controller) -> None:
     await create(root, spec=node_pb2.NodeSpec(region="north"))
 
     reply = await root.stub.GetNode(
@@ -324,7 +327,7 @@ async def test_read_mask_leaves_out_the_rest(root: Served) -> None:
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "read_mask")
 
 
-async def test_moved_node_lives_in_its_new_domain_with_the_next_epoch(root: Served) -> None:
+async def test_moved_node_lives_in_its_new_domain_with_the_next_epoch(root: Controller) -> None:
     for domain in ("edge-a1", "edge-a2"):
         creation = domain_pb2.CreateDomainRequest(domain_id=domain)
         creation.spec.parent = "global"
@@ -386,15 +389,15 @@ async def test_autonomy_is_asked_for_what_is_written(tmp_path: Path) -> None:
 async def test_write_is_forwarded_to_the_master_with_the_id_filled_in(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy()
     async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
-        zone.forwarder.up.add("global-control")
-        zone.forwarder.answer = node_pb2.CreateNodeResponse(
+        zone.scripted.up.add("global-control")
+        zone.scripted.answer = node_pb2.CreateNodeResponse(
             node=node_pb2.Node(id="there")
         ).SerializeToString()
 
         reply = await zone.stub.CreateNode(node_pb2.CreateNodeRequest())
 
         assert reply.node.id == "there"
-        [(controller, method, sent)] = zone.forwarder.asked
+        [(controller, method, sent)] = zone.scripted.asked
         assert (controller, method) == (
             "global-control",
             "/souverix.v1.NodeService/CreateNode",

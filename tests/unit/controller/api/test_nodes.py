@@ -4,6 +4,8 @@ import hashlib
 
 import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 
 from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, INVENTORY, LINK_STATE
 from federation.events.identifiers import Aspect
@@ -15,27 +17,26 @@ from souverix.v1 import (
     reconnect_pb2,
     supply_chain_pb2,
 )
-from tests.unit.controller.api.served import Served, refusal
 
 
-async def create_nodes(root: Served, *creations: node_pb2.CreateNodeRequest) -> None:
+async def create_nodes(root: Controller, *creations: node_pb2.CreateNodeRequest) -> None:
     reply = await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations))
     assert all(result.status.code == 0 for result in reply.results)
 
 
-async def report(root: Served, node: str, aspect: Aspect, body: object) -> None:
+async def report(root: Controller, node: str, aspect: Aspect, body: object) -> None:
     """What the node link writes of a node."""
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", aspect, body, principal=f"node:{node}")
     )
 
 
-async def ids(root: Served, **query: object) -> list[str]:
+async def ids(root: Controller, **query: object) -> list[str]:
     reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(**query))  # type: ignore[arg-type]
     return [node.id for node in reply.nodes]
 
 
-async def test_pages_are_ordered_by_id_and_end(root: Served) -> None:
+async def test_pages_are_ordered_by_id_and_end(root: Controller) -> None:
     await create_nodes(
         root, *(node_pb2.CreateNodeRequest(node_id=f"n{i:02}") for i in reversed(range(25)))
     )
@@ -53,7 +54,7 @@ async def test_pages_are_ordered_by_id_and_end(root: Served) -> None:
     assert reply.HasField("as_of_time")
 
 
-async def test_token_of_another_query_is_refused(root: Served) -> None:
+async def test_token_of_another_query_is_refused(root: Controller) -> None:
     await create_nodes(root, *(node_pb2.CreateNodeRequest(node_id=f"n{i}") for i in range(3)))
     reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=1))
 
@@ -65,7 +66,7 @@ async def test_token_of_another_query_is_refused(root: Served) -> None:
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
-async def test_filters_hold_together(root: Served) -> None:
+async def test_filters_hold_together(root: Controller) -> None:
     await create_nodes(
         root,
         node_pb2.CreateNodeRequest(node_id="a", spec=node_pb2.NodeSpec(tags=["x", "y"])),
@@ -86,7 +87,7 @@ async def test_filters_hold_together(root: Served) -> None:
         assert await ids(root, filter=condition) == fitting
 
 
-async def test_hardware_is_found_by_serial_and_by_batch(root: Served) -> None:
+async def test_hardware_is_found_by_serial_and_by_batch(root: Controller) -> None:
     for node, serial, batch in (("a", "S-1", "B-1"), ("b", "S-2", "B-1"), ("c", "S-11", "B-2")):
         hardware = supply_chain_pb2.HardwareIdentity(serial=serial, batch_id=batch)
         spec = node_pb2.NodeSpec(hardware=hardware)
@@ -102,7 +103,7 @@ async def test_hardware_is_found_by_serial_and_by_batch(root: Served) -> None:
         assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_subtree_is_looked_at_when_asked_for(root: Served) -> None:
+async def test_subtree_is_looked_at_when_asked_for(root: Controller) -> None:
     creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
     creation.spec.parent = "global"
     await root.stub.CreateDomain(creation)
@@ -118,14 +119,14 @@ async def test_subtree_is_looked_at_when_asked_for(root: Served) -> None:
     assert await ids(root, domain="region-a") == ["below"]
 
 
-async def test_negative_page_size_and_unknown_domain_are_refused(root: Served) -> None:
+async def test_negative_page_size_and_unknown_domain_are_refused(root: Controller) -> None:
     code, info, _ = await refusal(root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=-1)))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
     code, _, _ = await refusal(root.stub.ListNodes(node_pb2.ListNodesRequest(domain="nowhere")))
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_reports_are_in_the_twin_and_listed_newest_first(root: Served) -> None:
+async def test_reports_are_in_the_twin_and_listed_newest_first(root: Controller) -> None:
     await create_nodes(root, node_pb2.CreateNodeRequest(node_id="n1"))
     await report(root, "n1", INVENTORY, observation_pb2.Inventory(hostname="h1"))
     await report(root, "n1", ACTUAL_STATE, node_pb2.ActualState(reported_version="v1"))
@@ -142,7 +143,7 @@ async def test_reports_are_in_the_twin_and_listed_newest_first(root: Served) -> 
     assert node.observations.last_snapshot_ref.endswith(f".inventory.{inventory.sequence}")
 
 
-async def test_blob_is_read_chunk_by_chunk_and_from_an_offset(root: Served) -> None:
+async def test_blob_is_read_chunk_by_chunk_and_from_an_offset(root: Controller) -> None:
     chunks = [b"a" * 1000, b"b" * 500]
     digests = ["sha256:" + hashlib.sha256(chunk).hexdigest() for chunk in chunks]
     whole = "sha256:" + hashlib.sha256(b"".join(chunks)).hexdigest()
@@ -166,7 +167,7 @@ async def test_blob_is_read_chunk_by_chunk_and_from_an_offset(root: Served) -> N
     assert [piece.data async for piece in single] == [chunks[1]]
 
 
-async def test_blob_that_is_not_here_is_not_found(root: Served) -> None:
+async def test_blob_that_is_not_here_is_not_found(root: Controller) -> None:
     for digest, wanted in (
         ("sha256:" + "0" * 64, grpc.StatusCode.NOT_FOUND),
         ("sha256:zz", grpc.StatusCode.INVALID_ARGUMENT),
@@ -176,7 +177,7 @@ async def test_blob_that_is_not_here_is_not_found(root: Served) -> None:
         assert code is wanted
 
 
-async def test_read_mask_of_a_list_applies_to_each_node(root: Served) -> None:
+async def test_read_mask_of_a_list_applies_to_each_node(root: Controller) -> None:
     await create_nodes(
         root, node_pb2.CreateNodeRequest(node_id="a"), node_pb2.CreateNodeRequest(node_id="b")
     )
@@ -186,7 +187,7 @@ async def test_read_mask_of_a_list_applies_to_each_node(root: Served) -> None:
     assert list(reply.nodes) == [node_pb2.Node(id="a"), node_pb2.Node(id="b")]
 
 
-async def test_lists_leave_out_the_certificates_of_keys(root: Served) -> None:
+async def test_lists_leave_out_the_certificates_of_keys(root: Controller) -> None:
     await create_nodes(root, node_pb2.CreateNodeRequest(node_id="n1"))
     key = reconnect_pb2.AgentKey()
     key.encryption_key.public_key, key.encryption_key.certificates[:] = b"k", [b"leaf"]

@@ -22,7 +22,8 @@ from tests.unit.controller.api.attention_steps import (
     link,
     report,
 )
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 
 ANY_STATE = [attention_pb2.ATTENTION_STATE_OPEN, attention_pb2.ATTENTION_STATE_ACKNOWLEDGED]
 
@@ -43,7 +44,7 @@ def told(item: attention_pb2.AttentionItem) -> attention_pb2.AttentionItem:
     return item
 
 
-async def test_items_of_the_past_are_those_that_were_listed_then(root: Served) -> None:
+async def test_items_of_the_past_are_those_that_were_listed_then(root: Controller) -> None:
     await create(root, "gone", "drifts", "later")
     await link(root, "gone", DISCONNECTED)
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
@@ -65,7 +66,7 @@ async def test_items_of_the_past_are_those_that_were_listed_then(root: Served) -
     assert {each.state for each in past} == set(ANY_STATE)
 
 
-async def test_kinds_that_are_not_in_the_log_are_named(root: Served) -> None:
+async def test_kinds_that_are_not_in_the_log_are_named(root: Controller) -> None:
     request = attention_pb2.ListAttentionItemsRequest(as_of_time=await moment())
     reply = await root.stub.ListAttentionItems(request)
     assert reply.complete
@@ -74,7 +75,7 @@ async def test_kinds_that_are_not_in_the_log_are_named(root: Served) -> None:
 
 
 async def test_times_and_domains_out_of_reach_are_refused(
-    root: Served, monkeypatch: pytest.MonkeyPatch
+    root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create(root, "n1")
     request = attention_pb2.ListAttentionItemsRequest(as_of_time=Timestamp(seconds=1))

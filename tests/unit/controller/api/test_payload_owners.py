@@ -24,7 +24,8 @@ from tests.unit.controller.api.neighbours import (
     neighbours,
     start_enforcing,
 )
-from tests.unit.controller.sync.tree import Place, tree_in
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
 from tools.lab.waiting import until
 
 CONTENT = b"the content of an artifact"
@@ -32,19 +33,19 @@ DIGEST = sha256_digest(CONTENT)
 
 
 @pytest.fixture
-async def top(tmp_path: Path) -> AsyncIterator[Place]:
+async def top(tmp_path: Path) -> AsyncIterator[Controller]:
     async with neighbours(tmp_path) as place:
         yield place
 
 
-async def upload(place: Place, domain: str = "") -> None:
+async def upload(place: Controller, domain: str = "") -> None:
     request = payload_pb2.UploadPayloadRequest(
         digest=DIGEST, size_bytes=len(CONTENT), data=CONTENT, domain=domain
     )
     await place.stub.UploadPayload(iter([request]), **ADMIN)
 
 
-async def declare(place: Place, caller: Any, domain: str) -> Any:
+async def declare(place: Controller, caller: Any, domain: str) -> Any:
     spec = artifact_pb2.ArtifactSpec(
         kind="ARTIFACT_KIND_FILES", component="c", version="1", digest=DIGEST
     )
@@ -52,7 +53,7 @@ async def declare(place: Place, caller: Any, domain: str) -> Any:
     return (await place.stub.CreateArtifact(request, **caller)).artifact
 
 
-async def gets(place: Place, domain: str, kind: str = "node") -> bool:
+async def gets(place: Controller, domain: str, kind: str = "node") -> bool:
     """Tells whether a machine with a certificate of a domain gets the payload."""
     host = place.host
     methods = PayloadMethods(place.replica, host.payloads, host.payload_rights)
@@ -66,14 +67,14 @@ async def gets(place: Place, domain: str, kind: str = "node") -> bool:
 
 
 @pytest.mark.parametrize("kind", ["node", "relay", "controller"])
-async def test_machines_get_no_payload_of_a_sibling(top: Place, kind: str) -> None:
+async def test_machines_get_no_payload_of_a_sibling(top: Controller, kind: str) -> None:
     await upload(top)
     await declare(top, ADMIN, THEIRS)
     assert await gets(top, THEIRS, kind)
     assert not await gets(top, OURS, kind)
 
 
-async def test_an_artifact_of_ones_own_gives_no_right_but_an_upload_does(top: Place) -> None:
+async def test_an_artifact_of_ones_own_gives_no_right_but_an_upload_does(top: Controller) -> None:
     await upload(top, THEIRS)
     artifact = await declare(top, ALICE, OURS)
     assert not await gets(top, OURS)
@@ -84,7 +85,7 @@ async def test_an_artifact_of_ones_own_gives_no_right_but_an_upload_does(top: Pl
     assert await gets(top, OURS)
 
 
-async def test_an_artifact_above_gives_a_right_while_it_exists(top: Place) -> None:
+async def test_an_artifact_above_gives_a_right_while_it_exists(top: Controller) -> None:
     await upload(top)
     assert not await gets(top, OURS)
     artifact = await declare(top, ADMIN, "global")
@@ -112,7 +113,7 @@ async def test_a_region_passes_on_a_copy_only_to_its_owners(tmp_path: Path) -> N
             await gets(region, OURS, "controller")
 
 
-async def export(place: Place, domain: str) -> tuple[bytes, dict[str, int]]:
+async def export(place: Controller, domain: str) -> tuple[bytes, dict[str, int]]:
     """Returns a bundle for a child, and the state of each payload that the child needs."""
     request = controller_pb2.ExportBundleRequest(audience=f"{domain}-control", full=True)
     replies = [reply async for reply in place.stub.ExportBundle(request, **ADMIN)]
@@ -120,7 +121,7 @@ async def export(place: Place, domain: str) -> tuple[bytes, dict[str, int]]:
     return b"".join(reply.data for reply in replies), states
 
 
-async def desire(place: Place, caller: Any, domain: str) -> None:
+async def desire(place: Controller, caller: Any, domain: str) -> None:
     request = node_pb2.CreateNodeRequest(
         domain=domain, spec={"component_type": "c"}, desired_state={"target_version": "1"}
     )
@@ -161,7 +162,7 @@ async def test_a_bundle_brings_the_owners_of_its_payloads(tmp_path: Path) -> Non
             await gets(region, OURS, "controller")
 
 
-async def test_payloads_in_use_get_their_owners_once_after_an_upgrade(top: Place) -> None:
+async def test_payloads_in_use_get_their_owners_once_after_an_upgrade(top: Controller) -> None:
     await upload(top)
     await declare(top, ADMIN, THEIRS)
     await top.stop()

@@ -19,7 +19,8 @@ from souverix.payloads.files import PIECE_BYTES, PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
-from tests.unit.controller.api.served import Served, refusal, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import DEADLINE_S
 
 CONTENT = os.urandom(2 * PIECE_BYTES + 17)
@@ -34,20 +35,20 @@ async def pieces(
         yield payload_pb2.UploadPayloadRequest(data=content[at : at + PIECE_BYTES])
 
 
-async def look(root: Served) -> payload_pb2.Payload:
+async def look(root: Controller) -> payload_pb2.Payload:
     reply = await root.stub.GetPayload(payload_pb2.GetPayloadRequest(digest=DIGEST))
     payload: payload_pb2.Payload = reply.payload
     return payload
 
 
-async def download(root: Served, offset: int = 0, digest: str = DIGEST) -> bytes:
+async def download(root: Controller, offset: int = 0, digest: str = DIGEST) -> bytes:
     request = payload_pb2.DownloadPayloadRequest(digest=digest, offset=offset)
     return b"".join(
         [piece.data async for piece in root.stub.DownloadPayload(request, timeout=DEADLINE_S)]
     )
 
 
-async def test_an_upload_goes_on_where_it_ended(root: Served) -> None:
+async def test_an_upload_goes_on_where_it_ended(root: Controller) -> None:
     code, info, text = await refusal(root.stub.UploadPayload(pieces(CONTENT[:PIECE_BYTES])))
     assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "PAYLOAD_UNAVAILABLE"), text
     held_bytes = (await look(root)).held_bytes
@@ -64,7 +65,7 @@ async def test_an_upload_goes_on_where_it_ended(root: Served) -> None:
     assert await download(root, offset=PIECE_BYTES + 1) == CONTENT[PIECE_BYTES + 1 :]
 
 
-async def test_an_upload_of_other_content_is_refused_and_forgotten(root: Served) -> None:
+async def test_an_upload_of_other_content_is_refused_and_forgotten(root: Controller) -> None:
     code, info, _ = await refusal(root.stub.UploadPayload(pieces(CONTENT[::-1])))
     assert (code, info.reason) == (grpc.StatusCode.DATA_LOSS, "PAYLOAD_DAMAGED")
     state = await look(root)
@@ -72,7 +73,7 @@ async def test_an_upload_of_other_content_is_refused_and_forgotten(root: Served)
     assert "has another digest" in state.reason
 
 
-async def test_what_nobody_uploaded_is_not_found(root: Served) -> None:
+async def test_what_nobody_uploaded_is_not_found(root: Controller) -> None:
     code, info, text = await refusal(download(root))
     assert (code, info.reason) == (grpc.StatusCode.NOT_FOUND, "PAYLOAD_ABSENT")
     assert "was not uploaded here" in text
@@ -83,7 +84,7 @@ async def test_what_nobody_uploaded_is_not_found(root: Served) -> None:
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_deleted_payload_is_gone(root: Served) -> None:
+async def test_a_deleted_payload_is_gone(root: Controller) -> None:
     await root.stub.UploadPayload(pieces())
     await root.stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=DIGEST))
     assert (await look(root)).state == payload_pb2.PAYLOAD_STATE_ABSENT
@@ -100,7 +101,7 @@ async def test_a_deleted_payload_is_gone(root: Served) -> None:
 async def test_machines_may_read_and_operators_may_upload(
     tmp_path: Path, principal: str, read: grpc.StatusCode, uploaded: grpc.StatusCode
 ) -> None:
-    async with root_served(tmp_path, AccessSection("enforce", ("user:admin",))) as root:
+    async with root_served(tmp_path, access=AccessSection("enforce", ("user:admin",))) as root:
         metadata = (("souverix-principal", principal),)
         request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
         code, _, _ = await refusal(root.stub.DownloadPayload(request, metadata=metadata).read())
@@ -110,7 +111,7 @@ async def test_machines_may_read_and_operators_may_upload(
 
 
 async def test_machines_of_other_parts_of_the_tree_get_nothing(
-    root: Served, tmp_path: Path
+    root: Controller, tmp_path: Path
 ) -> None:
     rights = PayloadRights(root.replica, root.blobs.owners.uploaded)
     methods = PayloadMethods(root.replica, Payloads(PayloadStore(tmp_path, 2**30), None), rights)

@@ -9,13 +9,14 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from federation.events.aspects import POLICY
 from souverix.v1 import advice_pb2, authority_pb2, domain_pb2, node_pb2, policy_pb2
-from tests.unit.controller.api.served import Served, hand_over, refusal, report, zone_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, refusal, report, zone_served
 from tools.lab.waiting import DEADLINE_S
 
 NAME = "domains/global/policies/p1"
 
 
-async def create(root: Served, policy_id: str = "p1", **fields: object) -> policy_pb2.Policy:
+async def create(root: Controller, policy_id: str = "p1", **fields: object) -> policy_pb2.Policy:
     request = policy_pb2.CreatePolicyRequest(
         domain="global",
         policy_id=policy_id,
@@ -26,7 +27,7 @@ async def create(root: Served, policy_id: str = "p1", **fields: object) -> polic
     return created
 
 
-async def test_created_policy_names_its_writer(root: Served) -> None:
+async def test_created_policy_names_its_writer(root: Controller) -> None:
     policy = await create(root)
 
     assert (policy.name, policy.id, policy.domain) == (NAME, "p1", "global")
@@ -37,7 +38,7 @@ async def test_created_policy_names_its_writer(root: Served) -> None:
     assert got.policy == policy
 
 
-async def test_id_in_use_is_refused_and_a_deleted_one_may_be_used_again(root: Served) -> None:
+async def test_id_in_use_is_refused_and_a_deleted_one_may_be_used_again(root: Controller) -> None:
     await create(root)
     code, info, _ = await refusal(create(root))
     assert (code, info.metadata["subject"]) == (grpc.StatusCode.ALREADY_EXISTS, NAME)
@@ -48,7 +49,7 @@ async def test_id_in_use_is_refused_and_a_deleted_one_may_be_used_again(root: Se
     assert (await create(root)).spec.version == "v1"
 
 
-async def test_every_resource_can_have_a_limited_number_of_labels(root: Served) -> None:
+async def test_every_resource_can_have_a_limited_number_of_labels(root: Controller) -> None:
     labelled = policy_pb2.Policy(name=(await create(root)).name, spec={"labels": {"team": "core"}})
     update = policy_pb2.UpdatePolicyRequest(policy=labelled)
     assert (await root.stub.UpdatePolicy(update)).policy.spec.labels == {"team": "core"}
@@ -57,7 +58,7 @@ async def test_every_resource_can_have_a_limited_number_of_labels(root: Served) 
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.labels")
 
 
-async def test_stale_etag_is_refused(root: Served) -> None:
+async def test_stale_etag_is_refused(root: Controller) -> None:
     old = await create(root)
     update = policy_pb2.UpdatePolicyRequest(
         policy=policy_pb2.Policy(name=NAME, spec=policy_pb2.PolicySpec(version="v2"), etag=old.etag)
@@ -71,7 +72,7 @@ async def test_stale_etag_is_refused(root: Served) -> None:
     assert new.spec.version == "v2"
 
 
-async def test_a_new_title_costs_a_policy_nothing_else(root: Served) -> None:
+async def test_a_new_title_costs_a_policy_nothing_else(root: Controller) -> None:
     spec = policy_pb2.PolicySpec(target_version="2", enforced=True, tags=["lab"])
     spec.configuration.update({"mode": "on"})
     create_ = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1", spec=spec)
@@ -93,7 +94,7 @@ async def test_a_new_title_costs_a_policy_nothing_else(root: Served) -> None:
     assert (await change(["spec"], version="v9")).policy.spec == whole
 
 
-async def test_updates_of_different_fields_at_once_all_stay(root: Served) -> None:
+async def test_updates_of_different_fields_at_once_all_stay(root: Controller) -> None:
     await create(root)
     specs = [
         policy_pb2.PolicySpec(display_name="Title"),
@@ -115,7 +116,7 @@ async def test_updates_of_different_fields_at_once_all_stay(root: Served) -> Non
     )
 
 
-async def test_repeat_of_a_request_is_its_first_outcome(root: Served) -> None:
+async def test_repeat_of_a_request_is_its_first_outcome(root: Controller) -> None:
     first = policy_pb2.CreatePolicyRequest(
         domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(), request_id="r-1"
     )
@@ -128,7 +129,7 @@ async def test_repeat_of_a_request_is_its_first_outcome(root: Served) -> None:
     assert one.policy == two.policy
 
 
-async def test_validate_only_shows_what_would_be(root: Served) -> None:
+async def test_validate_only_shows_what_would_be(root: Controller) -> None:
     before = root.replica.state.next_offset
 
     policy = await create(root, validate_only=True)
@@ -137,7 +138,7 @@ async def test_validate_only_shows_what_would_be(root: Served) -> None:
     assert root.replica.state.next_offset == before
 
 
-async def test_bad_field_is_named(root: Served) -> None:
+async def test_bad_field_is_named(root: Controller) -> None:
     for request, field in (
         (policy_pb2.CreatePolicyRequest(domain="global", policy_id="P"), "policy_id"),
         (policy_pb2.CreatePolicyRequest(policy_id="p"), "domain"),
@@ -153,7 +154,7 @@ async def test_bad_field_is_named(root: Served) -> None:
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_policies_are_listed_by_name_in_pages(root: Served) -> None:
+async def test_policies_are_listed_by_name_in_pages(root: Controller) -> None:
     for policy_id in ("c", "a", "b"):
         await create(root, policy_id)
     await root.stub.DeletePolicy(policy_pb2.DeletePolicyRequest(name="domains/global/policies/b"))
@@ -168,7 +169,7 @@ async def test_policies_are_listed_by_name_in_pages(root: Served) -> None:
 
 
 async def test_pages_hold_all_policies_also_if_one_domains_id_begins_with_anothers(
-    root: Served,
+    root: Controller,
 ) -> None:
     names = []
     for domain in ("a", "a-b"):
@@ -187,7 +188,7 @@ async def test_pages_hold_all_policies_also_if_one_domains_id_begins_with_anothe
     assert sorted(listed) == sorted(names)
 
 
-async def test_a_list_names_the_domains_above_that_have_policies(root: Served) -> None:
+async def test_a_list_names_the_domains_above_that_have_policies(root: Controller) -> None:
     spec = domain_pb2.DomainSpec(kind=domain_pb2.DOMAIN_KIND_REGION, parent="global")
     await root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="region-a", spec=spec))
     listing = policy_pb2.ListPoliciesRequest(domain="region-a")
@@ -198,7 +199,7 @@ async def test_a_list_names_the_domains_above_that_have_policies(root: Served) -
     assert not (await root.stub.ListPolicies(everywhere)).inherited_from
 
 
-async def test_a_repeated_creation_succeeds_after_the_policy_was_deleted(root: Served) -> None:
+async def test_a_repeated_creation_succeeds_after_the_policy_was_deleted(root: Controller) -> None:
     request = policy_pb2.CreatePolicyRequest(
         domain="global", policy_id="p1", spec={}, request_id="r-1"
     )
@@ -211,7 +212,7 @@ async def test_a_repeated_creation_succeeds_after_the_policy_was_deleted(root: S
     assert not again.HasField("policy")
 
 
-async def test_watch_sends_state_changes_and_deletions_and_resumes(root: Served) -> None:
+async def test_watch_sends_state_changes_and_deletions_and_resumes(root: Controller) -> None:
     async def read(stream: Any) -> policy_pb2.WatchPoliciesResponse:
         step: policy_pb2.WatchPoliciesResponse = await asyncio.wait_for(stream.read(), DEADLINE_S)
         return step
@@ -284,7 +285,7 @@ async def test_concurrent_values_are_counted_and_change_the_etag(tmp_path: Path)
         assert policy.etag != created.policy.etag
 
 
-async def test_advice_about_a_policy_looks_at_the_nodes_that_follow_it(root: Served) -> None:
+async def test_advice_about_a_policy_looks_at_the_nodes_that_follow_it(root: Controller) -> None:
     spec = policy_pb2.PolicySpec(target_version="2.0")
     request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1", spec=spec)
     await root.stub.CreatePolicy(request)

@@ -100,7 +100,7 @@ async def move(zone: CutOffZone, caller: Caller, domain: str) -> Any:
 
 async def subdomain(zone: CutOffZone, domain: str, parent: str = ZONE) -> None:
     request = domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
-    await zone.here.domains.create_domain(request, ADMIN)
+    await zone.here.api.create_domain(request, ADMIN)
 
 
 async def command(zone: CutOffZone, caller: Caller, **apply: Any) -> Any:
@@ -178,7 +178,7 @@ async def test_a_restored_value_is_no_way_out(
 ) -> None:
     request = await zone.lose(Key(ZONE, NODE, aspect), loser, winner)
     with pytest.raises(AccessDenied, match=LEAVING):
-        await zone.here.federation.restore_conflict_value(request, OPERATOR)
+        await zone.here.api.restore_conflict_value(request, OPERATOR)
 
 
 async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:

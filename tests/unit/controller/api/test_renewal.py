@@ -40,8 +40,8 @@ from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.renewal import sign
 from souverix.v1 import domain_pb2, revocation_pb2
 from tests.certificates import authority_below
-from tests.unit.controller.api.served import refusal
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.stubs import Stub
 from tools.lab.waiting import until, wait_until
 

@@ -12,7 +12,8 @@ from google.rpc import code_pb2
 from controller.rpc.request_fields import check_enums
 from federation.errors import InvalidWrite
 from souverix.v1 import access_pb2, artifact_pb2, node_pb2
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 
 UNKNOWN: Any = 99
 ODD_NODE = node_pb2.NodeSpec(kind=UNKNOWN)
@@ -45,7 +46,7 @@ def test_output_only_fields_may_hold_values_of_newer_controllers() -> None:
     check_enums(node_pb2.UpdateNodeRequest(node=node))
 
 
-async def test_no_write_stores_them_and_in_a_batch_only_their_item_fails(root: Served) -> None:
+async def test_no_write_stores_them_and_in_a_batch_only_their_item_fails(root: Controller) -> None:
     items = [node_pb2.CreateNodeRequest(node_id="n1", spec=ODD_NODE), node_pb2.CreateNodeRequest()]
     code, info, _ = await refusal(root.stub.CreateNode(items[0]))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.kind")

@@ -18,7 +18,8 @@ from souverix.v1 import (
     options_pb2,
     policy_pb2,
 )
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 
 USED = "job-1"
 POLICY = "domains/global/policies/p1"
@@ -97,7 +98,7 @@ def method_of(request: Any) -> str:
     return name.removesuffix("Request")
 
 
-async def write(root: Served, service: str, request: Any, request_id: str) -> Any:
+async def write(root: Controller, service: str, request: Any, request_id: str) -> Any:
     sent = type(request)()
     sent.CopyFrom(request)
     sent.request_id = request_id
@@ -105,7 +106,7 @@ async def write(root: Served, service: str, request: Any, request_id: str) -> An
 
 
 @pytest.fixture
-async def used(root: Served) -> Served:
+async def used(root: Controller) -> Controller:
     """A controller with two nodes and a policy; the first node was created under the id USED."""
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", request_id=USED))
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2"))
@@ -121,7 +122,7 @@ async def used(root: Served) -> Served:
     ("service", "request_"), OTHERS, ids=[method_of(request) for _, request in OTHERS]
 )
 async def test_no_write_is_swallowed_under_a_used_id(
-    used: Served, service: str, request_: Any
+    used: Controller, service: str, request_: Any
 ) -> None:
     code, info, message = await refusal(write(used, service, request_, USED))
 
@@ -133,7 +134,7 @@ async def test_no_write_is_swallowed_under_a_used_id(
     ("service", "request_"), OTHERS[1:], ids=[method_of(request) for _, request in OTHERS[1:]]
 )
 async def test_the_very_same_request_is_written_once(
-    used: Served, service: str, request_: Any
+    used: Controller, service: str, request_: Any
 ) -> None:
     first = await write(used, service, request_, "job-2")
     again = await write(used, service, request_, "job-2")
@@ -143,7 +144,7 @@ async def test_the_very_same_request_is_written_once(
     assert again.receipt.commit_offset == first.receipt.commit_offset
 
 
-async def test_each_item_of_a_batch_has_its_own_id(used: Served) -> None:
+async def test_each_item_of_a_batch_has_its_own_id(used: Controller) -> None:
     def batch(*items: node_pb2.UpdateNodeRequest) -> Any:
         return used.stub.BatchUpdateNodes(
             node_pb2.BatchUpdateNodesRequest(items=items, request_id="job-3")

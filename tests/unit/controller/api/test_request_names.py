@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from controller.rpc.request_fields import take_names
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, policy_pb2
-from tests.unit.controller.api.served import Served
+from tests.unit.controller.harness import Controller
 
 
-async def test_a_domain_is_found_by_its_name_as_by_its_id(root: Served) -> None:
+async def test_a_domain_is_found_by_its_name_as_by_its_id(root: Controller) -> None:
     created = await root.stub.CreateNode(
         node_pb2.CreateNodeRequest(domain="domains/global", node_id="n1")
     )
@@ -22,7 +22,7 @@ async def test_a_domain_is_found_by_its_name_as_by_its_id(root: Served) -> None:
     assert below.domain.spec.parent == "global"
 
 
-async def test_a_request_is_the_same_by_either_spelling(root: Served) -> None:
+async def test_a_request_is_the_same_by_either_spelling(root: Controller) -> None:
     request = policy_pb2.CreatePolicyRequest(
         domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(), request_id="r-1"
     )

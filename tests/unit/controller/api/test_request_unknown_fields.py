@@ -5,13 +5,14 @@ from __future__ import annotations
 import grpc
 
 from souverix.v1 import policy_pb2
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 
 #: Field 1023 with two bytes.
 NEWER = b"\xfa\x3f\x02hi"
 
 
-async def test_a_request_with_an_unknown_option_does_nothing(root: Served) -> None:
+async def test_a_request_with_an_unknown_option_does_nothing(root: Controller) -> None:
     request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1")
     request.MergeFromString(NEWER)
     code, info, text = await refusal(root.stub.CreatePolicy(request))
@@ -21,7 +22,7 @@ async def test_a_request_with_an_unknown_option_does_nothing(root: Served) -> No
     assert not listed.policies
 
 
-async def test_an_unknown_field_of_a_resource_is_kept(root: Served) -> None:
+async def test_an_unknown_field_of_a_resource_is_kept(root: Controller) -> None:
     request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1")
     request.spec.version = "v1"
     request.spec.MergeFromString(NEWER)

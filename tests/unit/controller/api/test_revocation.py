@@ -31,7 +31,8 @@ from souverix.v1 import (
 )
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, refusal, root_served, zone_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, root_served, zone_served
 from tools.lab.waiting import DEADLINE_S, until
 
 ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}
@@ -40,9 +41,11 @@ ONE = "a1" * 32
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, with region-a below it."""
-    async with root_served(tmp_path / "root", AccessSection("enforce", ("user:admin",))) as served:
+    async with root_served(
+        tmp_path / "root", access=AccessSection("enforce", ("user:admin",))
+    ) as served:
         creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
         creation.spec.parent = ROOT
         await served.stub.CreateDomain(creation, **ADMIN)
@@ -61,12 +64,12 @@ def of_node(name: str = "n1", **fields: Any) -> revocation_pb2.RevokeCertificate
     return request
 
 
-async def revoke(served: Served, request: revocation_pb2.RevokeCertificateRequest) -> Any:
+async def revoke(served: Controller, request: revocation_pb2.RevokeCertificateRequest) -> Any:
     return (await served.stub.RevokeCertificate(request, **ADMIN)).revocation
 
 
 async def test_a_certificate_itself_says_whose_it_is_and_until_when(
-    controller: Served, certificate_tree: CertificateTree
+    controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     leaf = certificate_tree.leaf("region-a", Kind.USER, "bob").read().leaf
     for data in (to_pem([leaf]), to_der(leaf)):
@@ -82,7 +85,7 @@ async def test_a_certificate_itself_says_whose_it_is_and_until_when(
 
 
 async def test_the_revocation_of_a_machines_certificate_outlives_what_was_renewed_from_it(
-    controller: Served, certificate_tree: CertificateTree
+    controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     leaf = certificate_tree.leaf("region-a", Kind.NODE, "n1").read().leaf
     ends = leaf.not_valid_after_utc.replace(tzinfo=None)
@@ -99,7 +102,7 @@ async def test_the_revocation_of_a_machines_certificate_outlives_what_was_renewe
 
 
 async def test_an_authority_is_revoked_where_it_was_issued_and_the_root_nowhere(
-    controller: Served, certificate_tree: CertificateTree
+    controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     region = to_der(certificate_tree.authorities["region-a"].certificate)
     code, info, _ = await refusal(
@@ -118,7 +121,7 @@ async def test_an_authority_is_revoked_where_it_was_issued_and_the_root_nowhere(
     assert "it is replaced, not revoked" in text
 
 
-async def test_of_an_identity_the_latest_time_counts(controller: Served) -> None:
+async def test_of_an_identity_the_latest_time_counts(controller: Controller) -> None:
     before_s = time.time()
     first = await revoke(controller, of_node())
     revoked_s = first.spec.certificates.identity.issued_before.seconds
@@ -140,7 +143,7 @@ async def test_of_an_identity_the_latest_time_counts(controller: Served) -> None
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_lists_show_what_is_in_force(controller: Served) -> None:
+async def test_lists_show_what_is_in_force(controller: Controller) -> None:
     now_s = int(time.time())
     await revoke(controller, of_node("n1"))
     await revoke(controller, of_node("n2", domain=ROOT))
@@ -184,14 +187,14 @@ async def test_lists_show_what_is_in_force(controller: Served) -> None:
     ],
 )
 async def test_what_cannot_be_revoked_is_refused(
-    controller: Served, fields: dict[str, Any], field: str
+    controller: Controller, fields: dict[str, Any], field: str
 ) -> None:
     request = revoking(**fields)
     code, info, _ = await refusal(controller.stub.RevokeCertificate(request, **ADMIN))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_nothing_is_written_to_try_out_or_of_what_has_expired(controller: Served) -> None:
+async def test_nothing_is_written_to_try_out_or_of_what_has_expired(controller: Controller) -> None:
     tried = await controller.stub.RevokeCertificate(of_node(validate_only=True), **ADMIN)
     assert tried.revocation.id == "identity-node-n1"
     assert not tried.receipt.domain
@@ -202,7 +205,7 @@ async def test_nothing_is_written_to_try_out_or_of_what_has_expired(controller: 
     assert not listed.revocations
 
 
-async def test_a_repeat_of_a_request_is_the_first_once_more(controller: Served) -> None:
+async def test_a_repeat_of_a_request_is_the_first_once_more(controller: Controller) -> None:
     request = of_node(request_id="r1")
     first = await controller.stub.RevokeCertificate(request, **ADMIN)
     again = await controller.stub.RevokeCertificate(request, **ADMIN)
@@ -210,7 +213,7 @@ async def test_a_repeat_of_a_request_is_the_first_once_more(controller: Served) 
     assert again.revocation == first.revocation
 
 
-async def test_only_who_runs_the_domain_may_revoke(controller: Served) -> None:
+async def test_only_who_runs_the_domain_may_revoke(controller: Controller) -> None:
     code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node(), **ALICE))
     assert (code, info.metadata["role"]) == (grpc.StatusCode.PERMISSION_DENIED, "domain-admin")
     spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:alice"])
@@ -223,7 +226,7 @@ async def test_only_who_runs_the_domain_may_revoke(controller: Served) -> None:
 
 
 async def test_a_domain_holds_so_many_and_what_is_revoked_can_be_again(
-    controller: Served, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(entries, "MAX_IN_FORCE", 2)
     for name in ("n1", "n2"):
@@ -244,7 +247,7 @@ async def test_a_zone_that_is_cut_off_revokes_its_own_and_not_what_is_above(tmp_
         assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_REACH")
 
 
-async def test_who_goes_on_calling_is_raised(controller: Served) -> None:
+async def test_who_goes_on_calling_is_raised(controller: Controller) -> None:
     controller.revoked_callers.take("region-a", "controller:region-a-control", "it was revoked")
     kind = attention_pb2.ATTENTION_KIND_REVOKED_CALLER
     watch = controller.stub.WatchAttentionItems(
@@ -263,7 +266,7 @@ async def test_who_goes_on_calling_is_raised(controller: Served) -> None:
     [(node_pb2.NODE_KIND_UNSPECIFIED, "node:n1"), (node_pb2.NODE_KIND_RELAY, "relay:n1")],
 )
 async def test_a_node_that_leaves_service_has_its_certificates_revoked_first(
-    controller: Served,
+    controller: Controller,
     certificate_tree: CertificateTree,
     node_kind: node_pb2.NodeKind,
     principal: str,

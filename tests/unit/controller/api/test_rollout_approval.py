@@ -26,7 +26,6 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, policy_pb2, rollout_pb2
 from tests.unit.controller.api.cut_off_zone import ADMIN as ZONE_ADMIN
 from tests.unit.controller.api.cut_off_zone import FLEET_ADMIN, ZONE, cut_off_zone
-from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.two_people import (
     ADMIN,
     ALICE,
@@ -45,6 +44,8 @@ from tests.unit.controller.api.two_people import (
     version_of,
     write,
 )
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
 SPEC = Key("zone", "rollouts/r1", ROLLOUT)
@@ -53,7 +54,7 @@ DENIED, REFUSED = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.FAILED_PREC
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Served]:
+async def served(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_people(tmp_path) as controller:
         await add_node(controller, "n1")
         await add_node(controller, "n2")
@@ -64,19 +65,19 @@ def waits(rollout: rollout_pb2.Rollout) -> bool:
     return rollout.state == rollout_pb2.ROLLOUT_STATE_WAITING
 
 
-async def approved_for_one_node(served: Served) -> None:
+async def approved_for_one_node(served: Controller) -> None:
     await start(served, target=V2, needs_approval=True, node_filter="id = n1")
     await approve(served)
     await until(lambda: version_of(served, "n1") == "2.0")
 
 
-async def test_nobody_clears_the_need_for_an_approval(served: Served) -> None:
+async def test_nobody_clears_the_need_for_an_approval(served: Controller) -> None:
     await start(served, target=V2, needs_approval=True)
     for person in (ALICE, BOB):
         assert (await refusal(edit(served, person, needs_approval=False)))[0] is REFUSED
 
 
-async def test_nobody_who_has_written_a_rollout_approves_it(served: Served) -> None:
+async def test_nobody_who_has_written_a_rollout_approves_it(served: Controller) -> None:
     await start(served, target=V2, needs_approval=True)
     await edit(served, BOB, max_failures=3)
     for author in (ALICE, BOB):
@@ -87,7 +88,7 @@ async def test_nobody_who_has_written_a_rollout_approves_it(served: Served) -> N
     await approve(served, ALICE)
 
 
-async def test_a_widened_rollout_waits_for_a_new_approval(served: Served) -> None:
+async def test_a_widened_rollout_waits_for_a_new_approval(served: Controller) -> None:
     await approved_for_one_node(served)
     await edit(served, node_filter="")
     await until_shown(served, waits)
@@ -100,7 +101,7 @@ async def test_a_widened_rollout_waits_for_a_new_approval(served: Served) -> Non
     await until(lambda: version_of(served, "n2") == "2.0")
 
 
-async def test_each_edit_ends_the_approval_and_so_does_taking_it_back(served: Served) -> None:
+async def test_each_edit_ends_the_approval_and_so_does_taking_it_back(served: Controller) -> None:
     await approved_for_one_node(served)
     edits: list[dict[str, Any]] = [
         {"max_unavailable": 1000},
@@ -119,14 +120,14 @@ async def test_each_edit_ends_the_approval_and_so_does_taking_it_back(served: Se
     assert (await shown(served)).awaits_approval
 
 
-async def test_an_approval_is_not_for_an_edit_after_the_reading(served: Served) -> None:
+async def test_an_approval_is_not_for_an_edit_after_the_reading(served: Controller) -> None:
     await start(served, target=V2, needs_approval=True, node_filter="id = n1")
     read = await shown(served)
     await edit(served, node_filter="")
     assert (await refusal(approve(served, etag=read.etag)))[0] is grpc.StatusCode.ABORTED
 
 
-async def test_an_approval_is_not_for_a_concurrent_edit(served: Served) -> None:
+async def test_an_approval_is_not_for_a_concurrent_edit(served: Controller) -> None:
     await approved_for_one_node(served)
     await write(served, SPEC, rollout_pb2.RolloutSpec(target=V2, needs_approval=True))
     await until_shown(served, waits)
@@ -158,7 +159,9 @@ async def test_a_conflict_brings_back_neither_an_approval_nor_the_lack_of_its_ne
             await restore(await zone.lose(key, free, wide), FLEET_ADMIN)
 
 
-async def test_an_approval_of_an_earlier_release_holds_until_the_next_edit(served: Served) -> None:
+async def test_an_approval_of_an_earlier_release_holds_until_the_next_edit(
+    served: Controller,
+) -> None:
     spec = rollout_pb2.RolloutSpec(target=V2, needs_approval=True, node_filter="id = n1")
     order = facts_pb2.RolloutOrder(
         action=rollout_pb2.ROLLOUT_ACTION_APPROVE,
@@ -183,7 +186,7 @@ async def test_an_approval_of_an_earlier_release_holds_until_the_next_edit(serve
 
 
 async def test_an_upgrade_stops_no_rollout_that_got_the_need_after_its_start(
-    served: Served,
+    served: Controller,
 ) -> None:
     spec = rollout_pb2.RolloutSpec(target=V2, node_filter="id = n1")
     await write(served, SPEC, spec)
@@ -194,7 +197,7 @@ async def test_an_upgrade_stops_no_rollout_that_got_the_need_after_its_start(
     await until(lambda: version_of(served, "n2") == "2.0")
 
 
-async def test_a_demand_above_holds_rollouts_of_software_and_their_undo(served: Served) -> None:
+async def test_a_demand_above_holds_rollouts_of_software_and_their_undo(served: Controller) -> None:
     await set_domain(served, "region", requires_approval=True)
     await set_domain(served, "zone", ALICE, requires_approval=False)
     await start(served, target=V2)
@@ -214,7 +217,7 @@ async def test_a_demand_above_holds_rollouts_of_software_and_their_undo(served: 
         assert (await shown(served, f"{NAME}-{number}")).awaits_approval is is_software
 
 
-async def test_a_demand_below_holds_back_only_its_own_nodes(served: Served) -> None:
+async def test_a_demand_below_holds_back_only_its_own_nodes(served: Controller) -> None:
     name = "domains/global/rollouts/r1"
     await add_node(served, "free", "other")
     await set_domain(served, "zone", requires_approval=True)
@@ -230,7 +233,7 @@ async def test_a_demand_below_holds_back_only_its_own_nodes(served: Served) -> N
 
 
 async def test_a_rollout_that_only_a_demand_below_holds_back_asks_for_attention(
-    served: Served,
+    served: Controller,
 ) -> None:
     name = "domains/global/rollouts/r1"
 
@@ -248,7 +251,7 @@ async def test_a_rollout_that_only_a_demand_below_holds_back_asks_for_attention(
     await until(lambda: not told())
 
 
-async def test_a_rollout_of_a_command_with_a_version_waits_for_a_demand(served: Served) -> None:
+async def test_a_rollout_of_a_command_with_a_version_waits_for_a_demand(served: Controller) -> None:
     await set_domain(served, "region", requires_approval=True)
     await start(served, action={"apply_config": {"target_version": "2.0", "document": {}}})
     assert waits(await until_shown(served, lambda each: each.state))
@@ -257,7 +260,7 @@ async def test_a_rollout_of_a_command_with_a_version_waits_for_a_demand(served: 
     await until(lambda: any(served.replica.state.subjects_of("zone", "commands")))
 
 
-async def test_the_policy_of_an_approved_rollout_stays_as_it_is(served: Served) -> None:
+async def test_the_policy_of_an_approved_rollout_stays_as_it_is(served: Controller) -> None:
     def creation(domain: str, policy: str = "p") -> policy_pb2.CreatePolicyRequest:
         return policy_pb2.CreatePolicyRequest(
             domain=domain, policy_id=policy, spec={"tags": ["x"], "configuration": {"in": domain}}
@@ -278,7 +281,7 @@ async def test_the_policy_of_an_approved_rollout_stays_as_it_is(served: Served) 
 
 async def test_a_forwarded_approval_needs_a_second_person(tmp_path: Path) -> None:
     async with cut_off_zone(tmp_path) as zone:
-        zone.top.wires.up.add(zone.here.name)
+        zone.top.scripted.up.add(zone.here.name)
         above = RolloutMethods(zone.top.replica)
         creation = rollout_pb2.CreateRolloutRequest(
             domain=ZONE, rollout_id="r1", spec={"target": V2, "needs_approval": True}

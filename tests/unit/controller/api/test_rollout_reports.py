@@ -12,7 +12,7 @@ import pytest
 from controller.features.rollouts.run import Run
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.node_steps import create, submit
 from tests.unit.controller.reconcilers.rollout_steps import (
     NAME,
@@ -23,16 +23,19 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     until_shown,
     updating,
 )
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_rollouts(tmp_path) as served:
         yield served
 
 
-async def test_a_plan_shows_the_nodes_of_each_wave_and_writes_nothing(controller: Served) -> None:
+async def test_a_plan_shows_the_nodes_of_each_wave_and_writes_nothing(
+    controller: Controller,
+) -> None:
     await add_nodes(controller, "n1", "n2")
     await add_nodes(controller, "canary", is_live=False)
     wave = rollout_pb2.RolloutWave(name="canary", node_filter="id = canary")
@@ -48,7 +51,7 @@ async def test_a_plan_shows_the_nodes_of_each_wave_and_writes_nothing(controller
     assert not listed.rollouts
 
 
-async def test_a_plan_includes_nodes_that_were_just_created(controller: Served) -> None:
+async def test_a_plan_includes_nodes_that_were_just_created(controller: Controller) -> None:
     await submit(controller, *(partial(create, node=f"n{number}") for number in range(100)))
     planned = await controller.stub.PlanRollout(
         rollout_pb2.PlanRolloutRequest(domain=ROOT, spec=rollout_pb2.RolloutSpec(target=V2))
@@ -56,7 +59,7 @@ async def test_a_plan_includes_nodes_that_were_just_created(controller: Served) 
     assert [wave.deferred for wave in planned.waves] == [100]
 
 
-async def test_an_explanation_shows_the_places_of_each_domain(controller: Served) -> None:
+async def test_an_explanation_shows_the_places_of_each_domain(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
     await start(controller, target=V2, max_unavailable=2)
     await until(lambda: len(updating(controller)) == 2)
@@ -65,7 +68,7 @@ async def test_an_explanation_shows_the_places_of_each_domain(controller: Served
     assert (domain.domain, domain.parent, domain.granted.unavailable) == (ROOT, "", 2)
 
 
-async def test_an_explanation_leaves_out_a_deleted_domain(controller: Served) -> None:
+async def test_an_explanation_leaves_out_a_deleted_domain(controller: Controller) -> None:
     async def explained() -> list[str]:
         told = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
         return [each.domain for each in told.domains]
@@ -82,7 +85,7 @@ async def test_an_explanation_leaves_out_a_deleted_domain(controller: Served) ->
     assert await explained() == [ROOT]
 
 
-async def test_a_negative_number_of_nodes_is_refused(controller: Served) -> None:
+async def test_a_negative_number_of_nodes_is_refused(controller: Controller) -> None:
     await start(controller, target=V2)
     await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
     request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=-1)

@@ -12,12 +12,8 @@ from controller.pki.signing import Ed25519Signer
 from federation.errors import FederationError, InvalidWrite, OutOfReach, WrongState
 from federation.rules.root_succession import succeed
 from souverix.v1 import signing_key_pb2
-from tests.unit.controller.live_controllers import (
-    Federation,
-    LiveController,
-    as_caller,
-    federation_in,
-)
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import Federation, federation_in
 
 Chain = Sequence[signing_key_pb2.RootSuccession]
 
@@ -28,29 +24,29 @@ async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
         yield federation
 
 
-def lengthened(top: LiveController, old: Ed25519Signer, new: Ed25519Signer) -> Chain:
+def lengthened(top: Controller, old: Ed25519Signer, new: Ed25519Signer) -> Chain:
     roots = top.state.keys.roots
     return [*roots.successions, succeed(roots.successions, roots.genesis_hash, old, new)]
 
 
 async def state(
-    at: LiveController, chain: Chain, **fields: object
+    at: Controller, chain: Chain, **fields: object
 ) -> signing_key_pb2.PublishRootChainResponse:
     request = signing_key_pb2.PublishRootChainRequest(
         chain=signing_key_pb2.RootChain(successions=chain),
         **fields,  # type: ignore[arg-type]
     )
-    reply: signing_key_pb2.PublishRootChainResponse = await at.federation.publish_root_chain(
+    reply: signing_key_pb2.PublishRootChainResponse = await at.api.publish_root_chain(
         request, as_caller()
     )
     return reply
 
 
-async def shown(at: LiveController) -> Any:
-    return await at.federation.get_root_chain(signing_key_pb2.GetRootChainRequest(), as_caller())
+async def shown(at: Controller) -> Any:
+    return await at.api.get_root_chain(signing_key_pb2.GetRootChainRequest(), as_caller())
 
 
-async def refused(at: LiveController, chain: Chain) -> FederationError:
+async def refused(at: Controller, chain: Chain) -> FederationError:
     before = at.state.next_offset
     with pytest.raises(FederationError) as error:
         await state(at, chain)

@@ -23,12 +23,8 @@ from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, node_pb2, signing_key_pb2
-from tests.unit.controller.live_controllers import (
-    Federation,
-    LiveController,
-    as_caller,
-    federation_in,
-)
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import Federation, federation_in
 
 ZONE = "edge-zone-a1"
 ZONE_CONTROL = f"{ZONE}-control"
@@ -43,7 +39,7 @@ async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
 class Tree:
     """global-control above region-a-control above edge-zone-a1-control."""
 
-    def __init__(self, top: LiveController, region: LiveController, zone: LiveController) -> None:
+    def __init__(self, top: Controller, region: Controller, zone: Controller) -> None:
         self.top, self.region, self.zone = top, region, zone
 
 
@@ -73,7 +69,7 @@ async def test_a_seal_names_all_that_is_in_effect_and_the_next_key_is_for_the_ne
     await tree.region.receive_from(tree.zone)
     fresh = Ed25519Signer.generate()
 
-    reply = await tree.region.federation.revoke_controller(
+    reply = await tree.region.api.revoke_controller(
         sealing(public_key=fresh.public_key), as_caller()
     )
 
@@ -91,7 +87,7 @@ async def test_a_seal_names_all_that_is_in_effect_and_the_next_key_is_for_the_ne
 
 
 async def test_only_checking_writes_nothing(tree: Tree) -> None:
-    reply = await tree.region.federation.revoke_controller(sealing(validate_only=True), as_caller())
+    reply = await tree.region.api.revoke_controller(sealing(validate_only=True), as_caller())
     assert not reply.HasField("receipt")
     assert tree.region.state.validity.bounds.sealed_incarnation(ZONE_CONTROL) == 0
 
@@ -110,12 +106,12 @@ async def test_what_cannot_be_sealed_is_refused(
     tree: Tree, request_: signing_key_pb2.RevokeControllerRequest, error: type[Exception]
 ) -> None:
     with pytest.raises(error):
-        await tree.region.federation.revoke_controller(request_, as_caller())
+        await tree.region.api.revoke_controller(request_, as_caller())
 
 
 async def test_who_is_not_the_parents_master_does_not_seal(tree: Tree) -> None:
     with pytest.raises((AuthorityError, OutOfReach)):
-        await tree.zone.federation.revoke_controller(sealing(), as_caller())
+        await tree.zone.api.revoke_controller(sealing(), as_caller())
 
 
 async def test_a_zone_cannot_have_its_parent_seal_or_grant_by_a_forwarded_call(tree: Tree) -> None:
@@ -125,7 +121,9 @@ async def test_a_zone_cannot_have_its_parent_seal_or_grant_by_a_forwarded_call(t
     grant = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=bytes(32))
     for name, request in (("RevokeController", sealing()), ("GrantSigningKey", grant)):
         with pytest.raises(OutOfReach):
-            await tree.region.calls.execute(f"{method}/{name}", request.SerializeToString(), forged)
+            await tree.region.host.local_calls.execute(
+                f"{method}/{name}", request.SerializeToString(), forged
+            )
     assert tree.region.audited(f"{method[1:]}/RevokeController")
 
 
@@ -134,16 +132,16 @@ async def test_a_granted_key_is_known_and_not_granted_twice(tree: Tree) -> None:
     request = signing_key_pb2.GrantSigningKeyRequest(
         controller=ZONE_CONTROL, public_key=fresh.public_key
     )
-    reply = await tree.region.federation.grant_signing_key(request, as_caller())
+    reply = await tree.region.api.grant_signing_key(request, as_caller())
     assert reply.key_id == fresh.key_id
     assert tree.region.state.keys.knows(ZONE_CONTROL, fresh.key_id)
     with pytest.raises(WrongState):
-        await tree.region.federation.grant_signing_key(request, as_caller())
+        await tree.region.api.grant_signing_key(request, as_caller())
 
 
 async def test_a_key_without_a_file_cannot_be_exchanged(tree: Tree) -> None:
     with pytest.raises(WrongState):
-        await tree.zone.federation.rotate_signing_key(
+        await tree.zone.api.rotate_signing_key(
             signing_key_pb2.RotateSigningKeyRequest(), as_caller()
         )
 
@@ -165,8 +163,8 @@ def zone_run(tree: Tree, signer: Ed25519Signer) -> event_pb2.Run:
     )
 
 
-async def held(controller: LiveController) -> list[controller_pb2.UnappliedBatch]:
-    reply = await controller.federation.list_unapplied_batches(
+async def held(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
+    reply = await controller.api.list_unapplied_batches(
         controller_pb2.ListUnappliedBatchesRequest(domain=ZONE), as_caller()
     )
     return list(reply.batches)
@@ -180,7 +178,7 @@ async def test_a_pending_run_is_listed_and_may_be_vouched_for(tree: Tree) -> Non
     assert (shown.first_sequence, shown.last_sequence) == (1, 1)
     assert shown.size_bytes > 0
 
-    reply = await tree.region.federation.decide_unapplied_batch(
+    reply = await tree.region.api.decide_unapplied_batch(
         controller_pb2.DecideUnappliedBatchRequest(
             name=shown.name, decision=controller_pb2.BATCH_DECISION_ACCEPT, reason="checked"
         ),
@@ -205,10 +203,10 @@ async def test_a_refused_run_is_listed_until_it_is_discarded(tree: Tree) -> None
     for decision, error in ((0, InvalidWrite), (controller_pb2.BATCH_DECISION_ACCEPT, WrongState)):
         request.decision = decision  # type: ignore[assignment]
         with pytest.raises(error):
-            await tree.region.federation.decide_unapplied_batch(request, as_caller())
+            await tree.region.api.decide_unapplied_batch(request, as_caller())
 
     request.decision = controller_pb2.BATCH_DECISION_DISCARD
-    await tree.region.federation.decide_unapplied_batch(request, as_caller())
+    await tree.region.api.decide_unapplied_batch(request, as_caller())
 
     assert await held(tree.region) == []
 
@@ -228,4 +226,4 @@ async def test_a_decision_on_what_is_not_held_is_refused(
         name=name, decision=controller_pb2.BATCH_DECISION_DISCARD, reason="x"
     )
     with pytest.raises(error):
-        await tree.region.federation.decide_unapplied_batch(request, as_caller())
+        await tree.region.api.decide_unapplied_batch(request, as_caller())

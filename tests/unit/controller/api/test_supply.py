@@ -20,7 +20,6 @@ from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import Verification
 from federation.events.aspects import SUPPLY_POLICY
 from souverix.v1 import artifact_pb2, authority_pb2
-from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
 from tests.unit.controller.api.supplied import (
     NAME,
     UNVERIFIABLE,
@@ -43,11 +42,13 @@ from tests.unit.controller.fleet.supply.signers import (
     spec,
     trusted,
 )
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
 from tools.lab.waiting import DEADLINE_S
 
 
 async def test_created_artifact_is_judged_and_its_verdict_is_a_fact(
-    root: Served, builder: CryptoSigner
+    root: Controller, builder: CryptoSigner
 ) -> None:
     await verify_controller(
         root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE, slsa_build_level=2)
@@ -66,7 +67,7 @@ async def test_created_artifact_is_judged_and_its_verdict_is_a_fact(
     assert (await get(root)) == artifact
 
 
-async def test_change_of_trust_is_judged_anew(root: Served, builder: CryptoSigner) -> None:
+async def test_change_of_trust_is_judged_anew(root: Controller, builder: CryptoSigner) -> None:
     artifact = await create(root, spec(enveloped(builder, provenance())))
     assert artifact.verdict.state == UNVERIFIABLE
 
@@ -79,7 +80,9 @@ async def test_change_of_trust_is_judged_anew(root: Served, builder: CryptoSigne
     assert (worse.etag, worse.verdict.summary) == (artifact.etag, b"")
 
 
-async def test_change_of_the_gate_alone_keeps_verdicts(root: Served, builder: CryptoSigner) -> None:
+async def test_change_of_the_gate_alone_keeps_verdicts(
+    root: Controller, builder: CryptoSigner
+) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     before = await verify_controller(root, entry)
     artifact = await create(root, spec(enveloped(builder, provenance())))
@@ -89,7 +92,7 @@ async def test_change_of_the_gate_alone_keeps_verdicts(root: Served, builder: Cr
     assert (await get(root)).verdict == artifact.verdict
 
 
-async def test_a_changed_artifact_is_judged_anew(root: Served, builder: CryptoSigner) -> None:
+async def test_a_changed_artifact_is_judged_anew(root: Controller, builder: CryptoSigner) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     old = await create(root, spec(enveloped(builder, provenance())))
     assert old.verdict.state == VERIFIED
@@ -105,7 +108,7 @@ async def test_a_changed_artifact_is_judged_anew(root: Served, builder: CryptoSi
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
 
 
-async def test_envelope_is_attached_once(root: Served, builder: CryptoSigner) -> None:
+async def test_envelope_is_attached_once(root: Controller, builder: CryptoSigner) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     old = await create(root, spec())
     request = artifact_pb2.AttachEnvelopeRequest(
@@ -124,7 +127,7 @@ async def test_envelope_is_attached_once(root: Served, builder: CryptoSigner) ->
 
 
 async def test_forgotten_certificates_are_added_to_an_envelope(
-    root: Served, builder: CryptoSigner
+    root: Controller, builder: CryptoSigner
 ) -> None:
     factory = Authority("factory-ca", now_ms=time.time_ns() // 1_000_000)
     entry = artifact_pb2.TrustedSigner(
@@ -153,7 +156,7 @@ async def test_forgotten_certificates_are_added_to_an_envelope(
 
 
 async def test_artifact_that_cannot_be_judged_costs_no_other_its_verdict(
-    root: Served, builder: CryptoSigner, monkeypatch: pytest.MonkeyPatch
+    root: Controller, builder: CryptoSigner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     odd = spec(enveloped(builder, provenance()))
@@ -176,7 +179,7 @@ async def test_artifact_that_cannot_be_judged_costs_no_other_its_verdict(
 
 
 async def test_uploaded_sbom_counts_towards_the_verdict(
-    root: Served, builder: CryptoSigner
+    root: Controller, builder: CryptoSigner
 ) -> None:
     data = bom(200)
     uploaded = await root.stub.UploadSbom(pieces(data))
@@ -204,7 +207,7 @@ async def test_uploaded_sbom_counts_towards_the_verdict(
         (bom()[:-1] + b', "extra": 1}', "SBOM_INVALID"),
     ],
 )
-async def test_bad_sbom_is_refused_and_not_kept(root: Served, data: bytes, reason: str) -> None:
+async def test_bad_sbom_is_refused_and_not_kept(root: Controller, data: bytes, reason: str) -> None:
     code, info, _ = await refusal(root.stub.UploadSbom(pieces(data, 100_000)))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert info.metadata["document_reason"] == reason
@@ -212,7 +215,7 @@ async def test_bad_sbom_is_refused_and_not_kept(root: Served, data: bytes, reaso
     assert await root.blobs.missing([digest]) == [digest]
 
 
-async def test_uploads_are_bounded(root: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_uploads_are_bounded(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supply_artifacts, "MAX_SBOM_BYTES", 10_000)
     _, _, message = await refusal(root.stub.UploadSbom(pieces(b"[" * 20_000)))
     assert "10000 bytes" in message
@@ -235,14 +238,14 @@ async def test_uploads_are_bounded(root: Served, monkeypatch: pytest.MonkeyPatch
     assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_validate_only_judges_and_writes_nothing(root: Served) -> None:
+async def test_validate_only_judges_and_writes_nothing(root: Controller) -> None:
     before = root.replica.state.next_offset
     artifact = await create(root, spec(), validate_only=True)
     assert artifact.verdict.state == artifact_pb2.VERIFICATION_STATE_UNSIGNED
     assert root.replica.state.next_offset == before
 
 
-async def test_bad_field_is_named(root: Served, builder: CryptoSigner) -> None:
+async def test_bad_field_is_named(root: Controller, builder: CryptoSigner) -> None:
     good = spec()
 
     def changed(**fields: Any) -> artifact_pb2.ArtifactSpec:
@@ -308,7 +311,7 @@ async def test_bad_field_is_named(root: Served, builder: CryptoSigner) -> None:
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_artifacts_are_listed_filtered_watched_and_deleted(root: Served) -> None:
+async def test_artifacts_are_listed_filtered_watched_and_deleted(root: Controller) -> None:
     await create(root, spec())
     other = spec()
     other.version = "1.4.8"

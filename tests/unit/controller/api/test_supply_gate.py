@@ -35,7 +35,6 @@ from souverix.v1 import (
     rollout_pb2,
     supply_chain_pb2,
 )
-from tests.unit.controller.api.served import Served, hand_over, refusal, zone_served
 from tests.unit.controller.api.supplied import NAME, VERIFIED, create, verify_controller
 from tests.unit.controller.fleet.supply.signers import (
     DAY_MS,
@@ -47,6 +46,8 @@ from tests.unit.controller.fleet.supply.signers import (
     spec,
     trusted,
 )
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, refusal, zone_served
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -54,7 +55,7 @@ def wanting(version: str) -> node_pb2.DesiredState:
     return node_pb2.DesiredState(target_version=version)
 
 
-async def create_node(root: Served, node: str, version: str = "", component: str = "") -> Any:
+async def create_node(root: Controller, node: str, version: str = "", component: str = "") -> Any:
     request = node_pb2.CreateNodeRequest(
         domain="global", node_id=node, spec=node_pb2.NodeSpec(component_type=component)
     )
@@ -63,21 +64,21 @@ async def create_node(root: Served, node: str, version: str = "", component: str
     return await root.stub.CreateNode(request)
 
 
-async def desire(root: Served, node: str, version: str) -> Any:
+async def desire(root: Controller, node: str, version: str) -> Any:
     request = node_pb2.UpdateNodeRequest(
         node=node_pb2.Node(name=f"nodes/{node}", desired_state=wanting(version))
     )
     return await root.stub.UpdateNode(request)
 
 
-async def effective_of(root: Served, node: str) -> node_pb2.EffectiveDesiredState:
+async def effective_of(root: Controller, node: str) -> node_pb2.EffectiveDesiredState:
     reply = await root.stub.GetNode(node_pb2.GetNodeRequest(name=f"nodes/{node}"))
     effective: node_pb2.EffectiveDesiredState = reply.node.effective_desired_state
     return effective
 
 
 async def test_closed_gate_admits_verified_versions_only(
-    root: Served, builder: CryptoSigner
+    root: Controller, builder: CryptoSigner
 ) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
@@ -124,20 +125,20 @@ UNSIGNED = "sha256:" + "6" * 64
 SIGNED = "sha256:" + hashlib.sha256(PAYLOAD).hexdigest()
 
 
-async def command(root: Served, **apply: Any) -> Any:
+async def command(root: Controller, **apply: Any) -> Any:
     request = command_pb2.IssueCommandRequest(
         targets={"nodes": ["n1"]}, action={"apply_config": {"document": {}, **apply}}
     )
     return await root.stub.IssueCommand(request)
 
 
-async def roll_out(root: Served, **fields: Any) -> Any:
+async def roll_out(root: Controller, **fields: Any) -> Any:
     request = rollout_pb2.CreateRolloutRequest(domain="global", rollout_id="r", spec=fields)
     return await root.stub.CreateRollout(request)
 
 
 async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts(
-    root: Served, builder: CryptoSigner
+    root: Controller, builder: CryptoSigner
 ) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry, enforcement=artifact_pb2.ENFORCEMENT_MODE_ENFORCE)
@@ -166,7 +167,7 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
 
 
 async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
-    root: Served, builder: CryptoSigner
+    root: Controller, builder: CryptoSigner
 ) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     await create(root, spec(enveloped(builder, provenance())))
@@ -180,7 +181,7 @@ async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
     "mode", [artifact_pb2.ENFORCEMENT_MODE_OFF, artifact_pb2.ENFORCEMENT_MODE_WARN]
 )
 async def test_open_gate_admits_everything(
-    root: Served, mode: artifact_pb2.EnforcementMode
+    root: Controller, mode: artifact_pb2.EnforcementMode
 ) -> None:
     await verify_controller(root, enforcement=mode)
     await create_node(root, "n1", "9.9")
@@ -188,7 +189,7 @@ async def test_open_gate_admits_everything(
 
 
 async def test_version_that_came_by_another_way_is_held_back_where_it_would_govern(
-    root: Served, builder: CryptoSigner
+    root: Controller, builder: CryptoSigner
 ) -> None:
     await create_node(root, "n1", "9.9")
     change = node_pb2.Node(name="nodes/n1")
@@ -274,14 +275,14 @@ async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
         )
 
 
-async def run_version(root: Served, node: str, version: str) -> None:
+async def run_version(root: Controller, node: str, version: str) -> None:
     body = node_pb2.ActualState(reported_version=version)
     await root.replica.journal().submit(
         lambda p: p.write("global", f"nodes/{node}", ACTUAL_STATE, body, principal="node:n")
     )
 
 
-async def violations(root: Served) -> list[Any]:
+async def violations(root: Controller) -> list[Any]:
     request = attention_pb2.ListAttentionItemsRequest(
         kinds=[attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION]
     )
@@ -289,7 +290,7 @@ async def violations(root: Served) -> list[Any]:
 
 
 async def test_nodes_that_run_what_is_not_verified_are_listed_and_raised(
-    root: Served, builder: CryptoSigner
+    root: Controller, builder: CryptoSigner
 ) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
     await verify_controller(root, entry)
@@ -320,7 +321,7 @@ async def test_nodes_that_run_what_is_not_verified_are_listed_and_raised(
             await asyncio.sleep(0.05)
 
 
-async def test_firmware_is_shown_with_the_chain_that_vouches_for_it(root: Served) -> None:
+async def test_firmware_is_shown_with_the_chain_that_vouches_for_it(root: Controller) -> None:
     now_ms = int(time.time() * 1000)
     factory = Authority("factory-ca", now_ms=now_ms)
     key = ec.generate_private_key(ec.SECP256R1())

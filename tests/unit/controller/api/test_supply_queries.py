@@ -11,9 +11,10 @@ import grpc
 
 from federation.events.aspects import INVENTORY
 from souverix.v1 import artifact_pb2, node_pb2, observation_pb2
-from tests.unit.controller.api.served import Served, refusal
 from tests.unit.controller.api.supplied import report
 from tests.unit.controller.fleet.supply.signers import NOW_MS
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -27,13 +28,13 @@ def bom_of(**versions: str) -> bytes:
 
 
 async def who_runs(
-    root: Served, range_: str, purl: str = "pkg:deb/debian/openssl", **more: Any
+    root: Controller, range_: str, purl: str = "pkg:deb/debian/openssl", **more: Any
 ) -> Any:
     request = artifact_pb2.FindAffectedNodesRequest(purl=purl, version_range=range_, **more)
     return await root.stub.FindAffectedNodes(request)
 
 
-async def settled(root: Served, holds: Any) -> Any:
+async def settled(root: Controller, holds: Any) -> Any:
     async with asyncio.timeout(DEADLINE_S):
         while not holds(reply := await who_runs(root, "<3.0.11", include_unknown=True)):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
@@ -41,7 +42,7 @@ async def settled(root: Served, holds: Any) -> Any:
 
 
 async def test_nodes_that_run_a_component_are_found_and_what_is_not_known_is_counted(
-    root: Served,
+    root: Controller,
 ) -> None:
     await report(root, "old", bom_of(openssl="3.0.9", bash="5"))
     await report(root, "new", bom_of(openssl="3.0.11"))
@@ -70,7 +71,7 @@ async def test_nodes_that_run_a_component_are_found_and_what_is_not_known_is_cou
     assert [n.node for n in plain.nodes] == ["old"]
 
 
-async def test_answers_come_in_pages_and_bad_questions_are_refused(root: Served) -> None:
+async def test_answers_come_in_pages_and_bad_questions_are_refused(root: Controller) -> None:
     for node in ("a", "b", "c"):
         await report(root, node, bom_of(openssl="1.0"))
     await settled(root, lambda r: r.counts.affected == 3)
@@ -83,7 +84,9 @@ async def test_answers_come_in_pages_and_bad_questions_are_refused(root: Served)
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_an_unknown_scheme_of_versions_is_unknown_for_whoever_runs_it(root: Served) -> None:
+async def test_an_unknown_scheme_of_versions_is_unknown_for_whoever_runs_it(
+    root: Controller,
+) -> None:
     document = json.loads(bom_of())
     document["components"] = [{"type": "library", "name": "x", "purl": "pkg:generic/x@7"}]
     await report(root, "odd", json.dumps(document).encode())
@@ -94,7 +97,7 @@ async def test_an_unknown_scheme_of_versions_is_unknown_for_whoever_runs_it(root
     assert (await who_runs(root, "", "pkg:generic/x")).counts.affected == 1
 
 
-async def test_wrong_chunks_of_a_digest_do_not_spoil_it_for_others(root: Served) -> None:
+async def test_wrong_chunks_of_a_digest_do_not_spoil_it_for_others(root: Controller) -> None:
     good = bom_of(openssl="3.0.9")
     digest = f"sha256:{hashlib.sha256(good).hexdigest()}"
     other = bom_of(bash="1")
@@ -113,7 +116,7 @@ async def test_wrong_chunks_of_a_digest_do_not_spoil_it_for_others(root: Served)
     assert "honest" in [n.node for n in reply.nodes if n.exposure == artifact_pb2.EXPOSURE_AFFECTED]
 
 
-async def test_lineage_of_a_nodes_sboms_is_kept_and_compared(root: Served) -> None:
+async def test_lineage_of_a_nodes_sboms_is_kept_and_compared(root: Controller) -> None:
     first = await report(root, "n1", bom_of(openssl="3.0.9", bash="5"))
     await settled(root, lambda r: r.counts.affected == 1)
     request = artifact_pb2.GetSbomLineageRequest(node="n1")

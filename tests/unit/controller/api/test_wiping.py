@@ -15,8 +15,8 @@ from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, sign_with_tls_key
 from souverix.v1 import lifecycle_pb2, node_pb2, revocation_pb2
-from tests.unit.controller.api.served import refusal
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
+from tests.unit.controller.single_controllers import refusal
 
 pytestmark = pytest.mark.usefixtures("outside")
 

@@ -22,7 +22,8 @@ from souverix.v1 import (
     options_pb2,
     rollout_pb2,
 )
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -37,9 +38,9 @@ V2 = node_pb2.DesiredState(target_version="2.0")
 
 
 @contextlib.asynccontextmanager
-async def serving_people(directory: Path) -> AsyncIterator[Served]:
+async def serving_people(directory: Path) -> AsyncIterator[Controller]:
     """The domains are "region" with "zone" below it, and "other"."""
-    async with root_served(directory, AccessSection("enforce", ("user:admin",))) as served:
+    async with root_served(directory, access=AccessSection("enforce", ("user:admin",))) as served:
         for domain, parent, role, members in (
             ("region", "global", options_pb2.ROLE_OPERATOR, ["user:olga"]),
             ("zone", "region", options_pb2.ROLE_DOMAIN_ADMIN, ["user:alice", "user:bob"]),
@@ -61,14 +62,14 @@ async def serving_people(directory: Path) -> AsyncIterator[Served]:
             await end(task)
 
 
-async def set_domain(served: Served, domain: str, by: Any = ADMIN, **spec: Any) -> None:
+async def set_domain(served: Controller, domain: str, by: Any = ADMIN, **spec: Any) -> None:
     changed = domain_pb2.Domain(name=f"domains/{domain}", spec=domain_pb2.DomainSpec(**spec))
     request = domain_pb2.UpdateDomainRequest(domain=changed)
     request.update_mask.paths.extend(f"spec.{name}" for name in spec)
     await served.stub.UpdateDomain(request, **by)
 
 
-async def add_node(served: Served, node: str, domain: str = "zone", **fields: Any) -> None:
+async def add_node(served: Controller, node: str, domain: str = "zone", **fields: Any) -> None:
     """Creates a node that is connected."""
     request = node_pb2.CreateNodeRequest(domain=domain, node_id=node, **fields)
     await served.stub.CreateNode(request, **ADMIN)
@@ -77,7 +78,7 @@ async def add_node(served: Served, node: str, domain: str = "zone", **fields: An
     await served.replica.nodes.caught_up()
 
 
-async def write(served: Served, key: Key, body: Any, principal: str = "user:alice") -> None:
+async def write(served: Controller, key: Key, body: Any, principal: str = "user:alice") -> None:
     """Writes a fact past all rules, as it comes from another controller or from an earlier release."""
 
     def draft(proposal: Proposal) -> None:
@@ -86,11 +87,11 @@ async def write(served: Served, key: Key, body: Any, principal: str = "user:alic
     await served.replica.journal().submit(draft)
 
 
-async def move(served: Served, node: str, domain: str, by: Any = ALICE) -> None:
+async def move(served: Controller, node: str, domain: str, by: Any = ALICE) -> None:
     await served.stub.MoveNode(node_pb2.MoveNodeRequest(name=f"nodes/{node}", domain=domain), **by)
 
 
-async def start(served: Served, by: Any = ALICE, name: str = NAME, **spec: Any) -> None:
+async def start(served: Controller, by: Any = ALICE, name: str = NAME, **spec: Any) -> None:
     _, domain, _, rollout_id = name.split("/")
     request = rollout_pb2.CreateRolloutRequest(
         domain=domain, rollout_id=rollout_id, spec=rollout_pb2.RolloutSpec(**spec)
@@ -98,29 +99,31 @@ async def start(served: Served, by: Any = ALICE, name: str = NAME, **spec: Any) 
     await served.stub.CreateRollout(request, **by)
 
 
-async def edit(served: Served, by: Any = ALICE, **spec: Any) -> None:
+async def edit(served: Controller, by: Any = ALICE, **spec: Any) -> None:
     changed = rollout_pb2.Rollout(name=NAME, spec=rollout_pb2.RolloutSpec(**spec))
     request = rollout_pb2.UpdateRolloutRequest(rollout=changed)
     request.update_mask.paths.extend(f"spec.{name}" for name in spec)
     await served.stub.UpdateRollout(request, **by)
 
 
-async def control(served: Served, action: Any, by: Any, name: str = NAME, etag: str = "") -> None:
+async def control(
+    served: Controller, action: Any, by: Any, name: str = NAME, etag: str = ""
+) -> None:
     request = rollout_pb2.ControlRolloutRequest(name=name, action=action, etag=etag)
     await served.stub.ControlRollout(request, **by)
 
 
-async def approve(served: Served, by: Any = BOB, name: str = NAME, etag: str = "") -> None:
+async def approve(served: Controller, by: Any = BOB, name: str = NAME, etag: str = "") -> None:
     await control(served, rollout_pb2.ROLLOUT_ACTION_APPROVE, by, name, etag)
 
 
-async def shown(served: Served, name: str = NAME) -> rollout_pb2.Rollout:
+async def shown(served: Controller, name: str = NAME) -> rollout_pb2.Rollout:
     reply = await served.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name), **ADMIN)
     found: rollout_pb2.Rollout = reply.rollout
     return found
 
 
-async def until_shown(served: Served, holds: Any, name: str = NAME) -> rollout_pb2.Rollout:
+async def until_shown(served: Controller, holds: Any, name: str = NAME) -> rollout_pb2.Rollout:
     """Waits until a rollout fulfils a condition, and returns it."""
     async with asyncio.timeout(DEADLINE_S):
         while not holds(found := await shown(served, name)):  # noqa: ASYNC110
@@ -128,7 +131,7 @@ async def until_shown(served: Served, holds: Any, name: str = NAME) -> rollout_p
     return found
 
 
-def version_of(served: Served, node: str, domain: str = "zone") -> str:
+def version_of(served: Controller, node: str, domain: str = "zone") -> str:
     """Returns the version in a node's own desired state."""
     desired = DESIRED_STATE.read(served.replica.state, domain, f"nodes/{node}")
     return desired.target_version if desired is not None else ""

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.unit.controller.agent_controllers import CONTROLLER
+from tests.unit.controller.harness import Controller
+
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ATTESTATION
@@ -12,7 +15,6 @@ from souverix.trust.agent_proofs import Attester, extended, statement_message
 from souverix.v1 import attestation_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import CONTROLLER, Served
 from tools.lab.waiting import until
 
 VERIFIED = supply_chain_pb2.INTEGRITY_STATE_VERIFIED
@@ -24,7 +26,7 @@ ATTESTER = Ed25519Signer.generate()
 
 
 async def expect(
-    controller: Served,
+    controller: Controller,
     *pinned: str,
     on_failure: attestation_pb2.FailureAction = attestation_pb2.FAILURE_ACTION_ATTENTION,
     **fields: Any,
@@ -67,16 +69,16 @@ def said_by(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.A
     return statement(nonce, agent.node, agent.source, agent.run, **fields)
 
 
-def recorded(controller: Served, node: str = "n1") -> Any:
+def recorded(controller: Controller, node: str = "n1") -> Any:
     return controller.body(ROOT, f"nodes/{node}", ATTESTATION)
 
 
-def state_of(controller: Served, node: str = "n1") -> int:
+def state_of(controller: Controller, node: str = "n1") -> int:
     entry = recorded(controller, node)
     return int(entry.state) if entry is not None else 0
 
 
-async def attested(controller: Served, digest: bytes = SOUND) -> ScriptedAgent:
+async def attested(controller: Controller, digest: bytes = SOUND) -> ScriptedAgent:
     """A node that has attested once, and was found as it said."""
     agent = ScriptedAgent(controller)
     await agent.greet()
@@ -85,5 +87,5 @@ async def attested(controller: Served, digest: bytes = SOUND) -> ScriptedAgent:
     return agent
 
 
-async def demand(controller: Served, node: str = "n1") -> None:
+async def demand(controller: Controller, node: str = "n1") -> None:
     await controller.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=f"nodes/{node}"))

@@ -10,7 +10,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
-from tests.unit.controller.nodelink.served_links import Served
+from tests.unit.controller.harness import Controller
 
 PENDING = command_pb2.DELIVERY_STATE_PENDING
 SUCCEEDED = command_pb2.DELIVERY_STATE_SUCCEEDED
@@ -30,21 +30,21 @@ def lasting(seconds: float) -> Duration:
     return ttl
 
 
-async def issue(controller: Served, *nodes: str, **fields: Any) -> Any:
+async def issue(controller: Controller, *nodes: str, **fields: Any) -> Any:
     return (await controller.stub.IssueCommand(asking(*nodes, **fields))).command
 
 
-async def read(controller: Served, name: str) -> Any:
+async def read(controller: Controller, name: str) -> Any:
     request = command_pb2.GetCommandRequest(name=name)
     return (await controller.stub.GetCommand(request)).command
 
 
-async def deliveries(controller: Served, name: str) -> list[Any]:
+async def deliveries(controller: Controller, name: str) -> list[Any]:
     request = command_pb2.ListDeliveriesRequest(name=name)
     return list((await controller.stub.ListDeliveries(request)).deliveries)
 
 
-async def reached(controller: Served, name: str, state: int, node: str = "n1") -> Any:
+async def reached(controller: Controller, name: str, state: int, node: str = "n1") -> Any:
     """The delivery once it is in a state."""
     async with asyncio.timeout(60):
         while True:

@@ -7,8 +7,9 @@ import pytest
 
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay
-from tests.unit.controller.nodelink.served_links import Directory, Served
 
 
 @pytest.fixture
@@ -18,7 +19,7 @@ def directory(tmp_path: Path) -> Directory:
 
 
 @pytest.fixture
-async def served(directory: Directory) -> AsyncIterator[Served]:
+async def served(directory: Directory) -> AsyncIterator[Controller]:
     """The root's controller, master of its log, with the node n1."""
     async with directory.served() as controller:
         await controller.create_node("n1")
@@ -26,7 +27,7 @@ async def served(directory: Directory) -> AsyncIterator[Served]:
 
 
 @pytest.fixture
-async def relay(served: Served) -> ScriptedRelay:
+async def relay(served: Controller) -> ScriptedRelay:
     """A relay that was welcomed."""
     relay = ScriptedRelay(served)
     await relay.greet()
@@ -34,6 +35,6 @@ async def relay(served: Served) -> ScriptedRelay:
 
 
 @pytest.fixture
-def own(served: Served) -> Credentials:
+def own(served: Controller) -> Credentials:
     """The certificate of the node n1, where the controller has certificates."""
     return served.leaf(Kind.NODE, "n1")

@@ -9,19 +9,19 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import domain_pb2, policy_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.nodelink.served_links import Served
+from tests.unit.controller.harness import Controller
 
 CORRECT = domain_pb2.DRIFT_CORRECTION_CORRECT
 
 
 async def correct(
-    controller: Served, correction: Any = CORRECT, domain: str = ROOT, parent: str = ""
+    controller: Controller, correction: Any = CORRECT, domain: str = ROOT, parent: str = ""
 ) -> None:
     spec = domain_pb2.DomainSpec(parent=parent, drift_correction=correction)
     await write(controller, f"domains/{domain}", domain, domain_spec=spec)
 
 
-async def declare_version(controller: Served, version: str, **configuration: Any) -> None:
+async def declare_version(controller: Controller, version: str, **configuration: Any) -> None:
     """Writes the root's policy."""
     spec = policy_pb2.PolicySpec(version=f"policy-{version}", target_version=version)
     if configuration:
@@ -30,7 +30,7 @@ async def declare_version(controller: Served, version: str, **configuration: Any
     await write(controller, "policies/base", existence=existence, policy=spec)
 
 
-async def write(controller: Served, subject: str, domain: str = ROOT, **aspects: Any) -> None:
+async def write(controller: Controller, subject: str, domain: str = ROOT, **aspects: Any) -> None:
     def decide(proposal: Proposal) -> None:
         for aspect, body in aspects.items():
             proposal.write(domain, subject, ASPECTS[aspect], body, principal="user:test")

@@ -5,24 +5,25 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from tests.unit.controller.harness import Controller
+
 from federation.events.codec import ASPECTS
 from tests.federation_fixture import ROOT
-from tests.unit.controller.nodelink.served_links import Served
 from tests.unit.node.made_up import NODE
 from tools.lab.waiting import until
 
 
-def fact(controller: Served, aspect: str) -> Any:
+def fact(controller: Controller, aspect: str) -> Any:
     return controller.body(ROOT, f"nodes/{NODE}", ASPECTS[aspect])
 
 
-async def give_way(first: Served, second: Served) -> None:
+async def give_way(first: Controller, second: Controller) -> None:
     """Makes `second` the master in place of `first`."""
-    first.service.stop()
+    first.host.node_links.stop()
     first.replica.lease_valid = lambda: False  # type: ignore[method-assign]
     first.replica.log.campaign = _never  # type: ignore[method-assign]
     await first.log.leases[-1].release()
-    await until(lambda: second.service.link_manager.is_serving)
+    await until(lambda: second.host.node_links.link_manager.is_serving)
 
 
 async def _never(candidate: str, ttl_s: float) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import observation_pb2
-from tests.unit.controller.nodelink.served_links import Served
+from tests.unit.controller.harness import Controller
 
 
 def inventory(*chunks: bytes, hostname: str = "edge-7") -> observation_pb2.Inventory:
@@ -18,7 +18,7 @@ def inventory(*chunks: bytes, hostname: str = "edge-7") -> observation_pb2.Inven
     return observation_pb2.Inventory(hostname=hostname, blobs=[value])
 
 
-def reports_written(controller: Served) -> int:
+def reports_written(controller: Controller) -> int:
     """Events of n1's reports in the log's streams of state and telemetry."""
     return sum(
         held.received

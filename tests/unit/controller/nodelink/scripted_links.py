@@ -22,7 +22,8 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import node_pb2
-from tests.unit.controller.nodelink.served_links import Served, key_of
+from tests.unit.controller.agent_controllers import key_of
+from tests.unit.controller.harness import Controller
 from tools.lab.waiting import DEADLINE_S
 
 
@@ -31,7 +32,7 @@ class ScriptedAgent:
 
     def __init__(
         self,
-        controller: Served,
+        controller: Controller,
         node: str = "n1",
         source: str = "s1",
         *,
@@ -164,7 +165,7 @@ class ScriptedRelay:
 
     def __init__(
         self,
-        controller: Served,
+        controller: Controller,
         relay: str = "relay-1",
         source: str = "rs1",
         shown: Credentials | None = None,

@@ -18,6 +18,8 @@ from federation.events.codec import ASPECTS
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import attestation_pb2, audit_pb2, lifecycle_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (
     ATTESTER,
     CHANGED,
@@ -33,7 +35,6 @@ from tests.unit.controller.nodelink.attestation_steps import (
     statement,
 )
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
-from tests.unit.controller.nodelink.served_links import Directory, Served
 from tests.unit.node.made_up import NODE, running_agent
 from tools.lab.waiting import until
 
@@ -49,7 +50,7 @@ def quick_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.nodelink.attestation.SWEEP_S", 0.1)
 
 
-def refusals(controller: Served) -> list[audit_pb2.AuditRecord]:
+def refusals(controller: Controller) -> list[audit_pb2.AuditRecord]:
     return [
         record
         for item in controller.replica.state.audits
@@ -59,7 +60,7 @@ def refusals(controller: Served) -> list[audit_pb2.AuditRecord]:
 
 
 async def test_a_node_is_challenged_when_it_comes_and_its_first_values_are_believed(
-    served: Served,
+    served: Controller,
 ) -> None:
     await expect(served, "program")
     agent = await attested(served)
@@ -71,13 +72,13 @@ async def test_a_node_is_challenged_when_it_comes_and_its_first_values_are_belie
     assert [each.register for each in baseline.registers] == ["program"]
 
 
-async def test_nobody_is_challenged_where_nothing_is_expected(served: Served) -> None:
+async def test_nobody_is_challenged_where_nothing_is_expected(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     assert await agent.hears_nothing_for(0.3)
 
 
-async def test_a_policy_has_linked_nodes_challenged_at_once(served: Served) -> None:
+async def test_a_policy_has_linked_nodes_challenged_at_once(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     await expect(served, "program")
@@ -85,7 +86,7 @@ async def test_a_policy_has_linked_nodes_challenged_at_once(served: Served) -> N
     await until(lambda: state_of(served) == VERIFIED)
 
 
-async def test_a_repeated_success_is_no_event_and_a_demanded_one_is(served: Served) -> None:
+async def test_a_repeated_success_is_no_event_and_a_demanded_one_is(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     before = served.replica.state.next_offset
@@ -104,7 +105,7 @@ async def test_a_repeated_success_is_no_event_and_a_demanded_one_is(served: Serv
     assert [recorded(served).transition_time] == written
 
 
-async def test_a_changed_register_fails_and_quarantines_with_evidence(served: Served) -> None:
+async def test_a_changed_register_fails_and_quarantines_with_evidence(served: Controller) -> None:
     await expect(served, "program", on_failure=attestation_pb2.FAILURE_ACTION_QUARANTINE)
     agent = await attested(served)
     await demand(served)
@@ -123,7 +124,7 @@ async def test_a_changed_register_fails_and_quarantines_with_evidence(served: Se
     assert "; the node is quarantined" in refusals(served)[-1].message
 
 
-async def test_another_attesters_key_fails(served: Served) -> None:
+async def test_another_attesters_key_fails(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await demand(served)
@@ -135,7 +136,7 @@ async def test_another_attesters_key_fails(served: Served) -> None:
 
 @pytest.mark.parametrize("wrong", ["signature", "run", "node", "nonce", "parts", "scheme"])
 async def test_a_statement_that_is_not_in_order_is_refused_and_audited(
-    served: Served, wrong: str
+    served: Controller, wrong: str
 ) -> None:
     await expect(served, "program")
     agent = ScriptedAgent(served)
@@ -170,7 +171,7 @@ async def test_a_statement_that_is_not_in_order_is_refused_and_audited(
         await until(lambda: state_of(served) == VERIFIED)
 
 
-async def test_a_replayed_statement_is_refused(served: Served) -> None:
+async def test_a_replayed_statement_is_refused(served: Controller) -> None:
     await expect(served, "program")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -182,7 +183,7 @@ async def test_a_replayed_statement_is_refused(served: Served) -> None:
     assert state_of(served) == VERIFIED
 
 
-async def test_a_statement_for_an_earlier_link_is_refused(served: Served) -> None:
+async def test_a_statement_for_an_earlier_link_is_refused(served: Controller) -> None:
     await expect(served, "program")
     first = ScriptedAgent(served)
     await first.greet()
@@ -196,7 +197,7 @@ async def test_a_statement_for_an_earlier_link_is_refused(served: Served) -> Non
     assert state_of(served) == 0
 
 
-async def test_a_flood_of_refused_statements_is_audited_once(served: Served) -> None:
+async def test_a_flood_of_refused_statements_is_audited_once(served: Controller) -> None:
     await expect(served, "program")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -226,7 +227,7 @@ async def test_a_node_that_does_not_answer_is_unknown(
         assert [each.reason for each in refusals(served)] == ["LATE"]
 
 
-async def test_a_locked_node_is_challenged_once_it_is_reconciled(served: Served) -> None:
+async def test_a_locked_node_is_challenged_once_it_is_reconciled(served: Controller) -> None:
     await expect(served, "program")
     agent = ScriptedAgent(served)
     await agent.greet(oldest_report=1, backlog_reports=1)
@@ -240,7 +241,7 @@ async def test_a_locked_node_is_challenged_once_it_is_reconciled(served: Served)
     assert kinds.index("lock_released") < kinds.index("attestation_challenge")
 
 
-async def test_a_node_attests_through_a_relay(served: Served) -> None:
+async def test_a_node_attests_through_a_relay(served: Controller) -> None:
     await expect(served, "program")
     relay = ScriptedRelay(served)
     await relay.greet()
@@ -251,7 +252,7 @@ async def test_a_node_attests_through_a_relay(served: Served) -> None:
     await until(lambda: state_of(served) == VERIFIED)
 
 
-async def test_a_verification_runs_out(served: Served) -> None:
+async def test_a_verification_runs_out(served: Controller) -> None:
     await expect(served, "program", interval=Duration(seconds=10), max_age=Duration(seconds=20))
     agent = await attested(served)
     agent.vanish()
@@ -268,7 +269,7 @@ async def test_a_verification_runs_out(served: Served) -> None:
 
 
 async def test_a_clock_that_jumps_ahead_for_a_while_ends_no_verification(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await expect(served, "program")
     await attested(served)

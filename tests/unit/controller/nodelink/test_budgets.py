@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.unit.controller.agent_controllers import Directory, recorded_of
+from tests.unit.controller.harness import Controller
 
 from controller.nodelink import report_events
 from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, LINK_STATE
@@ -21,7 +23,6 @@ from souverix.v1 import node_pb2, observation_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.report_steps import inventory, reports_written
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, batch_of
-from tests.unit.controller.nodelink.served_links import Directory, Served, recorded_of
 from tools.lab.waiting import until
 
 #: A burst of about ten of the events below, and one more in 100 seconds.
@@ -41,11 +42,11 @@ def events(count: int, first: int = 1, text: str = "x" * 500) -> list[Report]:
     return [Report(sequence=number, local_event=told) for number in range(first, first + count)]
 
 
-def counts(served: Served) -> Any:
+def counts(served: Controller) -> Any:
     return served.body(ROOT, "nodes/n1", DROPPED_REPORTS)
 
 
-async def live(served: Served, reports: list[Report], source: str = "s1") -> None:
+async def live(served: Controller, reports: list[Report], source: str = "s1") -> None:
     agent = ScriptedAgent(served, source=source, run="one")
     assert (await agent.greet()).welcome.reports_acknowledged == reports[0].sequence - 1
     for report in reports:
@@ -55,7 +56,7 @@ async def live(served: Served, reports: list[Report], source: str = "s1") -> Non
     await leave(served, agent)
 
 
-async def replayed(served: Served, reports: list[Report]) -> None:
+async def replayed(served: Controller, reports: list[Report]) -> None:
     agent, first = ScriptedAgent(served, run="one"), reports[0].sequence
     await agent.greet(backlog_reports=len(reports), oldest_report=first)
     await agent.replay(first, *reports)
@@ -63,7 +64,7 @@ async def replayed(served: Served, reports: list[Report]) -> None:
     await leave(served, agent)
 
 
-async def deposited(served: Served, reports: list[Report]) -> None:
+async def deposited(served: Controller, reports: list[Report]) -> None:
     relay = ScriptedRelay(served)
     await relay.greet()
     await relay.bring(0, "n1", "s1")
@@ -75,12 +76,12 @@ async def deposited(served: Served, reports: list[Report]) -> None:
     assert (await relay.hear_kind("deposit")).sequence == reports[-1].sequence
 
 
-async def leave(served: Served, agent: ScriptedAgent) -> None:
+async def leave(served: Controller, agent: ScriptedAgent) -> None:
     agent.vanish()
-    await until(lambda: len(served.service.links) == 0)
+    await until(lambda: len(served.host.node_links.links) == 0)
 
 
-async def was_last_heard(served: Served, ago_ms: int) -> None:
+async def was_last_heard(served: Controller, ago_ms: int) -> None:
     """Writes a report that was paid for that long ago."""
     body = node_pb2.ActualState()
     await served.submit(
@@ -100,7 +101,7 @@ WAYS = pytest.mark.parametrize("send", [live, replayed, deposited])
 
 @WAYS
 async def test_what_is_over_the_budget_is_acknowledged_and_counted(
-    served: Served, send: Callable[..., Any]
+    served: Controller, send: Callable[..., Any]
 ) -> None:
     await send(served, events(40))
     written = reports_written(served)
@@ -110,7 +111,7 @@ async def test_what_is_over_the_budget_is_acknowledged_and_counted(
 
 @WAYS
 async def test_an_event_beyond_the_limits_of_events_is_not_written(
-    served: Served, send: Callable[..., Any]
+    served: Controller, send: Callable[..., Any]
 ) -> None:
     await send(served, [*events(1, text="x" * 501), *events(1, first=2)])
     assert (reports_written(served), counts(served).invalid) == (1, 1)
@@ -118,7 +119,7 @@ async def test_an_event_beyond_the_limits_of_events_is_not_written(
 
 @WAYS
 async def test_invalid_values_do_not_reach_the_log(
-    served: Served, send: Callable[..., Any]
+    served: Controller, send: Callable[..., Any]
 ) -> None:
     state = node_pb2.ActualState(reported_version="1")
     state.report_time.seconds = 10**12
@@ -146,7 +147,7 @@ async def test_no_new_link_source_or_master_refills_the_budget(directory: Direct
 
 
 async def test_the_counts_do_not_fill_the_log_either(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(report_events, "COUNT_INTERVAL_S", 3600.0)
     await replayed(served, events(20))
@@ -159,7 +160,7 @@ async def test_the_counts_do_not_fill_the_log_either(
 
 
 async def test_large_reports_that_are_dropped_do_not_wait_one_by_one(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(report_events, "COUNT_INTERVAL_S", 3600.0)
     await replayed(served, events(3, text="x" * 150_000))
@@ -198,7 +199,7 @@ async def test_a_backlog_is_not_cut_if_its_beginning_comes_from_a_relays_store(
         assert (reports_written(served), counts(served)) == (364, None)
 
 
-async def test_the_credit_of_an_absence_moves_with_the_node(served: Served) -> None:
+async def test_the_credit_of_an_absence_moves_with_the_node(served: Controller) -> None:
     await served.declare("hall")
     await was_last_heard(served, DAY_MS)
     await served.submit(lambda p: move_node(p, "nodes/n1", ROOT, "hall", principal="user:test"))
@@ -206,7 +207,7 @@ async def test_the_credit_of_an_absence_moves_with_the_node(served: Served) -> N
     assert reports_written(served) == 300
 
 
-async def test_a_node_that_has_nothing_waiting_saves_no_credit(served: Served) -> None:
+async def test_a_node_that_has_nothing_waiting_saves_no_credit(served: Controller) -> None:
     await was_last_heard(served, DAY_MS)
     await live(served, events(40))
     assert reports_written(served) <= 12
@@ -225,7 +226,7 @@ async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path
 
 
 async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_ends(
-    served: Served,
+    served: Controller,
 ) -> None:
     chunks = [os.urandom(20_000) for _ in range(5)]
     agent = ScriptedAgent(served)
@@ -236,10 +237,10 @@ async def test_blobs_over_the_budget_are_not_stored_even_if_their_report_never_e
         await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(chunk), data=chunk))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat())
     await agent.hear("heartbeat_ack")
-    assert len(served.service.link_manager.blobs.digests()) == 1
+    assert len(served.host.node_links.link_manager.blobs.digests()) == 1
 
 
-async def test_handshakes_that_record_new_keys_are_limited(served: Served) -> None:
+async def test_handshakes_that_record_new_keys_are_limited(served: Controller) -> None:
     for _ in range(5):
         agent = ScriptedAgent(served, run="one")
         await agent.say(hello=agent.hello())
@@ -251,7 +252,7 @@ async def test_handshakes_that_record_new_keys_are_limited(served: Served) -> No
     assert answer.goodbye.retry_after.seconds > 0
 
 
-async def test_absurd_numbers_in_a_hello_and_a_heartbeat_break_nothing(served: Served) -> None:
+async def test_absurd_numbers_in_a_hello_and_a_heartbeat_break_nothing(served: Controller) -> None:
     agent = ScriptedAgent(served)
     assert (await agent.greet(backlog_reports=2**64 - 1)).HasField("welcome")
     heartbeat = nodelink_pb2.AgentHeartbeat(backlog_reports=2**64 - 1)

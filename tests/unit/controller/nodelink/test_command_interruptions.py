@@ -12,7 +12,8 @@ from federation.events.aspects import DELIVERY
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import refusal
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import (
     asking,
     deliveries,
@@ -22,7 +23,7 @@ from tests.unit.controller.nodelink.command_steps import (
     result,
 )
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import Directory, Served
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
 PENDING = command_pb2.DELIVERY_STATE_PENDING
@@ -69,21 +70,21 @@ async def test_what_waits_survives_a_change_of_master(directory: Directory) -> N
 
 
 async def test_commands_are_refused_at_a_standby(directory: Directory) -> None:
-    async with directory.served("r1"), directory.served("r2", wait=False) as standby:
+    async with directory.served("r1"), directory.served("r2", standby=True) as standby:
         await standby.replica.replayed()
         code, info, _ = await refusal(standby.stub.IssueCommand(asking("n1")))
         assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_MASTER")
 
 
-async def known_key(served: Served) -> None:
+async def known_key(served: Controller) -> None:
     """Has the node's key pinned, so that its next handshake writes nothing."""
     first = ScriptedAgent(served)
     await first.greet()
     first.vanish()
-    await until(lambda: served.service.links.get("n1") is None)
+    await until(lambda: served.host.node_links.links.get("n1") is None)
 
 
-async def test_nothing_leaves_before_its_commit_stands(served: Served) -> None:
+async def test_nothing_leaves_before_its_commit_stands(served: Controller) -> None:
     await known_key(served)
     command = await issue(served, "n1", semantics=AT_MOST_ONCE)
     await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
@@ -109,7 +110,7 @@ async def test_nothing_leaves_before_its_commit_stands(served: Served) -> None:
 
 
 async def test_a_log_that_is_away_delays_reports_and_commands_and_loses_none(
-    served: Served,
+    served: Controller,
 ) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()

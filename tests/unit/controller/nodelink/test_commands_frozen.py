@@ -15,9 +15,9 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import PENDING, issue
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import Served
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ from tests.unit.controller.nodelink.served_links import Served
     ],
 )
 async def test_each_action_that_changes_a_node_waits_for_a_freeze(
-    served: Served, action: command_pb2.Action
+    served: Controller, action: command_pb2.Action
 ) -> None:
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     spec = domain_pb2.DomainSpec(freezes=[freeze])
@@ -57,14 +57,14 @@ async def test_each_action_that_changes_a_node_waits_for_a_freeze(
         assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
 
 
-async def set_root(served: Served, **fields: Any) -> None:
+async def set_root(served: Controller, **fields: Any) -> None:
     spec = domain_pb2.DomainSpec(**fields)
     await served.submit(
         lambda p: p.write(ROOT, f"domains/{ROOT}", DOMAIN_SPEC, spec, principal="user:alice")
     )
 
 
-async def test_a_restart_waits_for_no_window(served: Served) -> None:
+async def test_a_restart_waits_for_no_window(served: Controller) -> None:
     await set_root(served, constraints={"maintenance_window": "never"})
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -75,7 +75,7 @@ async def test_a_restart_waits_for_no_window(served: Served) -> None:
 
 
 async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deliverer, "PERMISSION_RECHECK_MS", 50)
     closed = {"maintenance_window": "never"}

@@ -25,7 +25,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, lifecycle_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import refusal
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import (
     AT_MOST_ONCE,
     EXPIRED,
@@ -40,7 +40,7 @@ from tests.unit.controller.nodelink.command_steps import (
     result,
 )
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import Served
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
 DISPATCHED = command_pb2.DELIVERY_STATE_DISPATCHED
@@ -49,7 +49,7 @@ REJECTED = command_pb2.DELIVERY_STATE_REJECTED
 
 
 async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(
-    served: Served,
+    served: Controller,
 ) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -62,7 +62,7 @@ async def test_invalid_values_in_the_output_of_a_command_do_not_reach_the_log(
     assert dict(write.event().delivery.output.items()) == {"level": None, "port": 1}
 
 
-async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Served) -> None:
+async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     command = await issue(served, "n1", reason="to see it work")
@@ -83,7 +83,7 @@ async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Serv
     assert done.principal == "user:anonymous"
 
 
-async def test_a_command_waits_for_its_node(served: Served) -> None:
+async def test_a_command_waits_for_its_node(served: Controller) -> None:
     command = await issue(served, "n1")
     delivery = await reached(served, command.name, PENDING)
     await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
@@ -94,7 +94,9 @@ async def test_a_command_waits_for_its_node(served: Served) -> None:
     assert (await agent.hear("command")).command.command_id == command.id
 
 
-async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(served: Served) -> None:
+async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(
+    served: Controller,
+) -> None:
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     spec = domain_pb2.DomainSpec(freezes=[freeze])
 
@@ -117,7 +119,7 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(serv
     assert [(each.resource, each.message) for each in noted] == [(urgent.name, "CVE-2026-1")]
 
 
-async def test_a_watch_shows_each_change_and_ends_when_all_is_done(served: Served) -> None:
+async def test_a_watch_shows_each_change_and_ends_when_all_is_done(served: Controller) -> None:
     agent = ScriptedAgent(served)
     command = await issue(served, "n1")
     steps: list[command_pb2.WatchDeliveriesResponse] = []
@@ -148,13 +150,13 @@ async def test_a_watch_shows_each_change_and_ends_when_all_is_done(served: Serve
     assert seen() == [SUCCEEDED], "a resumed watch shows what has changed since, and ends"
 
 
-async def three_agents(served: Served) -> list[ScriptedAgent]:
+async def three_agents(served: Controller) -> list[ScriptedAgent]:
     for node in ("n2", "n3"):
         await served.create_node(node)
     return [ScriptedAgent(served, node) for node in ("n1", "n2", "n3")]
 
 
-async def test_deliveries_are_listed_by_node_in_pages_and_by_state(served: Served) -> None:
+async def test_deliveries_are_listed_by_node_in_pages_and_by_state(served: Controller) -> None:
     await three_agents(served)
     command = await issue(served, "n3", "n1", "n2")
 
@@ -169,7 +171,7 @@ async def test_deliveries_are_listed_by_node_in_pages_and_by_state(served: Serve
     assert await listed(states=[SUCCEEDED]) == ([], "")
 
 
-async def test_a_watch_sends_the_deliveries_that_changed(served: Served) -> None:
+async def test_a_watch_sends_the_deliveries_that_changed(served: Controller) -> None:
     agents = await three_agents(served)
     for agent in agents:
         await agent.greet()
@@ -193,7 +195,7 @@ async def test_a_watch_sends_the_deliveries_that_changed(served: Served) -> None
         await watching
 
 
-async def test_a_repeated_request_is_the_same_command(served: Served) -> None:
+async def test_a_repeated_request_is_the_same_command(served: Controller) -> None:
     first = await served.stub.IssueCommand(asking("n1", request_id="r1"))
     again = await served.stub.IssueCommand(asking("n1", request_id="r1"))
     assert again.command.id == first.command.id
@@ -206,14 +208,14 @@ async def test_a_repeated_request_is_the_same_command(served: Served) -> None:
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
 
 
-async def test_validate_only_checks_and_writes_nothing(served: Served) -> None:
+async def test_validate_only_checks_and_writes_nothing(served: Controller) -> None:
     offset = served.replica.state.next_offset
     reply = await served.stub.IssueCommand(asking("n1", validate_only=True))
     assert reply.command.deliveries == command_pb2.DeliveryCounts(pending=1)
     assert served.replica.state.next_offset == offset
 
 
-async def test_bad_commands_are_refused_with_their_cause(served: Served) -> None:
+async def test_bad_commands_are_refused_with_their_cause(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     big = command_pb2.Action(apply_config=command_pb2.ApplyConfig(document=Struct()))
     big.apply_config.document.update({"x": "y" * MAX_ACTION_BYTES})
@@ -243,7 +245,7 @@ async def test_bad_commands_are_refused_with_their_cause(served: Served) -> None
 
 
 async def test_a_domains_command_becomes_one_fact_a_domain_and_waits_for_the_others_controller(
-    served: Served,
+    served: Controller,
 ) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     await served.declare("cluster-1", parent="edge-a1")
@@ -267,7 +269,7 @@ async def test_a_domains_command_becomes_one_fact_a_domain_and_waits_for_the_oth
     assert alone.target_count == 1
 
 
-async def test_a_domain_declared_while_the_master_works_is_delivered_to(served: Served) -> None:
+async def test_a_domain_declared_while_the_master_works_is_delivered_to(served: Controller) -> None:
     await served.declare("cluster-1")
     await served.create_node("n2", "cluster-1")
     agent = ScriptedAgent(served, "n2")
@@ -277,7 +279,7 @@ async def test_a_domain_declared_while_the_master_works_is_delivered_to(served: 
 
 
 async def test_commands_of_a_domain_that_gets_a_controller_of_its_own_are_left_to_it(
-    served: Served,
+    served: Controller,
 ) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     await served.create_node("n2", "edge-a1")
@@ -288,7 +290,7 @@ async def test_commands_of_a_domain_that_gets_a_controller_of_its_own_are_left_t
     assert (delivery.state, delivery.reason) == (PENDING, NOT_HEARD_OF)
 
 
-async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(served: Served) -> None:
+async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(served: Controller) -> None:
     waiting = await issue(served, "n1", ttl=lasting(0.05))
     assert (await reached(served, waiting.name, EXPIRED)).reason == "NOT_SENT"
     agent = ScriptedAgent(served)
@@ -304,7 +306,7 @@ async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(served: 
     assert delivery.output["pong"] == "late"
 
 
-async def test_a_cancel_stops_what_waits_and_asks_for_what_was_sent(served: Served) -> None:
+async def test_a_cancel_stops_what_waits_and_asks_for_what_was_sent(served: Controller) -> None:
     await served.create_node("n2")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -329,7 +331,7 @@ async def test_a_cancel_stops_what_waits_and_asks_for_what_was_sent(served: Serv
     assert (code, "is done" in message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
 
 
-async def test_a_cancel_checks_etag_name_and_request_id(served: Served) -> None:
+async def test_a_cancel_checks_etag_name_and_request_id(served: Controller) -> None:
     command = await issue(served, "n1", request_id="r1")
     invalid = grpc.StatusCode.INVALID_ARGUMENT
     for fields, expected in (
@@ -344,7 +346,7 @@ async def test_a_cancel_checks_etag_name_and_request_id(served: Served) -> None:
     assert not (await read(served, command.name)).cancel_requested
 
 
-async def test_a_list_is_newest_first_in_pages_and_filtered(served: Served) -> None:
+async def test_a_list_is_newest_first_in_pages_and_filtered(served: Controller) -> None:
     await served.create_node("n2")
     names = [(await issue(served, "n1")).name for _ in range(3)]
     names.append((await issue(served, "n2", ttl=lasting(0.01))).name)
@@ -364,7 +366,7 @@ async def test_a_list_is_newest_first_in_pages_and_filtered(served: Served) -> N
     assert list((await listed(domain="elsewhere")).commands) == []
 
 
-async def test_a_result_of_an_unknown_command_is_not_acknowledged(served: Served) -> None:
+async def test_a_result_of_an_unknown_command_is_not_acknowledged(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     await agent.say(result=result("0" * 32))
@@ -373,7 +375,7 @@ async def test_a_result_of_an_unknown_command_is_not_acknowledged(served: Served
     assert (await agent.hear("result_ack")).result_ack.command_id == command.id
 
 
-async def test_a_node_cannot_answer_for_another(served: Served) -> None:
+async def test_a_node_cannot_answer_for_another(served: Controller) -> None:
     await served.create_node("n2")
     agent, other = ScriptedAgent(served), ScriptedAgent(served, "n2")
     await agent.greet()
@@ -387,7 +389,7 @@ async def test_a_node_cannot_answer_for_another(served: Served) -> None:
     assert served.body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None
 
 
-async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Served) -> None:
+async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     quarantined = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
@@ -404,7 +406,7 @@ async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Served
 
 
 async def test_a_command_that_waited_is_not_sent_through_a_gate_that_has_closed(
-    served: Served,
+    served: Controller,
 ) -> None:
     await served.create_node("n2")
     apply = command_pb2.ApplyConfig(document=Struct(), target_version="6.6")
@@ -421,7 +423,7 @@ async def test_a_command_that_waited_is_not_sent_through_a_gate_that_has_closed(
 
 
 async def test_a_dry_run_tells_which_nodes_of_a_filter_would_get_the_command(
-    served: Served,
+    served: Controller,
 ) -> None:
     agents = await three_agents(served)
     for agent in (agents[0], agents[2]):
@@ -452,7 +454,7 @@ async def test_a_dry_run_tells_which_nodes_of_a_filter_would_get_the_command(
     assert not (await served.stub.ListCommands(command_pb2.ListCommandsRequest())).commands
 
 
-async def test_a_command_goes_only_to_the_nodes_that_match_its_filter(served: Served) -> None:
+async def test_a_command_goes_only_to_the_nodes_that_match_its_filter(served: Controller) -> None:
     await three_agents(served)
     command = await issue(served, targets=command_pb2.Targets(domain=ROOT, filter="id>=n2"))
     assert [each.node for each in await deliveries(served, command.name)] == ["n2", "n3"]

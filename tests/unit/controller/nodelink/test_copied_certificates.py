@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.unit.controller.agent_controllers import CONTROLLER, Directory, key_of
+from tests.unit.controller.harness import Controller
 
 from controller.nodelink import duplicate_agents
 from controller.nodelink.duplicate_agents import DuplicateAgents
@@ -20,7 +22,6 @@ from souverix.v1 import connectivity_pb2, reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
-from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served, key_of
 from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -31,7 +32,7 @@ COPIED = reconnect_pb2.INCIDENT_KIND_CERTIFICATE_COPIED
 
 
 @pytest.fixture
-async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Served]:
+async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Controller]:
     directory = Directory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.2)
     async with directory.served() as controller:
         await controller.create_node("n1")
@@ -39,22 +40,22 @@ async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIter
 
 
 @pytest.fixture
-async def relay(served: Served) -> ScriptedRelay:
+async def relay(served: Controller) -> ScriptedRelay:
     relay = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1"))
     await relay.greet()
     return relay
 
 
-def incident(served: Served, domain: str = ROOT) -> Any:
+def incident(served: Controller, domain: str = ROOT) -> Any:
     return served.body(domain, "nodes/n1", RETURN_INCIDENT)
 
 
 async def test_another_key_by_the_same_certificate_is_raised_while_the_first_is_linked(
-    served: Served, own: Credentials, relay: ScriptedRelay
+    served: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     first = ScriptedAgent(served, shown=own)
     await first.greet()
-    link = served.service.links.get("n1")
+    link = served.host.node_links.links.get("n1")
     assert link is not None
     await first.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await first.hear("heartbeat_ack")
@@ -65,11 +66,11 @@ async def test_another_key_by_the_same_certificate_is_raised_while_the_first_is_
     assert found.linked_source == link.peer
     assert found.source.endswith("relay:relay-1")
     assert found.certificate == fingerprint(own.leaf)
-    assert served.service.links.get("n1") is link
+    assert served.host.node_links.links.get("n1") is link
 
 
 async def test_two_agents_are_raised_when_one_comes_by_a_relay_and_the_other_by_itself(
-    served: Served, own: Credentials, relay: ScriptedRelay
+    served: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     """The linked one is heard in its relay's batches only."""
     assert (await relay.bring(0, "n1", "s1", vouching=own)).HasField("welcome")
@@ -84,13 +85,13 @@ async def test_two_agents_are_raised_when_one_comes_by_a_relay_and_the_other_by_
     assert found.kind == reconnect_pb2.INCIDENT_KIND_TWO_AGENTS
     assert found.linked_source.endswith("relay:relay-1")
     assert (found.relay, found.certificate) == ("", fingerprint(own.leaf))
-    link = served.service.links.get("n1")
+    link = served.host.node_links.links.get("n1")
     assert link is not None
     assert link.relay == "relay-1"
 
 
 async def test_the_copy_behind_a_relay_is_raised_when_the_first_speaks(
-    served: Served, own: Credentials, relay: ScriptedRelay
+    served: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     first = ScriptedAgent(served, shown=own)
     await first.greet()
@@ -104,7 +105,7 @@ async def test_the_copy_behind_a_relay_is_raised_when_the_first_speaks(
 # At two controllers.
 
 
-async def live_in_the_zone(served: Served, run: str = "true") -> None:
+async def live_in_the_zone(served: Controller, run: str = "true") -> None:
     """The node lives in a zone with a controller of its own, where a run of its agent is linked."""
     state = connectivity_pb2.LinkState(mode=LIVE, run=run)
 
@@ -117,7 +118,7 @@ async def live_in_the_zone(served: Served, run: str = "true") -> None:
 @pytest.fixture
 async def zone(
     tmp_path: Path, certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Served]:
+) -> AsyncIterator[Controller]:
     """The root's controller, where a node of the zone strays to; sightings count at once."""
     monkeypatch.setattr(duplicate_agents, "APART_S", 0.0)
     async with Directory(tmp_path / "above", certificate_tree).served() as controller:
@@ -129,14 +130,14 @@ async def zone(
         yield controller
 
 
-async def stray(served: Served, run: str) -> None:
+async def stray(served: Controller, run: str) -> None:
     own = served.leaf(Kind.NODE, "n1", ZONE)
     refused = await ScriptedAgent(served, run=run, shown=own).greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_MOVED, refused
 
 
-async def test_a_copy_that_calls_another_controller_is_raised_there(zone: Served) -> None:
-    zone.forwarder.up = {f"{ZONE}-control"}
+async def test_a_copy_that_calls_another_controller_is_raised_there(zone: Controller) -> None:
+    zone.scripted.up = {f"{ZONE}-control"}
     await stray(zone, "copy")
     assert incident(zone, ZONE) is None
     await stray(zone, "copy")
@@ -146,21 +147,23 @@ async def test_a_copy_that_calls_another_controller_is_raised_there(zone: Served
     assert f"{ZONE}-control" in found.evidence
 
 
-async def test_an_agent_that_strays_is_no_copy_of_itself(zone: Served) -> None:
-    zone.forwarder.up = {f"{ZONE}-control"}
+async def test_an_agent_that_strays_is_no_copy_of_itself(zone: Controller) -> None:
+    zone.scripted.up = {f"{ZONE}-control"}
     for _ in range(3):
         await stray(zone, "true")
     assert incident(zone, ZONE) is None
 
 
-async def test_nothing_is_raised_while_the_nodes_controller_is_out_of_reach(zone: Served) -> None:
+async def test_nothing_is_raised_while_the_nodes_controller_is_out_of_reach(
+    zone: Controller,
+) -> None:
     for _ in range(3):
         await stray(zone, "copy")
     assert incident(zone, ZONE) is None
 
 
 async def test_sightings_count_when_they_lie_apart_and_the_link_stood_all_the_time(
-    zone: Served, monkeypatch: pytest.MonkeyPatch
+    zone: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(duplicate_agents, "APART_S", 60.0)
     seen, facts = DuplicateAgents(), zone.replica.state

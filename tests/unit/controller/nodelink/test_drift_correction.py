@@ -14,15 +14,16 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, command_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.drift_steps import CORRECT, correct, declare_version, write
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
-from tests.unit.controller.nodelink.served_links import Directory, Served
 
 REPORT = domain_pb2.DRIFT_CORRECTION_REPORT
 QUIET_S = 0.3
 
 
-async def move(controller: Served, transition: Trigger, **details: Any) -> None:
+async def move(controller: Controller, transition: Trigger, **details: Any) -> None:
     key = Key(ROOT, "nodes/n1", LIFECYCLE)
 
     def decide(proposal: Proposal) -> None:
@@ -42,7 +43,7 @@ async def desired(agent: ScriptedAgent) -> command_pb2.ApplyConfig:
 
 
 async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_change(
-    served: Served,
+    served: Controller,
 ) -> None:
     await correct(served)
     await declare_version(served, "1.0.0", log="info")
@@ -65,7 +66,7 @@ async def test_a_node_gets_its_desired_state_when_it_connects_and_after_each_cha
 
 
 async def test_a_node_without_a_type_gets_its_version_with_the_content_after_its_first_report(
-    served: Served,
+    served: Controller,
 ) -> None:
     await correct(served)
     await declare_version(served, "2.0")
@@ -82,7 +83,7 @@ async def test_a_node_without_a_type_gets_its_version_with_the_content_after_its
     assert (await desired(agent)).payload_digest == spec.digest
 
 
-async def test_what_changed_during_an_absence_arrives_after_the_backlog(served: Served) -> None:
+async def test_what_changed_during_an_absence_arrives_after_the_backlog(served: Controller) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     agent = ScriptedAgent(served)
@@ -100,7 +101,7 @@ async def test_what_changed_during_an_absence_arrives_after_the_backlog(served: 
     assert heard[-1].desired_state.target_version == "2.0.0"
 
 
-async def test_nodes_of_a_domain_that_only_reports_drift_get_nothing(served: Served) -> None:
+async def test_nodes_of_a_domain_that_only_reports_drift_get_nothing(served: Controller) -> None:
     await declare_version(served, "1.0.0")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -108,7 +109,7 @@ async def test_nodes_of_a_domain_that_only_reports_drift_get_nothing(served: Ser
     assert await agent.hears_nothing_for(QUIET_S)
 
 
-async def test_the_same_state_is_not_sent_twice(served: Served) -> None:
+async def test_the_same_state_is_not_sent_twice(served: Controller) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     agent = ScriptedAgent(served)
@@ -120,7 +121,7 @@ async def test_the_same_state_is_not_sent_twice(served: Served) -> None:
 
 
 async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(
-    served: Served,
+    served: Controller,
 ) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
@@ -135,7 +136,9 @@ async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(
     assert await desired(missed_it) == command_pb2.ApplyConfig()
 
 
-async def test_nodes_in_maintenance_and_in_quarantine_are_left_as_they_are(served: Served) -> None:
+async def test_nodes_in_maintenance_and_in_quarantine_are_left_as_they_are(
+    served: Controller,
+) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     for transition in (Trigger.ENROLL, Trigger.ACTIVATE):
@@ -155,7 +158,7 @@ async def test_nodes_in_maintenance_and_in_quarantine_are_left_as_they_are(serve
 
 
 async def test_a_frozen_domain_withdraws_the_state_and_sends_it_after_the_freeze(
-    served: Served,
+    served: Controller,
 ) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
@@ -170,7 +173,7 @@ async def test_a_frozen_domain_withdraws_the_state_and_sends_it_after_the_freeze
     assert (await desired(agent)).target_version == "1.0.0"
 
 
-async def test_domains_inherit_the_correction_and_can_decide_otherwise(served: Served) -> None:
+async def test_domains_inherit_the_correction_and_can_decide_otherwise(served: Controller) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     for zone in ("zone-a", "zone-b"):
@@ -185,7 +188,7 @@ async def test_domains_inherit_the_correction_and_can_decide_otherwise(served: S
 
 
 async def test_a_node_behind_a_relay_gets_its_desired_state(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")

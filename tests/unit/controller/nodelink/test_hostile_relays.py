@@ -10,6 +10,8 @@ from typing import Any, Literal
 
 import grpc.aio
 import pytest
+from tests.unit.controller.agent_controllers import CONTROLLER, Directory
+from tests.unit.controller.harness import Controller
 
 from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, NODE_SPEC, RETURN_INCIDENT
 from federation.writes.placement import move_node
@@ -27,15 +29,8 @@ from souverix.trust.identity import Kind
 from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
-from tests.unit.controller.nodelink.command_steps import (
-    EXPIRED,
-    SUCCEEDED,
-    issue,
-    lasting,
-    reached,
-)
+from tests.unit.controller.nodelink.command_steps import EXPIRED, SUCCEEDED, issue, lasting, reached
 from tests.unit.controller.nodelink.real_agents import fact, give_way
-from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served
 from tests.unit.node.made_up import NODE, command, running_agent
 from tests.unit.node.scripted_controller import fence
 from tools.lab.waiting import until
@@ -57,13 +52,13 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
 
 
 @pytest.fixture
-async def served(directory: Directory) -> AsyncIterator[Served]:
+async def served(directory: Directory) -> AsyncIterator[Controller]:
     async with directory.served() as controller:
         yield controller
 
 
 @asynccontextmanager
-async def thief(served: Served, serve: Serve) -> AsyncIterator[str]:
+async def thief(served: Controller, serve: Serve) -> AsyncIterator[str]:
     """Serves agents with a relay's certificate. Yields the address."""
     assert served.certificates is not None
     held = ReloadedCredentials(served.certificates.leaf(ROOT, Kind.RELAY, "relay-1"))
@@ -80,7 +75,7 @@ async def thief(served: Served, serve: Serve) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def node(
-    served: Served, path: Path, *addresses: str, direct: bool = True, **more: Any
+    served: Controller, path: Path, *addresses: str, direct: bool = True, **more: Any
 ) -> AsyncIterator[Database]:
     """Runs the agent with a certificate. It dials `addresses` first, and then the controller if `direct`."""
     assert served.certificates is not None
@@ -97,7 +92,7 @@ async def node(
         yield database
 
 
-def carrying(served: Served, change: Callable[[Request], list[Request]]) -> Serve:
+def carrying(served: Controller, change: Callable[[Request], list[Request]]) -> Serve:
     """Carries a stream to the controller, with `change` applied to the agent's frames."""
     channel = served.channel_as(served.leaf(Kind.RELAY, "relay-1"))
 
@@ -109,13 +104,13 @@ def carrying(served: Served, change: Callable[[Request], list[Request]]) -> Serv
     return serve
 
 
-async def answers_its_controller(served: Served) -> None:
+async def answers_its_controller(served: Controller) -> None:
     await until(lambda: fact(served, ACTUAL_STATE) is not None)
     await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
 
 
 async def test_a_node_works_through_a_relay_that_only_carries(
-    served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    served: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
     nonces, linked = set[bytes](), list[str]()
@@ -134,7 +129,7 @@ async def test_a_node_works_through_a_relay_that_only_carries(
 
 
 async def test_a_relay_that_plays_the_controller_changes_nothing(
-    served: Served, tmp_path: Path
+    served: Controller, tmp_path: Path
 ) -> None:
     async def play(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
         await anext(requests)
@@ -154,7 +149,7 @@ async def test_a_relay_that_plays_the_controller_changes_nothing(
 
 
 async def test_reports_that_a_relay_took_in_custody_stay_with_the_node(
-    served: Served, tmp_path: Path
+    served: Controller, tmp_path: Path
 ) -> None:
     batches: list[nodelink_pb2.ReplayChunk] = []
 
@@ -165,7 +160,7 @@ async def test_reports_that_a_relay_took_in_custody_stay_with_the_node(
         batches.append((await anext(requests)).replay_chunk)
         yield Response(fence=FORGED, report_ack={"sequence": len(batches[0].reports)})
 
-    link_manager = served.service.link_manager
+    link_manager = served.host.node_links.link_manager
     journal, link_manager.journal = link_manager.journal, None  # The controller is away.
     async with thief(served, keep) as relay, node(served, tmp_path, relay) as database:
         await until(lambda: database.node(NODE)["frames_refused"])
@@ -177,7 +172,7 @@ async def test_reports_that_a_relay_took_in_custody_stay_with_the_node(
 
 
 async def test_a_relay_cannot_hold_a_node_by_answering_its_heartbeats(
-    served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    served: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a relay would that is revoked while it carries the node."""
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
@@ -212,7 +207,7 @@ def damaged(request: Request) -> list[Request]:
 
 
 async def test_a_relay_cannot_get_a_node_quarantined_by_damaging_its_backlog(
-    served: Served, tmp_path: Path
+    served: Controller, tmp_path: Path
 ) -> None:
     async with running_agent(tmp_path / "agent", "127.0.0.1:1") as database:
         await until(lambda: database.rows("SELECT * FROM report"))
@@ -228,7 +223,7 @@ async def test_a_relay_cannot_get_a_node_quarantined_by_damaging_its_backlog(
 
 
 async def test_a_relay_cannot_change_the_description_with_which_a_node_enrolls(
-    served: Served, tmp_path: Path
+    served: Controller, tmp_path: Path
 ) -> None:
     def tagged(request: Request) -> list[Request]:
         if request.HasField("hello"):
@@ -241,7 +236,7 @@ async def test_a_relay_cannot_change_the_description_with_which_a_node_enrolls(
 
 @pytest.mark.parametrize("part", ["encryption_key", "voucher"])
 async def test_a_relay_cannot_spoil_a_part_of_the_proof(
-    served: Served, tmp_path: Path, part: Literal["encryption_key", "voucher"]
+    served: Controller, tmp_path: Path, part: Literal["encryption_key", "voucher"]
 ) -> None:
     def spoiled(request: Request) -> list[Request]:
         if request.HasField("proof"):
@@ -263,7 +258,10 @@ async def test_a_relay_cannot_spoil_a_part_of_the_proof(
 
 @pytest.mark.parametrize("confirmation_interval_s", [0.0, 240.0])
 async def test_a_command_that_a_relay_holds_until_it_has_expired_does_not_run(
-    served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, confirmation_interval_s: float
+    served: Controller,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    confirmation_interval_s: float,
 ) -> None:
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", confirmation_interval_s)
     carry, results = carrying(served, lambda request: [request]), list[int]()
@@ -290,10 +288,10 @@ async def test_a_command_that_a_relay_holds_until_it_has_expired_does_not_run(
 
 
 async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_master(
-    served: Served, directory: Directory, tmp_path: Path
+    served: Controller, directory: Directory, tmp_path: Path
 ) -> None:
     async with (
-        directory.served("r2", wait=False) as second,
+        directory.served("r2", standby=True) as second,
         thief(served, carrying(served, lambda request: [request])) as to_first,
         thief(second, carrying(second, lambda request: [request])) as to_second,
         node(served, tmp_path, to_first, to_second),
@@ -304,10 +302,10 @@ async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_master(
 
 
 async def test_seals_outlast_a_renewal_of_the_controllers_certificate_and_a_move(
-    served: Served, tmp_path: Path, certificate_tree: CertificateTree
+    served: Controller, tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
-    assert served.authenticator is not None
-    held, linked, leaves = served.authenticator.credentials, list[str](), list[bytes]()
+    assert served.host.authenticator is not None
+    held, linked, leaves = served.host.authenticator.credentials, list[str](), list[bytes]()
     carry = carrying(served, lambda request: [request])
 
     async def note(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
@@ -334,7 +332,7 @@ async def test_seals_outlast_a_renewal_of_the_controllers_certificate_and_a_move
 
 
 async def test_a_fence_that_an_earlier_agent_took_from_a_relay_keeps_no_controller_out(
-    served: Served, tmp_path: Path
+    served: Controller, tmp_path: Path
 ) -> None:
     directory = StateDir.open(tmp_path / "agent")
     Identity(directory.database, NODE).store_fence(FORGED)

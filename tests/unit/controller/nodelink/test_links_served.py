@@ -7,6 +7,8 @@ import time
 from pathlib import Path
 
 import pytest
+from tests.unit.controller.agent_controllers import CONTROLLER, Directory
+from tests.unit.controller.harness import Controller
 
 from controller.eventlog.sqlite_log import SqliteMastershipLease
 from controller.nodelink.connectivity import COMMITS_BURST, COMMITS_PER_S
@@ -19,7 +21,6 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import CONTROLLER, Directory, Served
 from tools.lab.waiting import until
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
@@ -29,12 +30,12 @@ RETURNING = connectivity_pb2.CONNECTIVITY_MODE_RETURNING
 REPLAYING = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
 
 
-def mode_of(controller: Served, node: str = "n1") -> int:
+def mode_of(controller: Controller, node: str = "n1") -> int:
     body = controller.body(ROOT, f"nodes/{node}", LINK_STATE)
     return int(body.mode) if body is not None else 0
 
 
-async def test_a_known_node_is_welcome_under_the_masters_fence(served: Served) -> None:
+async def test_a_known_node_is_welcome_under_the_masters_fence(served: Controller) -> None:
     welcome = await ScriptedAgent(served).greet()
     assert (welcome.welcome.domain, welcome.welcome.reports_acknowledged) == (ROOT, 0)
     assert welcome.welcome.heartbeat_interval.ToMilliseconds() == 10_000
@@ -44,7 +45,7 @@ async def test_a_known_node_is_welcome_under_the_masters_fence(served: Served) -
     assert fence.fencing_token == served.replica.journal().fencing_token > 0
 
 
-async def test_a_welcome_names_a_spread_that_grows_with_the_nodes_known(served: Served) -> None:
+async def test_a_welcome_names_a_spread_that_grows_with_the_nodes_known(served: Controller) -> None:
     for number in range(1, 5):
         await served.create_node(f"n{number}0")
         await ScriptedAgent(served, f"n{number}0").greet()
@@ -54,7 +55,7 @@ async def test_a_welcome_names_a_spread_that_grows_with_the_nodes_known(served: 
     assert welcome.welcome.return_spread.ToMilliseconds() == int(4 * 1000 / let_in_per_s)
 
 
-async def test_heartbeats_are_answered_and_are_no_events(served: Served) -> None:
+async def test_heartbeats_are_answered_and_are_no_events(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     await until(lambda: mode_of(served) == LIVE)
@@ -65,12 +66,12 @@ async def test_heartbeats_are_answered_and_are_no_events(served: Served) -> None
         assert frame.heartbeat_ack.ping_ms == ping_ms
         assert not frame.HasField("fence")
     assert served.replica.state.next_offset == offset
-    heard = served.service.links.get("n1")
+    heard = served.host.node_links.links.get("n1")
     assert heard is not None
     assert heard.backlog_reports == 3
 
 
-async def test_coming_and_going_are_recorded_with_their_reasons(served: Served) -> None:
+async def test_coming_and_going_are_recorded_with_their_reasons(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet(backlog_reports=2)
     await until(lambda: mode_of(served) == LIVE)
@@ -84,7 +85,7 @@ async def test_coming_and_going_are_recorded_with_their_reasons(served: Served) 
     assert gone.previous_mode == LIVE
 
 
-async def test_a_broken_stream_frees_the_nodes_place_at_once(served: Served) -> None:
+async def test_a_broken_stream_frees_the_nodes_place_at_once(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     agent.vanish()
@@ -96,7 +97,7 @@ async def test_a_broken_stream_frees_the_nodes_place_at_once(served: Served) -> 
     assert served.body(ROOT, "nodes/n1", LINK_STATE).previous_mode == AUTONOMOUS
 
 
-async def test_reports_whose_acknowledgement_was_lost_are_no_backlog(served: Served) -> None:
+async def test_reports_whose_acknowledgement_was_lost_are_no_backlog(served: Controller) -> None:
     first = ScriptedAgent(served)
     await first.greet()
     for number in range(1, 7):
@@ -121,7 +122,9 @@ async def test_a_silent_agent_is_left(tmp_path: Path) -> None:
         assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
 
 
-async def test_a_second_agent_of_a_node_is_refused_while_the_first_lives(served: Served) -> None:
+async def test_a_second_agent_of_a_node_is_refused_while_the_first_lives(
+    served: Controller,
+) -> None:
     first = ScriptedAgent(served)
     await first.greet()
     refused = await ScriptedAgent(served, source="s2").greet()
@@ -131,7 +134,7 @@ async def test_a_second_agent_of_a_node_is_refused_while_the_first_lives(served:
     assert (await first.hear()).heartbeat_ack.ping_ms == 1
 
 
-async def test_an_unknown_node_is_sent_away_with_the_next_step(served: Served) -> None:
+async def test_an_unknown_node_is_sent_away_with_the_next_step(served: Controller) -> None:
     refused = await ScriptedAgent(served, "stranger").greet(spec=node_pb2.NodeSpec())
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert "enrollment is not open" in refused.goodbye.message
@@ -164,7 +167,7 @@ async def test_open_enrollment_without_a_description_or_with_a_bad_one_creates_n
         assert list(served.replica.state.subjects_of(ROOT, "nodes")) == []
 
 
-async def test_a_node_of_another_controllers_domain_is_told_whose(served: Served) -> None:
+async def test_a_node_of_another_controllers_domain_is_told_whose(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     await served.create_node("n2", "edge-a1")
     refused = await ScriptedAgent(served, "n2").greet()
@@ -173,7 +176,7 @@ async def test_a_node_of_another_controllers_domain_is_told_whose(served: Served
 
 
 async def test_a_node_of_a_domain_without_a_controller_links_to_the_one_above(
-    served: Served,
+    served: Controller,
 ) -> None:
     await served.declare("cluster-1")
     await served.create_node("n2", "cluster-1", epoch=3)
@@ -181,7 +184,7 @@ async def test_a_node_of_a_domain_without_a_controller_links_to_the_one_above(
     assert (welcome.welcome.domain, welcome.fence.placement_epoch) == ("cluster-1", 3)
 
 
-async def test_a_deleted_node_is_not_welcome_and_its_link_ends(served: Served) -> None:
+async def test_a_deleted_node_is_not_welcome_and_its_link_ends(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
 
@@ -196,7 +199,7 @@ async def test_a_deleted_node_is_not_welcome_and_its_link_ends(served: Served) -
     assert "deleted" in again.goodbye.message
 
 
-async def test_a_node_that_is_moved_is_sent_on(served: Served) -> None:
+async def test_a_node_that_is_moved_is_sent_on(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -212,7 +215,7 @@ async def test_a_node_that_is_moved_is_sent_on(served: Served) -> None:
     assert "edge-a1" in end.goodbye.message
 
 
-async def test_a_bad_handshake_is_refused_with_its_cause(served: Served) -> None:
+async def test_a_bad_handshake_is_refused_with_its_cause(served: Controller) -> None:
     for agent, cause in (
         (ScriptedAgent(served, "Not An Id"), "not a node id"),
         (ScriptedAgent(served, source=""), "source"),
@@ -223,13 +226,13 @@ async def test_a_bad_handshake_is_refused_with_its_cause(served: Served) -> None
         assert cause in refused.goodbye.message
 
 
-async def test_a_stream_that_does_not_begin_with_a_handshake_is_refused(served: Served) -> None:
+async def test_a_stream_that_does_not_begin_with_a_handshake_is_refused(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert (await agent.hear()).goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
 
 
-async def test_a_second_handshake_ends_the_link(served: Served) -> None:
+async def test_a_second_handshake_ends_the_link(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     end = await agent.greet()
@@ -246,35 +249,37 @@ async def test_no_more_links_than_configured(tmp_path: Path) -> None:
         assert refused.goodbye.HasField("retry_after")
 
 
-async def test_an_agent_that_does_not_read_is_dropped_and_its_place_freed(served: Served) -> None:
+async def test_an_agent_that_does_not_read_is_dropped_and_its_place_freed(
+    served: Controller,
+) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
-    link = served.service.links.get("n1")
+    link = served.host.node_links.links.get("n1")
     assert link is not None
     big = nodelink_pb2.CommandFrame(command_id="x" * 100_000)
     sent = 0
     while link.send(nodelink_pb2.ConnectResponse(command=big)):
         sent += 1
     assert sent <= MAX_OUTBOX_FRAMES
-    await until(lambda: served.service.links.get("n1") is None)
+    await until(lambda: served.host.node_links.links.get("n1") is None)
     await until(lambda: mode_of(served) == AUTONOMOUS)
     assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "too_slow"
 
 
-async def test_the_process_takes_leave_and_no_transition_is_recorded(served: Served) -> None:
+async def test_the_process_takes_leave_and_no_transition_is_recorded(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     await until(lambda: mode_of(served) == LIVE)
-    served.service.stop()
+    served.host.node_links.stop()
     assert (await agent.hear()).goodbye.reason == nodelink_pb2.LINK_END_SHUTDOWN
-    await until(lambda: served.service.links.get("n1") is None)
+    await until(lambda: served.host.node_links.links.get("n1") is None)
     assert mode_of(served) == LIVE
     refused = await ScriptedAgent(served).greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_MASTER
 
 
 async def test_a_standby_names_the_master(directory: Directory) -> None:
-    async with directory.served("r1"), directory.served("r2", wait=False) as standby:
+    async with directory.served("r1"), directory.served("r2", standby=True) as standby:
         await standby.replica.replayed()
         refused = await ScriptedAgent(standby).greet()
         assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_MASTER
@@ -283,24 +288,24 @@ async def test_a_standby_names_the_master(directory: Directory) -> None:
 
 
 async def test_a_lost_mastership_ends_the_links_and_the_next_has_a_higher_fence(
-    served: Served,
+    served: Controller,
 ) -> None:
     agent = ScriptedAgent(served)
     first = await agent.greet()
     await served.log.leases[-1].release()
     end = await agent.hear("goodbye")
     assert end.goodbye.reason == nodelink_pb2.LINK_END_NOT_MASTER
-    await until(lambda: served.service.link_manager.is_serving)
+    await until(lambda: served.host.node_links.link_manager.is_serving)
     second = await ScriptedAgent(served).greet()
     assert second.fence.fencing_token > first.fence.fencing_token
 
 
 async def test_without_a_valid_lease_no_frame_but_a_goodbye_leaves(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
-    link = served.service.links.get("n1")
+    link = served.host.node_links.links.get("n1")
     assert link is not None
     monkeypatch.setattr(SqliteMastershipLease, "valid", False)
     link.send(nodelink_pb2.ConnectResponse(command=nodelink_pb2.CommandFrame(command_id="c")))
@@ -308,7 +313,7 @@ async def test_without_a_valid_lease_no_frame_but_a_goodbye_leaves(
     assert frame.goodbye.reason == nodelink_pb2.LINK_END_NOT_MASTER
 
 
-async def test_transitions_of_many_nodes_share_commits(served: Served) -> None:
+async def test_transitions_of_many_nodes_share_commits(served: Controller) -> None:
     nodes = [f"many-{number}" for number in range(40)]
     for node in nodes:
         await served.create_node(node)

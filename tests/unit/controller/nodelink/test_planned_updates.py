@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from google.protobuf.struct_pb2 import Struct
+from tests.unit.controller.harness import Controller
 
 from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
@@ -28,12 +29,11 @@ from tests.unit.controller.nodelink.attestation_steps import (
 from tests.unit.controller.nodelink.command_steps import issue
 from tests.unit.controller.nodelink.drift_steps import correct, declare_version, write
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, report
-from tests.unit.controller.nodelink.served_links import Served
 from tools.lab.waiting import until
 
 
 async def declare_artifact(
-    controller: Served, version: str, digest: bytes, component: str = "gateway"
+    controller: Controller, version: str, digest: bytes, component: str = "gateway"
 ) -> None:
     """Declares a version with which the register "program" has another value."""
     spec = artifact_pb2.ArtifactSpec(component=component, version=version)
@@ -44,12 +44,12 @@ async def declare_artifact(
     await write(controller, "nodes/n1", node_spec=node_pb2.NodeSpec(component_type="gateway"))
 
 
-def baseline(controller: Served) -> attestation_pb2.AttestationBaseline:
+def baseline(controller: Controller) -> attestation_pb2.AttestationBaseline:
     held: Any = controller.body(ROOT, "nodes/n1", ATTESTATION_BASELINE)
     return held or attestation_pb2.AttestationBaseline()
 
 
-async def attest(controller: Served, agent: ScriptedAgent, digest: bytes) -> None:
+async def attest(controller: Controller, agent: ScriptedAgent, digest: bytes) -> None:
     """Has the node attest now, and waits for the result."""
     before = recorded(controller).demand_time
     await demand(controller)
@@ -58,7 +58,7 @@ async def attest(controller: Served, agent: ScriptedAgent, digest: bytes) -> Non
 
 
 async def test_an_update_is_noted_before_it_is_sent_and_its_changes_are_accepted(
-    served: Served,
+    served: Controller,
 ) -> None:
     await expect(served, "program")
     agent = await attested(served)
@@ -84,7 +84,7 @@ async def test_an_update_is_noted_before_it_is_sent_and_its_changes_are_accepted
     assert state_of(served) == FAILED
 
 
-async def test_an_update_of_another_component_is_noted_and_accepted_too(served: Served) -> None:
+async def test_an_update_of_another_component_is_noted_and_accepted_too(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await declare_artifact(served, "2.0", CHANGED, component="agent")
@@ -107,7 +107,7 @@ async def test_an_update_of_another_component_is_noted_and_accepted_too(served: 
     assert state_of(served) == FAILED
 
 
-async def test_a_version_that_nobody_desires_is_not_accepted(served: Served) -> None:
+async def test_a_version_that_nobody_desires_is_not_accepted(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await declare_artifact(served, "2.0", CHANGED)
@@ -115,7 +115,7 @@ async def test_a_version_that_nobody_desires_is_not_accepted(served: Served) -> 
     assert state_of(served) == FAILED
 
 
-async def test_what_is_desired_may_be_installed_by_hand_and_stated_late(served: Served) -> None:
+async def test_what_is_desired_may_be_installed_by_hand_and_stated_late(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await write(served, "nodes/n1", desired_state=node_pb2.DesiredState(target_version="2.0"))
@@ -126,7 +126,7 @@ async def test_what_is_desired_may_be_installed_by_hand_and_stated_late(served: 
     assert state_of(served) == VERIFIED
 
 
-async def test_a_configuration_is_noted_before_its_command_is_sent(served: Served) -> None:
+async def test_a_configuration_is_noted_before_its_command_is_sent(served: Controller) -> None:
     await expect(served, "configuration")
     agent = ScriptedAgent(served)
     await agent.greet()

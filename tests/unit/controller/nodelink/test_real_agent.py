@@ -8,6 +8,7 @@ from google.protobuf.struct_pb2 import Struct
 
 from controller.nodelink.reports import chunks_of
 from souverix.v1 import command_pb2, connectivity_pb2
+from tests.unit.controller.agent_controllers import Directory
 from tests.unit.controller.nodelink.command_steps import (
     AT_MOST_ONCE,
     SUCCEEDED,
@@ -17,7 +18,6 @@ from tests.unit.controller.nodelink.command_steps import (
     read,
 )
 from tests.unit.controller.nodelink.real_agents import fact, give_way
-from tests.unit.controller.nodelink.served_links import Directory
 from tests.unit.node.made_up import NODE, running_agent
 from tools.lab.waiting import until
 
@@ -38,7 +38,7 @@ async def test_an_agent_enrolls_reports_itself_and_carries_out_commands(tmp_path
         assert fact(served, "inventory").hostname == NODE
         chunks = chunks_of(fact(served, "inventory"))
         assert chunks
-        assert await served.service.link_manager.blobs.missing(chunks) == []
+        assert await served.host.node_links.link_manager.blobs.missing(chunks) == []
         await until(lambda: fact(served, "link_state").mode == LIVE)
 
         ping = await issue(served, NODE, semantics=AT_MOST_ONCE)
@@ -47,21 +47,21 @@ async def test_an_agent_enrolls_reports_itself_and_carries_out_commands(tmp_path
         await reached(served, config.name, SUCCEEDED, NODE)
         await until(lambda: fact(served, "actual_state").configuration == document)
         assert (await read(served, config.name)).done
-        await until(lambda: served.service.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
+        await until(lambda: served.host.node_links.links.get(NODE).rtt_s is not None)  # type: ignore[union-attr]
 
 
 async def test_an_agent_follows_its_controller_to_the_next_master(tmp_path: Path) -> None:
     directory = Directory(tmp_path / "controller", enrollment="open")
     async with (
         directory.served("r1") as first,
-        directory.served("r2", wait=False) as second,
+        directory.served("r2", standby=True) as second,
         running_agent(tmp_path / "agent", first.address, second.address),
     ):
         await until(lambda: fact(first, "actual_state") is not None)
         before = await issue(first, NODE)
         done = await reached(first, before.name, SUCCEEDED, NODE)
         await give_way(first, second)
-        await until(lambda: second.service.links.get(NODE) is not None)
+        await until(lambda: second.host.node_links.links.get(NODE) is not None)
         assert second.replica.journal().fencing_token > 1
         after = await issue(second, NODE)
         await reached(second, after.name, SUCCEEDED, NODE)

@@ -9,6 +9,8 @@ from typing import Any
 
 import grpc
 import pytest
+from tests.unit.controller.agent_controllers import key_of, recorded_of
+from tests.unit.controller.harness import Controller
 
 from controller.nodelink.relay.stream import MAX_ANSWERS
 from federation.events.aspects import ACTUAL_STATE, RETURN_INCIDENT
@@ -17,7 +19,6 @@ from souverix.trust.agent_proofs import end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_of, report
-from tests.unit.controller.nodelink.served_links import Served, key_of, recorded_of
 from tools.lab.waiting import DEADLINE_S, until
 
 #: What a node is sent that a relay does not read: many times the window of a stream.
@@ -25,7 +26,7 @@ FRAMES, FRAME_BYTES = 100, 100_000
 
 
 @pytest.fixture
-async def behind(served: Served, relay: ScriptedRelay) -> None:
+async def behind(served: Controller, relay: ScriptedRelay) -> None:
     """The node n1 came through the relay, and is away."""
     await relay.bring(0, "n1")
     await recorded_of(served, "n1")
@@ -47,12 +48,14 @@ async def answered(relay: ScriptedRelay, said: relay_pb2.Deposit) -> Any:
 
 
 @pytest.mark.usefixtures("behind")
-async def test_a_deposit_is_durable_without_its_node(served: Served, relay: ScriptedRelay) -> None:
+async def test_a_deposit_is_durable_without_its_node(
+    served: Controller, relay: ScriptedRelay
+) -> None:
     for _ in range(2):
         ack = await answered(relay, deposit(report(1, "v1"), report(2, "v2")))
         assert (ack.node, ack.source, ack.sequence, ack.problem) == ("n1", "s-n1", 2, "")
     assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v2"
-    assert len(served.service.links) == 0
+    assert len(served.host.node_links.links) == 0
     ack = await answered(relay, deposit(report(2, "v2"), report(3, "v3")))
     assert (ack.sequence, ack.problem) == (3, "")
     assert served.body(ROOT, "nodes/n1", ACTUAL_STATE).reported_version == "v3"
@@ -70,7 +73,7 @@ async def test_a_deposit_is_durable_without_its_node(served: Served, relay: Scri
 )
 @pytest.mark.usefixtures("behind")
 async def test_a_deposit_that_cannot_be_taken_is_told_why(
-    served: Served,
+    served: Controller,
     relay: ScriptedRelay,
     node: str,
     reports: list[nodelink_pb2.Report],
@@ -144,7 +147,7 @@ def say_nothing(said: relay_pb2.Deposit) -> None:
 )
 @pytest.mark.usefixtures("behind")
 async def test_a_relay_cannot_forge_a_deposit(
-    served: Served,
+    served: Controller,
     relay: ScriptedRelay,
     tamper: Callable[[relay_pb2.Deposit], None],
     reason: str,
@@ -167,7 +170,7 @@ async def test_a_relay_cannot_forge_a_deposit(
 
 @pytest.mark.usefixtures("behind")
 async def test_a_deposit_stops_before_values_that_only_the_node_has(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     inventory = observation_pb2.Inventory()
     inventory.blobs.add(name="packages", digest="sha256:" + "a" * 64, size_bytes=5)
@@ -183,11 +186,11 @@ async def test_a_deposit_stops_before_values_that_only_the_node_has(
 @pytest.mark.usefixtures("outside")
 @pytest.mark.usefixtures("behind")
 async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_once(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await served.create_node("n2")
     await relay.bring(1, "n2")
-    link = served.service.links.get("n2")
+    link = served.host.node_links.links.get("n2")
     assert link is not None
     # More than a connection holds that nobody reads from.
     for _ in range(FRAMES):
@@ -198,10 +201,10 @@ async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_on
     said = 0
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            while served.relays.streams:
+            while served.host.relay_links.streams:
                 said += 1
                 await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=said))
-        await until(lambda: not served.relays.streams)
+        await until(lambda: not served.host.relay_links.streams)
     assert said > MAX_ANSWERS
     again = ScriptedRelay(served)
     await again.greet()

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from tests.unit.controller.agent_controllers import link_state, recorded_of
+from tests.unit.controller.harness import Controller
 
 from controller.nodelink.relay.stream import (
     MAX_ANSWERS,
@@ -18,13 +20,12 @@ from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
-from tests.unit.controller.nodelink.served_links import Served, link_state, recorded_of
 from tools.lab.waiting import until
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
-async def test_a_relay_is_welcome_under_the_masters_fence(served: Served) -> None:
+async def test_a_relay_is_welcome_under_the_masters_fence(served: Controller) -> None:
     welcome = (await ScriptedRelay(served).greet()).welcome
     assert welcome.fence.fencing_token == served.replica.journal().fencing_token
     assert welcome.max_nodes == MAX_NODES_PER_RELAY
@@ -32,7 +33,7 @@ async def test_a_relay_is_welcome_under_the_masters_fence(served: Served) -> Non
 
 
 async def test_nodes_behind_a_relay_are_welcomed_and_recorded_with_their_path(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await served.create_node("n2")
     for index, node in enumerate(("n1", "n2")):
@@ -43,10 +44,12 @@ async def test_nodes_behind_a_relay_are_welcomed_and_recorded_with_their_path(
     for node in ("n1", "n2"):
         recorded = await recorded_of(served, node)
         assert (recorded.mode, recorded.relay) == (LIVE, "relay-1")
-    assert [len(each) for each in served.relays.streams.values()] == [2]
+    assert [len(each) for each in served.host.relay_links.streams.values()] == [2]
 
 
-async def test_a_relay_does_not_come_through_itself(served: Served, relay: ScriptedRelay) -> None:
+async def test_a_relay_does_not_come_through_itself(
+    served: Controller, relay: ScriptedRelay
+) -> None:
     await served.create_node("relay-1")
     await relay.bring(0, "relay-1")
     recorded = await until(lambda: link_state(served, "relay-1"))
@@ -54,7 +57,7 @@ async def test_a_relay_does_not_come_through_itself(served: Served, relay: Scrip
 
 
 async def test_heartbeats_of_many_nodes_are_one_message_and_no_event(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await served.create_node("n2")
     await relay.bring(0, "n1")
@@ -73,7 +76,7 @@ async def test_heartbeats_of_many_nodes_are_one_message_and_no_event(
 
 
 async def test_reports_through_a_relay_are_durable_once(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await relay.bring(0, "n1")
     await relay.requests(
@@ -90,7 +93,7 @@ async def test_reports_through_a_relay_are_durable_once(
 
 
 async def test_a_command_goes_through_a_relay_and_its_result_comes_back(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await relay.bring(0, "n1")
     request = command_pb2.IssueCommandRequest(
@@ -111,7 +114,7 @@ async def test_a_command_goes_through_a_relay_and_its_result_comes_back(
 
 
 async def test_an_unwelcome_node_is_sent_away_and_the_relay_stays(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     refused = await relay.bring(0, "nobody")
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
@@ -121,7 +124,7 @@ async def test_an_unwelcome_node_is_sent_away_and_the_relay_stays(
 
 
 async def test_a_node_that_leaves_is_recorded_and_its_index_is_free(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await relay.bring(0, "n1")
     await until(lambda: link_state(served, "n1"))
@@ -135,23 +138,23 @@ async def test_a_node_that_leaves_is_recorded_and_its_index_is_free(
 
 
 async def test_when_the_relay_is_lost_so_are_its_nodes(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await relay.bring(0, "n1")
     await until(lambda: link_state(served, "n1"))
     relay.vanish()
-    await until(lambda: len(served.service.links) == 0)
+    await until(lambda: len(served.host.node_links.links) == 0)
     await until(
         lambda: link_state(served, "n1").mode == connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS
     )
     assert link_state(served, "n1").relay == "relay-1"
-    assert served.relays.streams == {}
+    assert served.host.relay_links.streams == {}
 
 
 # Hand-over.
 
 
-async def test_an_agent_that_comes_by_another_path_is_handed_over(served: Served) -> None:
+async def test_an_agent_that_comes_by_another_path_is_handed_over(served: Controller) -> None:
     direct = ScriptedAgent(served, source="same", run="r")
     await direct.greet()
     await until(lambda: link_state(served, "n1"))
@@ -172,11 +175,11 @@ async def test_an_agent_that_comes_by_another_path_is_handed_over(served: Served
     await until(lambda: link_state(served, "n1").relay == "relay-2")
     assert (await ScriptedAgent(served, source="same", run="r").greet()).HasField("welcome")
     await until(lambda: link_state(served, "n1").relay == "")
-    assert len(served.service.links) == 1
+    assert len(served.host.node_links.links) == 1
 
 
 async def test_another_agent_of_the_same_node_is_a_duplicate_by_any_path(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await ScriptedAgent(served, source="one").greet()
     refused = await relay.bring(0, "n1", "two")
@@ -184,7 +187,7 @@ async def test_another_agent_of_the_same_node_is_a_duplicate_by_any_path(
 
 
 async def test_copies_of_one_agent_do_not_take_the_link_from_each_other(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await ScriptedAgent(served, source="same").greet()
     refused = await relay.bring(0, "n1", "same")
@@ -195,7 +198,7 @@ async def test_copies_of_one_agent_do_not_take_the_link_from_each_other(
 
 
 async def test_a_relay_that_comes_again_replaces_its_earlier_stream(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     again = ScriptedRelay(served)
     assert (await again.greet()).HasField("welcome")
@@ -204,7 +207,7 @@ async def test_a_relay_that_comes_again_replaces_its_earlier_stream(
     assert other.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
-async def test_a_node_that_is_no_relay_carries_none(served: Served) -> None:
+async def test_a_node_that_is_no_relay_carries_none(served: Controller) -> None:
     await served.submit(
         lambda proposal: proposal.write(
             ROOT,
@@ -219,9 +222,9 @@ async def test_a_node_that_is_no_relay_carries_none(served: Served) -> None:
     assert "NODE_KIND_EDGE" in refused.goodbye.message
 
 
-async def test_a_relay_that_reads_too_late_is_told_why_it_was_ended(served: Served) -> None:
+async def test_a_relay_that_reads_too_late_is_told_why_it_was_ended(served: Controller) -> None:
     hello = relay_pb2.RelayHello(relay="relay-1", source="rs1")
-    stream = RelayStream(served.service.link_manager, hello, "ipv4:127.0.0.1:1", 0.0)
+    stream = RelayStream(served.host.node_links.link_manager, hello, "ipv4:127.0.0.1:1", 0.0)
     for number in range(MAX_ANSWERS + 1):
         assert not stream.is_over
         stream.take_heartbeats(relay_pb2.HeartbeatBatch(number=number), 0.0)
@@ -286,7 +289,7 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
     ],
 )
 async def test_what_no_relay_may_send_ends_its_stream_clearly(
-    served: Served, relay: ScriptedRelay, frame: dict[str, Any], complaint: str
+    served: Controller, relay: ScriptedRelay, frame: dict[str, Any], complaint: str
 ) -> None:
     await relay.say(**frame)
     said = (await relay.hear()).goodbye
@@ -296,7 +299,7 @@ async def test_what_no_relay_may_send_ends_its_stream_clearly(
 
 
 async def test_a_node_that_breaks_the_protocol_ends_alone(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await served.create_node("n2")
     await relay.bring(0, "n1")
@@ -309,7 +312,7 @@ async def test_a_node_that_breaks_the_protocol_ends_alone(
     assert (await relay.hear_kind("heartbeats")).number == 1
 
 
-async def test_a_stream_that_does_not_greet_is_refused(served: Served) -> None:
+async def test_a_stream_that_does_not_greet_is_refused(served: Controller) -> None:
     relay = ScriptedRelay(served)
     await relay.say(heartbeats=relay_pb2.HeartbeatBatch())
     said = (await relay.hear()).goodbye

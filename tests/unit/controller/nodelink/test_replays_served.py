@@ -10,8 +10,9 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2
 from souverix.v1 import node_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import Directory, Served
 from tools.lab.waiting import DEADLINE_S, until
 
 REPLAYING = reconnect_pb2.SESSION_STATE_REPLAYING
@@ -27,7 +28,7 @@ def reports(count: int) -> list[nodelink_pb2.Report]:
     ]
 
 
-async def come(controller: Served, node: str, waiting: int = 3) -> ScriptedAgent:
+async def come(controller: Controller, node: str, waiting: int = 3) -> ScriptedAgent:
     """A node that has come with a backlog, and has its turn."""
     agent = ScriptedAgent(controller, node, f"s-{node}")
     welcome = await agent.greet(backlog_reports=waiting, oldest_report=1)
@@ -35,7 +36,7 @@ async def come(controller: Served, node: str, waiting: int = 3) -> ScriptedAgent
     return agent
 
 
-async def come_back(controller: Served, node: str, waiting: int = 3) -> ScriptedAgent:
+async def come_back(controller: Controller, node: str, waiting: int = 3) -> ScriptedAgent:
     """A node whose whole backlog is in effect."""
     agent = await come(controller, node, waiting)
     await agent.replay(1, *reports(waiting))
@@ -43,18 +44,20 @@ async def come_back(controller: Served, node: str, waiting: int = 3) -> Scripted
     return agent
 
 
-async def stage_three(controller: Served) -> ScriptedAgent:
+async def stage_three(controller: Controller) -> ScriptedAgent:
     """A node of whose backlog three reports are staged, and more are to come."""
     agent = await come(controller, "n1")
     await agent.hear("replay_turn")
     chunk = agent.chunk(1, *reports(3))
     chunk.ClearField("signature")
     await agent.say(replay_chunk=chunk)
-    await until(lambda: [each.staged for each in controller.service.link_manager.replays] == [3])
+    await until(
+        lambda: [each.staged for each in controller.host.node_links.link_manager.replays] == [3]
+    )
     return agent
 
 
-async def listed(controller: Served, **fields: Any) -> Any:
+async def listed(controller: Controller, **fields: Any) -> Any:
     request = node_pb2.ListReconnectsRequest(**fields)
     return await controller.stub.ListReconnects(request, timeout=DEADLINE_S)
 
@@ -63,7 +66,7 @@ def nodes_of(reply: Any) -> list[str]:
     return [replay.node for replay in reply.reconnects]
 
 
-async def test_a_return_is_told_from_its_admission_to_its_end(served: Served) -> None:
+async def test_a_return_is_told_from_its_admission_to_its_end(served: Controller) -> None:
     agent = await come(served, "n1")
     await agent.hear("replay_turn")
     (replay,) = (await listed(served)).reconnects
@@ -84,10 +87,10 @@ async def test_a_return_is_told_from_its_admission_to_its_end(served: Served) ->
     assert replay.reason == ""
 
 
-async def test_a_cut_return_has_ended_and_the_next_one_takes_its_place(served: Served) -> None:
+async def test_a_cut_return_has_ended_and_the_next_one_takes_its_place(served: Controller) -> None:
     agent = await stage_three(served)
     agent.vanish()
-    await until(lambda: len(served.service.links) == 0)
+    await until(lambda: len(served.host.node_links.links) == 0)
     (replay,) = (await listed(served)).reconnects
     assert (replay.state, replay.reports_staged, replay.reports_applied) == (ENDED, 3, 0)
 
@@ -99,7 +102,7 @@ async def test_a_cut_return_has_ended_and_the_next_one_takes_its_place(served: S
 
 
 async def test_an_agent_that_comes_before_its_old_stream_has_ended_goes_on_with_what_is_staged(
-    served: Served,
+    served: Controller,
 ) -> None:
     agent = await stage_three(served)
     again = ScriptedAgent(served, "n1", agent.source, run=agent.run)
@@ -108,7 +111,7 @@ async def test_an_agent_that_comes_before_its_old_stream_has_ended_goes_on_with_
     assert (turn.staged_sequence, turn.next_chunk) == (3, 2)
 
 
-async def test_a_refused_backlog_is_told_with_its_reason(served: Served) -> None:
+async def test_a_refused_backlog_is_told_with_its_reason(served: Controller) -> None:
     agent = await come(served, "n1")
     await agent.hear("replay_turn")
     chunk = agent.chunk(1, *reports(3))
@@ -120,7 +123,7 @@ async def test_a_refused_backlog_is_told_with_its_reason(served: Served) -> None
     assert replay.reports_applied == 0
 
 
-async def test_returns_are_listed_by_node_page_by_page(served: Served) -> None:
+async def test_returns_are_listed_by_node_page_by_page(served: Controller) -> None:
     for node in ("n4", "n2", "n3"):
         await served.create_node(node)
         await come_back(served, node)
@@ -135,7 +138,7 @@ async def test_returns_are_listed_by_node_page_by_page(served: Served) -> None:
     assert nodes_of(await listed(served, node="unheard-of")) == []
 
 
-async def test_returns_are_listed_by_domain_with_what_lies_below(served: Served) -> None:
+async def test_returns_are_listed_by_domain_with_what_lies_below(served: Controller) -> None:
     await served.declare("region-a")
     await served.declare("zone-a1", "region-a")
     await served.create_node("n2", "zone-a1")
@@ -162,14 +165,14 @@ async def test_nodes_that_were_sent_away_are_counted(directory: Directory) -> No
 @pytest.mark.parametrize(
     "fields", [{"domain": "Not An Id"}, {"node": "Not An Id"}, {"page_size": -1}]
 )
-async def test_a_malformed_question_is_refused(served: Served, fields: Any) -> None:
+async def test_a_malformed_question_is_refused(served: Controller, fields: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await listed(served, **fields)
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_a_replica_that_is_not_the_master_knows_of_no_returns(directory: Directory) -> None:
-    async with directory.served() as _, directory.served("r2", wait=False) as standby:
+    async with directory.served() as _, directory.served("r2", standby=True) as standby:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await listed(standby)
         assert refused.value.code() is grpc.StatusCode.UNAVAILABLE

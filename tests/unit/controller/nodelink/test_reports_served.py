@@ -7,6 +7,8 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 
 import controller.nodelink.reports as under_test
 from controller.nodelink.report_events import highest_report
@@ -24,24 +26,23 @@ from souverix.v1 import node_pb2, observation_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.report_steps import inventory, reports_written
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import Directory, Served
 from tools.lab.waiting import until
 
 PROTOCOL_ERROR = nodelink_pb2.LINK_END_PROTOCOL_ERROR
 CHUNKS = (b"debian packages", b"python packages")
 
 
-def version_of(controller: Served) -> str:
+def version_of(controller: Controller) -> str:
     body = controller.body(ROOT, "nodes/n1", ACTUAL_STATE)
     return str(body.reported_version) if body is not None else ""
 
 
-async def linked(controller: Served, source: str = "s1") -> tuple[ScriptedAgent, Any]:
+async def linked(controller: Controller, source: str = "s1") -> tuple[ScriptedAgent, Any]:
     agent = ScriptedAgent(controller, source=source)
     return agent, await agent.greet()
 
 
-async def test_reports_become_events_and_are_acknowledged_then(served: Served) -> None:
+async def test_reports_become_events_and_are_acknowledged_then(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report_version(1, "1.0")
     await agent.report(2, inventory=observation_pb2.Inventory(hostname="edge-7"))
@@ -55,7 +56,7 @@ async def test_reports_become_events_and_are_acknowledged_then(served: Served) -
     assert highest_report(served.replica.state, ROOT, "n1", "s1") == 2
 
 
-async def test_each_event_of_a_node_is_written_once(served: Served) -> None:
+async def test_each_event_of_a_node_is_written_once(served: Controller) -> None:
     agent, _ = await linked(served)
     before = reports_written(served)
     for number in (1, 2, 3):
@@ -66,12 +67,12 @@ async def test_each_event_of_a_node_is_written_once(served: Served) -> None:
     assert reports_written(served) == before + 3
     assert served.body(ROOT, "nodes/n1", LOCAL_EVENT).text == "3"
     agent.vanish()
-    await until(lambda: len(served.service.links) == 0)
+    await until(lambda: len(served.host.node_links.links) == 0)
     _, welcome = await linked(served)
     assert welcome.welcome.reports_acknowledged == 3
 
 
-async def test_a_backlog_is_taken_in_few_commits(served: Served) -> None:
+async def test_a_backlog_is_taken_in_few_commits(served: Controller) -> None:
     agent, _ = await linked(served)
     before = served.replica.state.next_offset
     for number in range(1, 65):
@@ -83,7 +84,7 @@ async def test_a_backlog_is_taken_in_few_commits(served: Served) -> None:
 
 
 async def test_a_report_sent_again_over_the_next_link_is_acknowledged_and_not_written_again(
-    served: Served,
+    served: Controller,
 ) -> None:
     agent, _ = await linked(served)
     for number in (1, 2):
@@ -91,7 +92,7 @@ async def test_a_report_sent_again_over_the_next_link_is_acknowledged_and_not_wr
     while (await agent.hear("report_ack")).report_ack.sequence < 2:
         pass
     agent.vanish()
-    await until(lambda: len(served.service.links) == 0)
+    await until(lambda: len(served.host.node_links.links) == 0)
     written = reports_written(served)
     again, welcome = await linked(served)
     assert welcome.welcome.reports_acknowledged == 2
@@ -101,7 +102,7 @@ async def test_a_report_sent_again_over_the_next_link_is_acknowledged_and_not_wr
 
 
 async def test_what_was_committed_after_the_handshake_was_read_is_not_written_twice(
-    served: Served,
+    served: Controller,
 ) -> None:
     """An old link's commit may land between the next link's handshake and its first report."""
     agent, welcome = await linked(served)
@@ -131,12 +132,12 @@ async def test_the_count_of_reports_survives_a_restart(directory: Directory) -> 
         assert welcome.welcome.reports_acknowledged == 3
 
 
-async def test_a_new_source_counts_from_one(served: Served) -> None:
+async def test_a_new_source_counts_from_one(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report_version(1, "old")
     await agent.hear("report_ack")
     agent.vanish()
-    await until(lambda: len(served.service.links) == 0)
+    await until(lambda: len(served.host.node_links.links) == 0)
     renewed, welcome = await linked(served, source="s2")
     assert welcome.welcome.reports_acknowledged == 0
     await renewed.report_version(1, "new")
@@ -144,7 +145,9 @@ async def test_a_new_source_counts_from_one(served: Served) -> None:
     assert version_of(served) == "new"
 
 
-async def test_a_gap_in_the_numbers_ends_the_link_with_what_was_expected(served: Served) -> None:
+async def test_a_gap_in_the_numbers_ends_the_link_with_what_was_expected(
+    served: Controller,
+) -> None:
     agent, _ = await linked(served)
     await agent.report_version(1, "1.0")
     await agent.report_version(3, "3.0")
@@ -154,7 +157,7 @@ async def test_a_gap_in_the_numbers_ends_the_link_with_what_was_expected(served:
     assert version_of(served) in ("", "1.0")
 
 
-async def test_bad_reports_end_the_link_and_change_nothing(served: Served) -> None:
+async def test_bad_reports_end_the_link_and_change_nothing(served: Controller) -> None:
     huge = node_pb2.ActualState(config_name="x" * (MAX_REPORT_BYTES + 1))
     many = observation_pb2.BlobRef(
         size_bytes=1,
@@ -177,12 +180,12 @@ async def test_bad_reports_end_the_link_and_change_nothing(served: Served) -> No
         end = await agent.hear("goodbye")
         assert end.goodbye.reason == PROTOCOL_ERROR
         assert cause in end.goodbye.message
-        await until(lambda: len(served.service.links) == 0)
+        await until(lambda: len(served.host.node_links.links) == 0)
     assert highest_report(served.replica.state, ROOT, "n1", "s1") == 0
 
 
 async def test_an_inventory_waits_for_its_chunks_and_everything_behind_it_waits_too(
-    served: Served,
+    served: Controller,
 ) -> None:
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
@@ -197,18 +200,20 @@ async def test_an_inventory_waits_for_its_chunks_and_everything_behind_it_waits_
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[1]), data=CHUNKS[1]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 2
     assert version_of(served) == "2.0"
-    blobs = served.service.link_manager.blobs
+    blobs = served.host.node_links.link_manager.blobs
     assert await asyncio.gather(*(blobs.get(sha256_digest(c)) for c in CHUNKS)) == list(CHUNKS)
 
 
 async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(
-    served: Served, monkeypatch: pytest.MonkeyPatch
+    served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(under_test, "ASK_AGAIN_S", 0.05)
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(CHUNKS[0]))
     chunk = nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0])
-    with patch.object(served.service.link_manager.blobs, "put", side_effect=StoreFull("no room")):
+    with patch.object(
+        served.host.node_links.link_manager.blobs, "put", side_effect=StoreFull("no room")
+    ):
         for _ in range(3):
             assert list((await agent.hear("want_values")).want_values.digests) == [chunk.digest]
             await agent.say(chunk=chunk)
@@ -217,27 +222,30 @@ async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
 
 
-async def test_a_chunk_that_only_another_domain_has_sent_is_wanted(served: Served) -> None:
+async def test_a_chunk_that_only_another_domain_has_sent_is_wanted(served: Controller) -> None:
     digest = sha256_digest(CHUNKS[0])
-    await served.service.link_manager.blobs.put(digest, CHUNKS[0], "other")
+    await served.host.node_links.link_manager.blobs.put(digest, CHUNKS[0], "other")
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(CHUNKS[0]))
     assert list((await agent.hear()).want_values.digests) == [digest]
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=digest, data=CHUNKS[0]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
-    assert await served.service.link_manager.blobs.owners.reported.of(digest) == {"other", ROOT}
+    assert await served.host.node_links.link_manager.blobs.owners.reported.of(digest) == {
+        "other",
+        ROOT,
+    }
 
 
-async def test_chunks_that_are_here_are_not_wanted_again(served: Served) -> None:
+async def test_chunks_that_are_here_are_not_wanted_again(served: Controller) -> None:
     for chunk in CHUNKS:
-        await served.service.link_manager.blobs.put(sha256_digest(chunk), chunk, ROOT)
+        await served.host.node_links.link_manager.blobs.put(sha256_digest(chunk), chunk, ROOT)
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
     frame = await agent.hear()
     assert frame.report_ack.sequence == 1
 
 
-async def test_a_chunk_that_is_not_what_it_says_ends_the_link(served: Served) -> None:
+async def test_a_chunk_that_is_not_what_it_says_ends_the_link(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
     await agent.hear("want_values")
@@ -247,17 +255,17 @@ async def test_a_chunk_that_is_not_what_it_says_ends_the_link(served: Served) ->
     assert "another digest" in end.goodbye.message
 
 
-async def test_a_chunk_nobody_asked_for_is_dropped(served: Served) -> None:
+async def test_a_chunk_nobody_asked_for_is_dropped(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(b"junk"), data=b"junk"))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await agent.hear("heartbeat_ack")
-    assert await served.service.link_manager.blobs.missing([sha256_digest(b"junk")]) == [
+    assert await served.host.node_links.link_manager.blobs.missing([sha256_digest(b"junk")]) == [
         sha256_digest(b"junk")
     ]
 
 
-async def test_more_reports_in_flight_than_allowed_end_the_link(served: Served) -> None:
+async def test_more_reports_in_flight_than_allowed_end_the_link(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
     for number in range(2, MAX_REPORTS_IN_FLIGHT + 2):

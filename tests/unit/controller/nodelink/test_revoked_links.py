@@ -19,8 +19,9 @@ from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
-from tests.unit.controller.nodelink.served_links import Directory, Served
 from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -29,7 +30,7 @@ pytestmark = pytest.mark.usefixtures("outside")
 class Guarded:
     """A controller by mutual TLS, with the nodes n1 and n2."""
 
-    def __init__(self, served: Served, tree: CertificateTree) -> None:
+    def __init__(self, served: Controller, tree: CertificateTree) -> None:
         self.served = served
         self.tree = tree
 
@@ -112,7 +113,7 @@ async def test_a_node_behind_a_relay_is_held_to_its_own_certificate(guarded: Gua
     again = await relay.bring(0, "n1", vouching=old)
     assert again.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY
     assert "was revoked" in again.goodbye.message
-    assert "n2" in {link.node for link in guarded.served.service.links}
+    assert "n2" in {link.node for link in guarded.served.host.node_links.links}
     await until(
         lambda: (
             [revoked_caller.principal for revoked_caller in guarded.served.revoked_callers.recent()]
@@ -128,7 +129,7 @@ async def test_a_revoked_relay_is_gone_with_all_that_it_carries(guarded: Guarded
     assert (await relay.bring(0, "n1", vouching=guarded.leaf("n1"))).HasField("welcome")
     await guarded.revoke("relay:relay-1")
     assert (await ending(relay.call)).code() is grpc.StatusCode.UNAUTHENTICATED
-    await until(lambda: not guarded.served.relays.streams)
-    await until(lambda: not len(guarded.served.service.links))
+    await until(lambda: not guarded.served.host.relay_links.streams)
+    await until(lambda: not len(guarded.served.host.node_links.links))
     again = ScriptedRelay(guarded.served, shown=shown)
     assert (await ending(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED

@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 
 from federation.events.aspects import AGENT_KEY
 from souverix.agent.v1 import nodelink_pb2
@@ -15,7 +17,6 @@ from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import Directory, Served
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -25,7 +26,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
     return Directory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
 
 
-def pinned(served: Served) -> Any:
+def pinned(served: Controller) -> Any:
     return served.body(ROOT, "nodes/n1", AGENT_KEY)
 
 
@@ -41,7 +42,7 @@ class AgentWithSecrets(ScriptedAgent):
 
 
 async def test_a_key_for_secrets_is_recorded_again_only_if_it_or_its_authorities_changed(
-    served: Served, own: Credentials
+    served: Controller, own: Credentials
 ) -> None:
     recorded = []
     for public_key, certificates in (
@@ -70,7 +71,7 @@ async def test_a_key_for_secrets_is_recorded_again_only_if_it_or_its_authorities
 
 
 async def test_a_key_for_secrets_of_another_form_is_refused(
-    served: Served, own: Credentials
+    served: Controller, own: Credentials
 ) -> None:
     agent = AgentWithSecrets(served, shown=own)
     agent.encryption_key = reconnect_pb2.EncryptionKey(public_key=b"short")

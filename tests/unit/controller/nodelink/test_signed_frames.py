@@ -6,6 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from tests.unit.controller.agent_controllers import Directory, key_of
+from tests.unit.controller.harness import Controller
 
 from federation.events.aspects import ACTUAL_STATE
 from souverix.agent.v1 import nodelink_pb2
@@ -16,11 +18,6 @@ from souverix.v1 import node_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
-from tests.unit.controller.nodelink.served_links import (
-    Directory,
-    Served,
-    key_of,
-)
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -31,7 +28,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
 
 
 @pytest.fixture
-async def relay(served: Served) -> ScriptedRelay:
+async def relay(served: Controller) -> ScriptedRelay:
     """A relay that was welcomed, by its own certificate."""
     relay = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1"))
     assert (await relay.greet()).HasField("welcome")
@@ -54,7 +51,7 @@ def signed(
 
 
 async def test_what_is_said_through_a_relay_takes_effect_when_the_agent_signed_it(
-    served: Served, relay: ScriptedRelay, own: Credentials
+    served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     welcome = (await relay.bring(0, "n1", vouching=own)).welcome
     assert welcome.signed
@@ -64,7 +61,7 @@ async def test_what_is_said_through_a_relay_takes_effect_when_the_agent_signed_i
 
 
 async def test_a_statement_that_comes_through_a_relay_is_opened_as_what_it_is(
-    served: Served, relay: ScriptedRelay, own: Credentials
+    served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
     # It answers no challenge, which is no breach of the protocol: the link goes on.
@@ -74,7 +71,7 @@ async def test_a_statement_that_comes_through_a_relay_is_opened_as_what_it_is(
 
 
 async def test_a_signed_frame_that_comes_again_is_passed_over(
-    served: Served, relay: ScriptedRelay, own: Credentials
+    served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
     for frame in (unsigned_statement(token), report_of("v9")):
@@ -85,7 +82,7 @@ async def test_a_signed_frame_that_comes_again_is_passed_over(
 
 
 async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(
-    served: Served, own: Credentials
+    served: Controller, own: Credentials
 ) -> None:
     agent = ScriptedAgent(served, shown=served.leaf(Kind.RELAY, "relay-1"), vouching=own)
     assert (await agent.greet()).welcome.signed
@@ -94,7 +91,7 @@ async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(
 
 
 async def test_nobody_who_dials_himself_is_asked_to_sign_what_he_says(
-    served: Served, own: Credentials
+    served: Controller, own: Credentials
 ) -> None:
     agent = ScriptedAgent(served, shown=own)
     assert not (await agent.greet()).welcome.signed
@@ -169,7 +166,7 @@ def signed_twice(token: bytes) -> nodelink_pb2.ConnectRequest:
     ],
 )
 async def test_a_relay_cannot_change_or_make_up_what_a_node_says(
-    served: Served,
+    served: Controller,
     relay: ScriptedRelay,
     own: Credentials,
     say: Callable[[bytes], nodelink_pb2.ConnectRequest],
@@ -179,4 +176,4 @@ async def test_a_relay_cannot_change_or_make_up_what_a_node_says(
     end = (await relay.hear_node(0)).response.goodbye
     assert end.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
     assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
-    assert len(served.relays.streams) == 1
+    assert len(served.host.relay_links.streams) == 1

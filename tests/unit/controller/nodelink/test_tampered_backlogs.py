@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 from cryptography import x509
+from tests.unit.controller.agent_controllers import Directory, key_of
+from tests.unit.controller.harness import Controller
 
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
@@ -28,7 +30,6 @@ from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.nodelink.command_steps import deliveries, issue, reached
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import Directory, Served, key_of
 from tools.lab.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -40,13 +41,13 @@ Chunk = nodelink_pb2.ReplayChunk
 
 
 @pytest.fixture
-async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Served]:
+async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIterator[Controller]:
     async with Directory(tmp_path / "controller", certificate_tree).served() as controller:
         await controller.create_node("n1")
         yield controller
 
 
-def fact(served: Served, aspect: Aspect) -> Any:
+def fact(served: Controller, aspect: Aspect) -> Any:
     return served.body(ROOT, "nodes/n1", aspect)
 
 
@@ -57,7 +58,7 @@ def backlog(first: int = 1) -> list[nodelink_pb2.Report]:
     ]
 
 
-async def returning(served: Served) -> ScriptedAgent:
+async def returning(served: Controller) -> ScriptedAgent:
     """The node's own agent, behind its lock, with its turn."""
     agent = ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"))
     welcome = await agent.greet(backlog_reports=REPORTS, oldest_report=1)
@@ -165,7 +166,7 @@ TAMPERED = [
 
 @pytest.mark.parametrize(("tamper", "reason"), TAMPERED, ids=[t.__name__ for t, _ in TAMPERED])
 async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
-    served: Served, tamper: Callable[[ScriptedAgent, Chunk], None], reason: str
+    served: Controller, tamper: Callable[[ScriptedAgent, Chunk], None], reason: str
 ) -> None:
     agent = await returning(served)
     chunk = agent.chunk(1, *backlog())
@@ -191,7 +192,9 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     assert (seen.chain_computed == chunk.chain_hash) is (reason != "CHAIN_BROKEN")
 
 
-async def test_what_was_in_order_before_a_violation_has_no_effect_either(served: Served) -> None:
+async def test_what_was_in_order_before_a_violation_has_no_effect_either(
+    served: Controller,
+) -> None:
     agent = await returning(served)
     whole = agent.chunk(1, *backlog())
     head = chain_start(agent.node, agent.source, 1)
@@ -217,7 +220,7 @@ async def test_what_was_in_order_before_a_violation_has_no_effect_either(served:
 
 
 async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_anew(
-    served: Served,
+    served: Controller,
 ) -> None:
     agent = await returning(served)
     chunk = agent.chunk(1, *backlog())
@@ -262,7 +265,7 @@ async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_a
     await served.submit(release)
     assert (await again.hear("goodbye")).goodbye.reason == nodelink_pb2.LINK_END_RELEASED
     assert fact(served, ACTUAL_STATE) is None
-    await until(lambda: not len(served.service.links))
+    await until(lambda: not len(served.host.node_links.links))
 
     true = await returning(served)
     await true.say(replay_chunk=true.chunk(1, *backlog()))

@@ -15,8 +15,9 @@ from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
-from tests.unit.controller.nodelink.served_links import Directory, Served
 
 pytestmark = pytest.mark.usefixtures("outside")
 
@@ -26,19 +27,21 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
     return Directory(tmp_path / "controller", certificate_tree, heartbeat_interval_s=0.5)
 
 
-async def greet(served: Served, shown: Credentials) -> None:
+async def greet(served: Controller, shown: Credentials) -> None:
     agent = ScriptedAgent(served, shown=shown)
     assert (await agent.greet()).HasField("welcome")
     agent.call.cancel()
 
 
-async def history(served: Served) -> list[Any]:
+async def history(served: Controller) -> list[Any]:
     """What the node's events say of its certificates, newest first."""
     request = node_pb2.ListNodeEventsRequest(name="nodes/n1", aspects=["trust_chain"])
     return list((await served.stub.ListNodeEvents(request)).events)
 
 
-async def test_a_validated_chain_and_each_rotation_are_events_of_the_node(served: Served) -> None:
+async def test_a_validated_chain_and_each_rotation_are_events_of_the_node(
+    served: Controller,
+) -> None:
     first, second = served.leaf(Kind.NODE, "n1"), served.leaf(Kind.NODE, "n1")
     for shown in (first, first, second):
         await greet(served, shown)
@@ -53,7 +56,7 @@ async def test_a_validated_chain_and_each_rotation_are_events_of_the_node(served
     assert rotated.principal == "controller:global-control"
 
 
-async def test_the_node_shows_its_chain_from_the_leaf_to_the_root(served: Served) -> None:
+async def test_the_node_shows_its_chain_from_the_leaf_to_the_root(served: Controller) -> None:
     own = served.leaf(Kind.NODE, "n1")
     await greet(served, own)
     chain = served.body(ROOT, "nodes/n1", TRUST_CHAIN).certificates

@@ -8,6 +8,8 @@ from typing import Any
 
 import grpc
 import pytest
+from tests.unit.controller.agent_controllers import Directory, key_of, recorded_of
+from tests.unit.controller.harness import Controller
 
 from controller.auth.active_calls import ClientRefused
 from controller.pki.signing import Ed25519Signer
@@ -33,7 +35,6 @@ from tests.unit.controller.nodelink.scripted_links import (
     batch_of,
     report,
 )
-from tests.unit.controller.nodelink.served_links import Directory, Served, key_of, recorded_of
 from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -47,7 +48,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
 
 
 @pytest.fixture
-async def relay(served: Served) -> ScriptedRelay:
+async def relay(served: Controller) -> ScriptedRelay:
     """A relay that was welcomed, by its own certificate."""
     relay = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1"))
     assert (await relay.greet()).HasField("welcome")
@@ -55,20 +56,20 @@ async def relay(served: Served) -> ScriptedRelay:
     return relay
 
 
-def pinned(served: Served, node: str = "n1") -> Any:
+def pinned(served: Controller, node: str = "n1") -> Any:
     return served.body(ROOT, f"nodes/{node}", AGENT_KEY)
 
 
-def audited(served: Served, action: str) -> list[Any]:
+def audited(served: Controller, action: str) -> list[Any]:
     records = [item.write.body() for item in served.replica.state.audits]
     return [record for record in records if record.action == action]
 
 
-def incident(served: Served, node: str = "n1") -> Any:
+def incident(served: Controller, node: str = "n1") -> Any:
     return served.body(ROOT, f"nodes/{node}", RETURN_INCIDENT)
 
 
-async def refused(served: Served, answer: Any, word: str, of: str = "n1") -> Any:
+async def refused(served: Controller, answer: Any, word: str, of: str = "n1") -> Any:
     """The incident that a refusal left on the node `of`. No other caller leaves one on n1."""
     assert answer.goodbye.reason == IDENTITY, answer
     assert word in answer.goodbye.message
@@ -77,7 +78,7 @@ async def refused(served: Served, answer: Any, word: str, of: str = "n1") -> Any
 
 
 async def test_a_key_is_pinned_with_the_certificate_that_vouches_for_it(
-    served: Served, own: Credentials
+    served: Controller, own: Credentials
 ) -> None:
     assert (await ScriptedAgent(served, shown=own).greet()).HasField("welcome")
     key = pinned(served)
@@ -87,14 +88,14 @@ async def test_a_key_is_pinned_with_the_certificate_that_vouches_for_it(
 
 
 async def test_a_relay_passes_on_what_vouches_for_a_node(
-    served: Served, relay: ScriptedRelay, own: Credentials
+    served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
     assert pinned(served).certificate == fingerprint(own.leaf)
 
 
 async def test_a_relay_that_speaks_for_a_node_without_its_proof_is_refused(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     found = await refused(served, await relay.bring(0, "n1"), "VOUCHER_MISSING", "relay-1")
     assert (found.kind, found.reason) == (
@@ -106,7 +107,7 @@ async def test_a_relay_that_speaks_for_a_node_without_its_proof_is_refused(
 
 
 async def test_a_relay_cannot_vouch_for_a_node_by_its_own_certificate_or_anothers(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     await served.create_node("n2")
     for number, (kind, name) in enumerate(((Kind.RELAY, "relay-1"), (Kind.NODE, "n2"))):
@@ -117,14 +118,16 @@ async def test_a_relay_cannot_vouch_for_a_node_by_its_own_certificate_or_another
     assert pinned(served) is None
 
 
-async def test_a_hello_under_a_foreign_name_is_the_incident_of_the_caller(served: Served) -> None:
+async def test_a_hello_under_a_foreign_name_is_the_incident_of_the_caller(
+    served: Controller,
+) -> None:
     await served.create_node("n2")
     answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n2")).greet()
     found = await refused(served, answer, "WRONG_CERTIFICATE", "n2")
     assert "asked for a link of n1" in found.evidence
 
 
-async def test_a_caller_that_is_no_node_here_is_only_audited(served: Served) -> None:
+async def test_a_caller_that_is_no_node_here_is_only_audited(served: Controller) -> None:
     answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n9")).greet()
     assert answer.goodbye.reason == IDENTITY
     assert [record.principal for record in audited(served, "node.return")] == ["node:n9"]
@@ -132,7 +135,7 @@ async def test_a_caller_that_is_no_node_here_is_only_audited(served: Served) -> 
 
 
 async def test_one_caller_does_not_use_up_the_incidents_of_all(
-    served: Served, own: Credentials
+    served: Controller, own: Credentials
 ) -> None:
     await ScriptedAgent(served, shown=own).greet()
     for _ in range(15):
@@ -141,14 +144,14 @@ async def test_one_caller_does_not_use_up_the_incidents_of_all(
 
 
 async def test_a_relays_own_node_is_vouched_for_by_the_relays_certificate(
-    served: Served, relay: ScriptedRelay
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     shown = served.leaf(Kind.RELAY, "relay-1")
     assert (await relay.bring(0, "relay-1", vouching=shown)).HasField("welcome")
 
 
 async def test_a_voucher_of_another_handshake_is_worth_nothing(
-    served: Served, own: Credentials
+    served: Controller, own: Credentials
 ) -> None:
     """What a relay heard once: the certificate is right, and the signature is over another nonce."""
     first = ScriptedAgent(served, shown=own)
@@ -164,7 +167,9 @@ async def test_a_voucher_of_another_handshake_is_worth_nothing(
 
 
 @pytest.mark.parametrize("damage", ["certificate", "signature", "both long"])
-async def test_a_damaged_voucher_is_refused(served: Served, own: Credentials, damage: str) -> None:
+async def test_a_damaged_voucher_is_refused(
+    served: Controller, own: Credentials, damage: str
+) -> None:
     agent = ScriptedAgent(served, shown=own)
     await agent.say(hello=agent.hello())
     proof = agent.proof(await agent.hear())
@@ -181,7 +186,7 @@ async def test_a_damaged_voucher_is_refused(served: Served, own: Credentials, da
 
 
 async def test_a_certificate_that_ended_or_is_of_a_stranger_vouches_for_nothing(
-    served: Served, relay: ScriptedRelay, directory: Directory
+    served: Controller, relay: ScriptedRelay, directory: Directory
 ) -> None:
     short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
     directory.later = timedelta(hours=2)
@@ -198,13 +203,13 @@ async def test_a_certificate_that_ended_or_is_of_a_stranger_vouches_for_nothing(
 
 
 async def test_a_renewed_certificate_vouches_for_the_same_key(
-    served: Served, own: Credentials
+    served: Controller, own: Credentials
 ) -> None:
     agent = ScriptedAgent(served, shown=own)
     await agent.greet()
     before = pinned(served)
     agent.vanish()
-    await until(lambda: not len(served.service.links))
+    await until(lambda: not len(served.host.node_links.links))
     renewed = ScriptedAgent(served, shown=served.leaf(Kind.NODE, "n1"))
     welcome = await renewed.greet(backlog_reports=1, oldest_report=1)
     assert welcome.welcome.locked
@@ -216,7 +221,7 @@ async def test_a_renewed_certificate_vouches_for_the_same_key(
 
 
 async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
-    served: Served, relay: ScriptedRelay, directory: Directory
+    served: Controller, relay: ScriptedRelay, directory: Directory
 ) -> None:
     short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
@@ -245,7 +250,7 @@ def deposit(version: str) -> relay_pb2.Deposit:
 
 
 async def test_what_a_relay_kept_is_taken_when_a_vouched_key_has_signed_it(
-    served: Served, relay: ScriptedRelay, own: Credentials
+    served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
     await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
@@ -263,7 +268,7 @@ async def test_what_a_relay_kept_is_taken_when_a_vouched_key_has_signed_it(
 
 
 async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_revoked(
-    served: Served, relay: ScriptedRelay, own: Credentials
+    served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
     await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
@@ -286,7 +291,7 @@ async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_re
 
 
 async def test_what_a_relay_kept_is_held_to_all_certificates_that_its_node_has_had(
-    served: Served, relay: ScriptedRelay, own: Credentials
+    served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     """Its key was vouched for by one certificate; the one that is revoked may be of the line of that, or another."""
 
@@ -348,13 +353,13 @@ async def test_a_key_that_was_pinned_in_clear_is_vouched_for_once_there_is_tls(
 
 
 async def test_another_key_is_refused_though_the_nodes_certificate_vouches_for_it(
-    served: Served, own: Credentials
+    served: Controller, own: Credentials
 ) -> None:
     """A host that was set up anew and a stolen certificate look alike: an operator decides."""
     agent = ScriptedAgent(served, shown=own)
     await agent.greet()
     agent.vanish()
-    await until(lambda: not len(served.service.links))
+    await until(lambda: not len(served.host.node_links.links))
     other = key_of("other")
     answer = await ScriptedAgent(served, key=other, shown=own).greet()
     found = await refused(served, answer, "delete agent-key n1")
@@ -366,7 +371,7 @@ async def test_another_key_is_refused_though_the_nodes_certificate_vouches_for_i
 
 
 async def test_a_node_behind_a_relay_is_left_when_its_certificate_ends_or_is_withdrawn(
-    served: Served, relay: ScriptedRelay, directory: Directory
+    served: Controller, relay: ScriptedRelay, directory: Directory
 ) -> None:
     short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
@@ -377,17 +382,17 @@ async def test_a_node_behind_a_relay_is_left_when_its_certificate_ends_or_is_wit
     await relay.close(0)
 
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
-    assert served.authenticator is not None
+    assert served.host.authenticator is not None
     withdrawn = fingerprint(short.leaf)
 
     def check(client: Any) -> None:
         if client.fingerprint == withdrawn:
             raise ClientRefused(grpc.StatusCode.UNAUTHENTICATED, "WITHDRAWN", "it was withdrawn")
 
-    served.authenticator.checks.append(check)
-    served.authenticator.recheck()
+    served.host.authenticator.checks.append(check)
+    served.host.authenticator.recheck()
     assert (await relay.hear_node(0)).response.goodbye.reason == IDENTITY
-    assert len(served.relays.streams) == 1
+    assert len(served.host.relay_links.streams) == 1
 
 
 async def test_in_clear_no_voucher_is_asked_for(tmp_path: Path) -> None:
@@ -397,7 +402,7 @@ async def test_in_clear_no_voucher_is_asked_for(tmp_path: Path) -> None:
 
 
 async def test_a_forged_deposit_is_an_incident_of_the_relay_and_not_of_the_node(
-    served: Served, relay: ScriptedRelay, own: Credentials
+    served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     await relay.bring(0, "n1", "s1", vouching=own)
     await recorded_of(served, "n1")

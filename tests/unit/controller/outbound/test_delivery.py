@@ -30,7 +30,8 @@ from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.receivers import SECRET_LINE, SyslogReceiver, WebhookReceiver
 from tests.unit.controller.api.attention_steps import create, link
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -48,7 +49,7 @@ def _often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def root(tmp_path: Path) -> AsyncIterator[Served]:
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path / "root") as served:
         yield served
 
@@ -60,7 +61,7 @@ def hook() -> Iterator[WebhookReceiver]:
 
 
 @contextlib.asynccontextmanager
-async def running(root: Served, export: Export) -> AsyncIterator[None]:
+async def running(root: Controller, export: Export) -> AsyncIterator[None]:
     """Sends as the master does. A new export after the block is like the next master's."""
     task = asyncio.create_task(export.run(root.replica.journal()))
     yield
@@ -72,7 +73,9 @@ async def running(root: Served, export: Export) -> AsyncIterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def posting(root: Served, hook: WebhookReceiver, **settings: Any) -> AsyncIterator[Webhook]:
+async def posting(
+    root: Controller, hook: WebhookReceiver, **settings: Any
+) -> AsyncIterator[Webhook]:
     feed = AttentionFeed(root.replica, list, Signals())
     file = root.replica.config.controller.data_dir / "secret"
     file.write_text(SECRET_LINE)
@@ -93,7 +96,7 @@ def types(hook: WebhookReceiver) -> list[str]:
 
 
 async def test_an_item_is_posted_when_it_begins_and_when_it_ends(
-    root: Served, hook: WebhookReceiver
+    root: Controller, hook: WebhookReceiver
 ) -> None:
     await create(root, "n1")
     async with posting(root, hook):
@@ -109,7 +112,7 @@ async def test_an_item_is_posted_when_it_begins_and_when_it_ends(
 
 
 async def test_the_next_master_repeats_nothing_and_tells_what_ended_meanwhile(
-    root: Served, hook: WebhookReceiver
+    root: Controller, hook: WebhookReceiver
 ) -> None:
     await create(root, "n1", "n2")
     await link(root, "n1", DISCONNECTED)
@@ -124,7 +127,7 @@ async def test_the_next_master_repeats_nothing_and_tells_what_ended_meanwhile(
 
 
 async def test_a_message_is_repeated_with_its_id_until_it_is_accepted(
-    root: Served, hook: WebhookReceiver
+    root: Controller, hook: WebhookReceiver
 ) -> None:
     hook.status = 503
     await create(root, "n1")
@@ -143,7 +146,7 @@ async def test_a_message_is_repeated_with_its_id_until_it_is_accepted(
 
 
 async def test_a_refused_message_does_not_stop_others(
-    root: Served, hook: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
+    root: Controller, hook: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create(root, "n1", "n2")
     take = hook.take
@@ -162,7 +165,7 @@ async def test_a_refused_message_does_not_stop_others(
 
 
 async def test_items_that_do_not_matter_to_a_receiver_are_not_posted(
-    root: Served, hook: WebhookReceiver
+    root: Controller, hook: WebhookReceiver
 ) -> None:
     await create(root, "n1", "n2")
     async with posting(root, hook, min_severity="high", kinds=("node-disconnected",)):
@@ -186,7 +189,7 @@ def test_a_secret_that_is_none_is_refused(tmp_path: Path) -> None:
 # Audit entries.
 
 
-async def audit(root: Served, *numbers: int) -> None:
+async def audit(root: Controller, *numbers: int) -> None:
     """Writes audit entries, in one commit."""
 
     def decide(proposal: Proposal) -> None:
@@ -205,18 +208,20 @@ def numbers(siem: SyslogReceiver) -> list[int]:
     return [int(each["resource"]) for each in entries.values() if each["action"] == "test"]
 
 
-async def position(root: Served) -> int:
+async def position(root: Controller) -> int:
     """The stored position of the receiver in the log."""
     record = await root.replica.log.kept(AuditExport.name)
     return receivers_pb2.AuditPosition.FromString(record).next_offset
 
 
-def exporting(root: Served, siem: SyslogReceiver, **settings: Any) -> AuditExport:
+def exporting(root: Controller, siem: SyslogReceiver, **settings: Any) -> AuditExport:
     settings.setdefault("tls", False)
     return AuditExport(root.replica, AuditReceiverSection(siem.address, **settings))
 
 
-async def test_no_entry_is_missing_after_an_outage_and_a_change_of_masters(root: Served) -> None:
+async def test_no_entry_is_missing_after_an_outage_and_a_change_of_masters(
+    root: Controller,
+) -> None:
     await audit(root, 1, 2)
     with SyslogReceiver() as siem:
         async with running(root, exporting(root, siem)):
@@ -241,7 +246,7 @@ async def test_no_entry_is_missing_after_an_outage_and_a_change_of_masters(root:
         assert len(siem.entries()) == seen + 1, "what the receiver has is not sent again"
 
 
-async def test_a_receiver_that_dies_before_it_has_read_all_gets_it_again(root: Served) -> None:
+async def test_a_receiver_that_dies_before_it_has_read_all_gets_it_again(root: Controller) -> None:
     await audit(root, *range(500))
     with SyslogReceiver() as siem:
         siem.deaths = 2
@@ -251,7 +256,7 @@ async def test_a_receiver_that_dies_before_it_has_read_all_gets_it_again(root: S
 
 
 async def test_entries_go_by_tls_to_a_receiver_that_proves_its_name(
-    root: Served, certificate_tree: CertificateTree
+    root: Controller, certificate_tree: CertificateTree
 ) -> None:
     await audit(root, 1)
     files = certificate_tree.leaf("global", Kind.CONTROLLER, "siem")
@@ -268,7 +273,7 @@ async def test_entries_go_by_tls_to_a_receiver_that_proves_its_name(
             await until(lambda: numbers(siem) == [1, 2])
 
 
-def test_files_that_cannot_be_read_are_named_at_the_start(root: Served) -> None:
+def test_files_that_cannot_be_read_are_named_at_the_start(root: Controller) -> None:
     settings = AuditReceiverSection("127.0.0.1:6514", ca="/nowhere.pem")
     with pytest.raises(ConfigError, match="audit_receiver"):
         AuditExport(root.replica, settings)

@@ -29,7 +29,7 @@ from souverix.trust.files import ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind as Principal
 from tests.certificates import CertificateTree
 from tests.federation_fixture import root_controller
-from tests.unit.controller.api.served import root_served
+from tests.unit.controller.single_controllers import root_served
 
 DOMAIN = "edge-zone-a1"
 

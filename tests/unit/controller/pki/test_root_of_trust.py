@@ -13,7 +13,8 @@ from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import Ed25519Signer
 from federation.rules.root_succession import succeed
 from souverix.v1 import signing_key_pb2
-from tests.unit.controller.live_controllers import LiveController, federation_in
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.unlinked_federation import federation_in
 from tools.lab.waiting import until
 
 
@@ -50,7 +51,7 @@ def chain_file(directory: Path, chain: Sequence[signing_key_pb2.RootSuccession])
     return path
 
 
-def give(controller: LiveController, root: Ed25519Signer, chain: Path | str) -> None:
+def give(controller: Controller, root: Ed25519Signer, chain: Path | str) -> None:
     section = dataclasses.replace(
         controller.config.trust, root_public_key=root.public_key.hex(), root_chain=str(chain)
     )
@@ -101,7 +102,7 @@ async def test_a_new_zone_with_the_new_root_and_its_chain_takes_everything_in(
         top = await federation.start_root()
         new = Ed25519Signer.generate()
         path = chain_file(tmp_path, await federation.rotate_root(top, new))
-        zone = LiveController(federation, "zone-control", "zone", top.name)
+        zone = Controller(federation, "zone-control", "zone", top.name)
         federation.controllers[zone.name] = zone
         give(zone, new, path)
         await zone.start()

@@ -14,13 +14,13 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served
+from tests.unit.controller.harness import Controller
 
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 OK = node_pb2.RUNTIME_HEALTH_OK
 
 
-async def submit(controller: Served, *decisions: Callable[[Proposal], None]) -> None:
+async def submit(controller: Controller, *decisions: Callable[[Proposal], None]) -> None:
     """Commits what all of them draft, in one commit."""
 
     def decide(proposal: Proposal) -> None:
@@ -64,6 +64,6 @@ def move(proposal: Proposal, node: str, transition: Trigger, **brought: Any) -> 
     proposal.write(*key, entered, principal="user:alice")
 
 
-def stage(controller: Served, node: str = "n1") -> Stage:
+def stage(controller: Controller, node: str = "n1") -> Stage:
     winner = controller.replica.state.winner(Key(ROOT, f"nodes/{node}", LIFECYCLE))
     return stage_of(winner.body() if winner is not None else None)

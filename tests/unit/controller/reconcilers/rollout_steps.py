@@ -18,8 +18,9 @@ from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.node_steps import create, submit
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import DEADLINE_S, until
 
 OK = node_pb2.RUNTIME_HEALTH_OK
@@ -30,7 +31,7 @@ FAILED = node_pb2.RUNTIME_HEALTH_FAILED
 
 
 @contextlib.asynccontextmanager
-async def serving_rollouts(directory: Path) -> AsyncIterator[Served]:
+async def serving_rollouts(directory: Path) -> AsyncIterator[Controller]:
     """The root's controller, which carries out rollouts."""
     async with root_served(directory) as served:
         task = asyncio.create_task(RolloutReconciler(served.replica).run(served.replica.journal()))
@@ -71,31 +72,31 @@ def link(proposal: Proposal, node: str, *, is_live: bool = True) -> None:
     proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
 
 
-async def add_nodes(controller: Served, *nodes: str, is_live: bool = True) -> None:
+async def add_nodes(controller: Controller, *nodes: str, is_live: bool = True) -> None:
     for node in nodes:
         steps = create, partial(link, is_live=is_live), report
         await submit(controller, *(partial(step, node=node) for step in steps))
 
 
-async def start(controller: Served, rollout_id: str = "r1", **spec: Any) -> None:
+async def start(controller: Controller, rollout_id: str = "r1", **spec: Any) -> None:
     request = rollout_pb2.CreateRolloutRequest(
         domain=ROOT, rollout_id=rollout_id, spec=rollout_pb2.RolloutSpec(soak_time=NO_TIME, **spec)
     )
     await controller.stub.CreateRollout(request)
 
 
-async def rollout(controller: Served, name: str = NAME) -> rollout_pb2.Rollout:
+async def rollout(controller: Controller, name: str = NAME) -> rollout_pb2.Rollout:
     reply = await controller.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=name))
     found: rollout_pb2.Rollout = reply.rollout
     return found
 
 
-async def control(controller: Served, action: Any) -> None:
+async def control(controller: Controller, action: Any) -> None:
     request = rollout_pb2.ControlRolloutRequest(name=NAME, action=action)
     await controller.stub.ControlRollout(request)
 
 
-def updating(controller: Served) -> list[str]:
+def updating(controller: Controller) -> list[str]:
     """The nodes that have version 2.0 as their desired state."""
     state = controller.replica.state
     nodes = sorted(state.subjects_of(ROOT, "nodes"))
@@ -103,12 +104,12 @@ def updating(controller: Served) -> list[str]:
     return [n.removeprefix("nodes/") for n, d in desired.items() if d and d.target_version == "2.0"]
 
 
-def attempt(controller: Served, node: str) -> State | None:
+def attempt(controller: Controller, node: str) -> State | None:
     held = attempt_key(ROOT, f"nodes/{node}").read(controller.replica.state)
     return State(held.state) if held is not None else None
 
 
-async def until_shown(controller: Served, state: Any, name: str = NAME) -> rollout_pb2.Rollout:
+async def until_shown(controller: Controller, state: Any, name: str = NAME) -> rollout_pb2.Rollout:
     """Waits until a rollout is in a state, and returns it."""
     async with asyncio.timeout(DEADLINE_S):
         while (shown := await rollout(controller, name)).state != state:  # noqa: ASYNC110
@@ -116,7 +117,7 @@ async def until_shown(controller: Served, state: Any, name: str = NAME) -> rollo
     return shown
 
 
-async def update(controller: Served, *nodes: str) -> None:
+async def update(controller: Controller, *nodes: str) -> None:
     """Lets nodes install version 2.0, as soon as it is desired, and waits until this is recognised."""
     for node in nodes:
         await until(lambda n=node: n in updating(controller))  # type: ignore[misc]

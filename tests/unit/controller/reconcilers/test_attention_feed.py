@@ -11,6 +11,8 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
 
 from controller.auth.caller import Caller
 from controller.features.attention.api import AttentionService
@@ -56,20 +58,19 @@ from souverix.v1 import (
     reconnect_pb2,
 )
 from tests.federation_fixture import ROOT, MemoryController
-from tests.unit.controller.api.served import Served, root_served
 from tools.lab.waiting import until
 
 ZONE = "edge-a1"
 
 
 @pytest.fixture
-async def root(tmp_path: Any) -> AsyncIterator[Served]:
+async def root(tmp_path: Any) -> AsyncIterator[Controller]:
     async with root_served(tmp_path / "root") as controller:
         yield controller
 
 
 @contextlib.asynccontextmanager
-async def fed(root: Served) -> AsyncIterator[AttentionFeed]:
+async def fed(root: Controller) -> AsyncIterator[AttentionFeed]:
     """A queue of its own over a controller's state, complete."""
     feed = AttentionFeed(root.replica, list, Signals())
     task = asyncio.create_task(feed.run())
@@ -81,12 +82,12 @@ async def fed(root: Served) -> AsyncIterator[AttentionFeed]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def write(root: Served, subject: str, aspect: Aspect, body: Any) -> None:
+async def write(root: Controller, subject: str, aspect: Aspect, body: Any) -> None:
     key = Key(ROOT, subject, aspect)
     await root.replica.journal().submit(lambda p: p.write(*key, body, principal="controller:x"))
 
 
-async def create(root: Served, *nodes: str) -> None:
+async def create(root: Controller, *nodes: str) -> None:
     for node in nodes:
         await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node))
 
@@ -104,7 +105,7 @@ def kinds_of(feed: AttentionFeed) -> dict[str, set[AttentionKind]]:
     return found
 
 
-async def troubled(root: Served) -> None:
+async def troubled(root: Controller) -> None:
     """Nodes in every kind of trouble that facts tell of."""
     await create(
         root,
@@ -155,7 +156,7 @@ async def troubled(root: Served) -> None:
     await write(root, "commands/c1/old", DELIVERY, delivery)
 
 
-async def test_made_anew_from_the_log_the_queue_is_what_it_was(root: Served) -> None:
+async def test_made_anew_from_the_log_the_queue_is_what_it_was(root: Controller) -> None:
     async with fed(root) as live:
         await troubled(root)
         await until(lambda: len(kinds_of(live)) == 11)
@@ -182,7 +183,7 @@ def dated(feed: AttentionFeed) -> list[Item]:
     return sorted(items, key=lambda item: item.id)
 
 
-async def test_a_policy_reaches_nodes_that_nobody_touched(root: Served) -> None:
+async def test_a_policy_reaches_nodes_that_nobody_touched(root: Controller) -> None:
     await create(root, "n1", "n2")
     for node in ("n1", "n2"):
         await write(
@@ -205,7 +206,7 @@ async def test_a_policy_reaches_nodes_that_nobody_touched(root: Served) -> None:
         await until(lambda: kinds_of(feed) == {})
 
 
-async def test_time_brings_items_and_ends_them(root: Served) -> None:
+async def test_time_brings_items_and_ends_them(root: Controller) -> None:
     await create(root, "n1")
     desired = node_pb2.DesiredState(target_version="2.0.0")
     await write(root, "nodes/n1", DESIRED_STATE, desired)
@@ -218,7 +219,7 @@ async def test_time_brings_items_and_ends_them(root: Served) -> None:
         await until(lambda: kinds_of(feed) == {"nodes/n1": {NODE_DRIFT}})
 
 
-async def test_a_backlog_that_a_linked_node_keeps_is_an_item(root: Served) -> None:
+async def test_a_backlog_that_a_linked_node_keeps_is_an_item(root: Controller) -> None:
     await create(root, "n2")
     now_s = time.monotonic()
     table = root.replica.connectivity
@@ -230,7 +231,7 @@ async def test_a_backlog_that_a_linked_node_keeps_is_an_item(root: Served) -> No
 
 
 async def test_a_mark_that_another_controller_passes_on_is_written_as_it_saw_the_item(
-    root: Served,
+    root: Controller,
 ) -> None:
     zone = MemoryController(f"{ZONE}-control", ZONE, Ed25519Signer.generate())
     await declare_zone(root, zone)
@@ -268,7 +269,7 @@ async def test_a_mark_that_another_controller_passes_on_is_written_as_it_saw_the
             await served.mark_attention_item(request, passed_on)
 
 
-async def declare_zone(root: Served, zone: MemoryController) -> None:
+async def declare_zone(root: Controller, zone: MemoryController) -> None:
     """The root's controller stays master-of-record of the zone that another one serves."""
     declaration = DomainDeclaration(
         domain=ZONE,

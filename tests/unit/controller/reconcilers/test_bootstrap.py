@@ -17,7 +17,7 @@ from federation.events.aspects import DOMAIN_SPEC
 from federation.events.identifiers import Key, Lane
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.v1 import audit_pb2, authority_pb2, domain_pb2
-from tests.unit.controller.sync.tree import tree_in
+from tests.unit.controller.linked_federation import tree_in
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import until
@@ -49,7 +49,7 @@ async def test_the_genesis_and_the_childrens_domains_are_written_once(tmp_path: 
 
         await top.stop()
         await top.start()
-        await top.write("global", "p")
+        await top.create_policy("global", "p")
         state = top.replica.state
         again = {s: h.received for s, h in state.streams.items() if s.lane is Lane.CONTROL}
         [written] = [s for s in again if s.domain == "global"]

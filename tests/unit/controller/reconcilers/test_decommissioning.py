@@ -20,8 +20,9 @@ from souverix.trust.files import ReloadedCredentials
 from souverix.v1 import command_pb2, lifecycle_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.node_steps import create, move, stage, submit
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 LIFECYCLE = Key(ROOT, "nodes/n1", aspects.LIFECYCLE)
@@ -30,7 +31,7 @@ EXPORTED = lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED
 
 
 @pytest.fixture
-async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Controller]:
     """A controller with the node n1, which it decommissions."""
     monkeypatch.setattr(decommissioning, "POLL_INTERVAL_S", 0.3)
     async with root_served(tmp_path) as served:
@@ -44,14 +45,14 @@ async def controller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
         await asyncio.gather(task, return_exceptions=True)
 
 
-def commands(controller: Served) -> list[facts_pb2.CommandFact]:
+def commands(controller: Controller) -> list[facts_pb2.CommandFact]:
     state = controller.replica.state
     keys = (Key(ROOT, subject, COMMAND) for subject in state.subjects_of(ROOT, "commands"))
     found = [write for key in keys if (write := state.winner(key))]
     return [write.body() for write in sorted(found, key=lambda write: write.stamp)]
 
 
-async def answer(controller: Served, number: int, state: str, **output: str) -> None:
+async def answer(controller: Controller, number: int, state: str, **output: str) -> None:
     """Has the node answer its command of this number, once the controller has recorded that it is to be delivered."""
     await until(lambda: len(commands(controller)) == number)
     command_id = commands(controller)[-1].command_id
@@ -69,7 +70,7 @@ def confirm(step: lifecycle_pb2.DecommissionStep) -> Callable[[Proposal], None]:
     return lambda p: move(p, "n1", Trigger.CONFIRM_DECOMMISSION_STEP, step=step)
 
 
-async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Served) -> None:
+async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Controller) -> None:
     await answer(controller, 1, "SUCCEEDED")
     await answer(controller, 2, "SUCCEEDED", digest="sha256:12")
     assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
@@ -85,7 +86,7 @@ async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Served)
     ]
 
 
-async def test_what_a_node_cannot_do_is_left_to_a_person(controller: Served) -> None:
+async def test_what_a_node_cannot_do_is_left_to_a_person(controller: Controller) -> None:
     await answer(controller, 1, "REJECTED")
     await asyncio.sleep(0.6)
     assert stage(controller) is Stage.DECOMMISSIONING_GRACEFUL
@@ -95,7 +96,7 @@ async def test_what_a_node_cannot_do_is_left_to_a_person(controller: Served) -> 
 
 
 async def test_certificates_are_revoked_if_the_domain_has_room(
-    controller: Served, certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     revocations = controller.replica.revocations
     controller.replica.credentials = ReloadedCredentials(certificate_tree.controller(ROOT))

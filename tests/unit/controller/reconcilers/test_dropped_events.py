@@ -21,14 +21,15 @@ from federation.writes.repair import truncate
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import controller_below, root_controller
 from tests.federation_store import MemoryStore
-from tests.unit.controller.live_controllers import LiveController, federation_in
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.unlinked_federation import federation_in
 from tools.lab.waiting import until
 
 ZONE = "edge-zone-a1"
 STREAM = StreamId(ZONE, Origin("zone", 1), Lane.CONTROL)
 
 
-def items(at: LiveController, later_ms: int = 0) -> list[Condition]:
+def items(at: Controller, later_ms: int = 0) -> list[Condition]:
     sources = FactSources(at.state, lambda *_: [], Limits(), at.domain)
     sources.begin(time.time_ns() // 1_000_000 + later_ms)
     return [

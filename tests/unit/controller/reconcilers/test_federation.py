@@ -11,12 +11,8 @@ from federation.events.clock import stamp_of
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import audit_pb2, domain_pb2, policy_pb2
-from tests.unit.controller.live_controllers import (
-    Federation,
-    LiveController,
-    as_caller,
-    federation_in,
-)
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.unlinked_federation import Federation, federation_in
 from tools.lab.waiting import until
 
 POLICY = Key("edge-zone-a1", "policies/base", aspects.POLICY)
@@ -29,31 +25,31 @@ async def federation(tmp_path: Path) -> AsyncIterator[Federation]:
 
 
 @pytest.fixture
-async def top(federation: Federation) -> LiveController:
+async def top(federation: Federation) -> Controller:
     return await federation.start_root()
 
 
 @pytest.fixture
-async def zone(federation: Federation, top: LiveController) -> LiveController:
+async def zone(federation: Federation, top: Controller) -> Controller:
     return await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
 
 
-async def take_over(top: LiveController) -> None:
+async def take_over(top: Controller) -> None:
     """Forces the zone's authority up, without the zone hearing of it."""
     request = domain_pb2.TransferAuthorityRequest(
         domain="edge-zone-a1", to_controller=top.name, force=True, reason="site lost"
     )
-    await top.domains.transfer_authority(request, as_caller())
+    await top.api.transfer_authority(request, as_caller())
 
 
-async def write_policy(at: LiveController, version: str, later_ms: int = 0) -> None:
+async def write_policy(at: Controller, version: str, later_ms: int = 0) -> None:
     """Writes the policy; `later_ms` from now by the writer's clock."""
     stamp = stamp_of(time.time_ns() // 1_000_000 + later_ms) if later_ms else None
     await at.write(POLICY, policy_pb2.PolicySpec(version=version), stamp=stamp)
 
 
 async def test_late_writes_of_a_superseded_master_are_audited_once_by_its_successor(
-    top: LiveController, zone: LiveController
+    top: Controller, zone: Controller
 ) -> None:
     await take_over(top)
     for number in range(3):
@@ -74,7 +70,7 @@ async def test_late_writes_of_a_superseded_master_are_audited_once_by_its_succes
 
 
 async def test_what_a_predecessor_left_unaudited_is_audited_after_a_restart_and_only_once(
-    top: LiveController, zone: LiveController
+    top: Controller, zone: Controller
 ) -> None:
     await take_over(top)
     await write_policy(zone, "late", later_ms=100)
@@ -90,7 +86,7 @@ async def test_what_a_predecessor_left_unaudited_is_audited_after_a_restart_and_
 
 
 async def test_a_quarantined_run_is_audited_with_its_reason(
-    top: LiveController, zone: LiveController
+    top: Controller, zone: Controller
 ) -> None:
     await write_policy(zone, "true")
     offset = zone.state.next_offset - 1
@@ -107,7 +103,7 @@ async def test_a_quarantined_run_is_audited_with_its_reason(
 
 
 async def test_a_conflict_found_after_a_restart_is_still_recorded(
-    federation: Federation, top: LiveController, zone: LiveController
+    federation: Federation, top: Controller, zone: Controller
 ) -> None:
     await write_policy(top, "from-above")
     await write_policy(zone, "from-zone")
@@ -124,11 +120,11 @@ async def test_a_conflict_found_after_a_restart_is_still_recorded(
 
 
 async def test_a_master_that_is_handing_over_records_no_conflict_any_more(
-    top: LiveController, zone: LiveController
+    top: Controller, zone: Controller
 ) -> None:
     request = domain_pb2.TransferAuthorityRequest(domain="edge-zone-a1", to_controller=top.name)
     # The zone receives run by run, so the transfer must be there before the conflict is.
-    await top.domains.transfer_authority(request, as_caller())
+    await top.api.transfer_authority(request, as_caller())
     await write_policy(top, "from-above")
     await write_policy(zone, "from-zone")
     await zone.receive_from(top)

@@ -24,7 +24,7 @@ from controller.replica.blobs import BlobStore
 from controller.scheduling.steady_clock import utc_now
 from controller.sync.links import Links
 from controller.telemetry import catalogue
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.rollout_steps import (
     V2,
     add_nodes,
@@ -32,6 +32,7 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     start,
     update,
 )
+from tests.unit.controller.single_controllers import root_served
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
 from tools.lab.waiting import until
 
@@ -40,7 +41,7 @@ FULL_DISK = Condition(DISK_FULL, "global", "controllers/c1", Severity.CRITICAL, 
 
 @contextlib.asynccontextmanager
 async def gauging(
-    root: Served, directory: Path, certificates: Sequence[HeldCertificate] = ()
+    root: Controller, directory: Path, certificates: Sequence[HeldCertificate] = ()
 ) -> AsyncIterator[RecordingTelemetry]:
     """Gauges a controller."""
     telemetry = root.replica.telemetry = RecordingTelemetry()

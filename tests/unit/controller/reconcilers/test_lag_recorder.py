@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, zone_served
 
 from controller.features.domains import lag_recorder, point_history
 from controller.features.domains.lag_recorder import LagRecorder
@@ -16,14 +18,13 @@ from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
 from federation.sync.settings import PeerRole
 from souverix.v1 import authority_pb2
-from tests.unit.controller.api.served import Served, hand_over, zone_served
 from tools.lab.waiting import until
 
 PARENT = "global-control"
 
 
 @pytest.fixture
-async def zone(tmp_path: Path) -> AsyncIterator[Served]:
+async def zone(tmp_path: Path) -> AsyncIterator[Controller]:
     async with zone_served(tmp_path, authority_pb2.Autonomy()) as (served, root):
         assert root.name == PARENT
         await hand_over(root, served)
@@ -31,9 +32,9 @@ async def zone(tmp_path: Path) -> AsyncIterator[Served]:
 
 
 @pytest.fixture
-async def lags(zone: Served, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LagRecorder]:
+async def lags(zone: Controller, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LagRecorder]:
     monkeypatch.setattr(lag_recorder, "POLL_INTERVAL_S", 0.01)
-    recorder = LagRecorder(zone.replica, lambda: zone.peers)
+    recorder = LagRecorder(zone.replica, lambda: zone.scripted.views)
     running = asyncio.create_task(recorder.run(zone.replica.journal()))
     yield recorder
     running.cancel()
@@ -46,18 +47,18 @@ def _behind_s(lags: LagRecorder) -> int | None:
 
 
 async def test_a_controller_in_sync_is_not_behind_and_one_that_is_cut_off_is(
-    zone: Served, lags: LagRecorder
+    zone: Controller, lags: LagRecorder
 ) -> None:
-    zone.forwarder.up.add(PARENT)
+    zone.scripted.up.add(PARENT)
     await until(lambda: _behind_s(lags) == 0)
-    zone.forwarder.up.clear()
+    zone.scripted.up.clear()
     await until(lambda: _behind_s(lags))
     now = int(time.time()) // 60
     await until(lambda: any(each.behind_s for each in lags.history.read(PARENT, now, now + 2, 1)))
 
 
 async def test_a_controller_that_has_not_connected_yet_is_not_measured_at_first(
-    zone: Served, lags: LagRecorder, monkeypatch: pytest.MonkeyPatch
+    zone: Controller, lags: LagRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await until((zone.replica.config.controller.data_dir / "lag").exists, "a measurement")
     assert lags.latest == {}
@@ -65,24 +66,24 @@ async def test_a_controller_that_has_not_connected_yet_is_not_measured_at_first(
     await until(lambda: PARENT in lags.latest)
 
 
-async def test_events_that_wait_for_a_peer_are_counted(zone: Served, lags: LagRecorder) -> None:
-    zone.forwarder.up.add(PARENT)
+async def test_events_that_wait_for_a_peer_are_counted(zone: Controller, lags: LagRecorder) -> None:
+    zone.scripted.up.add(PARENT)
     await until(lambda: PARENT in lags.latest)
     assert lags.latest[PARENT].waiting_events is None
     debt = SyncDebt(90_000, 120, {"message": 120}, 0.0, None)
-    zone.peers.append(
+    zone.scripted.views.append(
         PeerView(PARENT, "", PeerRole.PARENT, Phase.SYNCING, "", None, debt, 0, "", None, None)
     )
     await until(lambda: lags.latest[PARENT][1:] == (90, 120))
 
 
 async def test_a_full_disk_is_reported_and_measuring_goes_on(
-    zone: Served,
+    zone: Controller,
     lags: LagRecorder,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(point_history, "refusal_at", lambda _: "the disk is full")
     await until(lambda: "failed to store the replication lag" in caplog.text)
-    zone.forwarder.up.add(PARENT)
+    zone.scripted.up.add(PARENT)
     await until(lambda: PARENT in lags.latest)

@@ -20,7 +20,7 @@ from federation.events.aspects import LIFECYCLE
 from federation.writes.proposal import Proposal
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.node_steps import (
     appear,
     create,
@@ -30,6 +30,7 @@ from tests.unit.controller.reconcilers.node_steps import (
     stage,
     submit,
 )
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 AT_ONCE = LifecycleSection(degrade_after_s=0.05, recover_after_s=0.05)
@@ -40,13 +41,13 @@ DEGRADED = node_pb2.RUNTIME_HEALTH_DEGRADED
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path) as served:
         yield served
 
 
 @contextlib.asynccontextmanager
-async def moving(controller: Served, section: LifecycleSection) -> AsyncIterator[None]:
+async def moving(controller: Controller, section: LifecycleSection) -> AsyncIterator[None]:
     """The duty, run under the present mastership."""
     controller.replica.config = dataclasses.replace(controller.replica.config, lifecycle=section)
     duty = LifecycleReconciler(controller.replica)
@@ -59,12 +60,12 @@ async def moving(controller: Served, section: LifecycleSection) -> AsyncIterator
         await asyncio.gather(task, return_exceptions=True)
 
 
-def went(controller: Served, node: str = "n1") -> list[Stage]:
+def went(controller: Controller, node: str = "n1") -> list[Stage]:
     writes = controller.replica.histories.of(f"nodes/{node}", LIFECYCLE)
     return [stage_of(write.body()) for write in writes]
 
 
-async def passed(controller: Served) -> None:
+async def passed(controller: Controller) -> None:
     """Waits until the duty has looked at all that was written before: a newcomer written now is active."""
     node = f"witness-{controller.replica.state.next_offset}"
     await submit(controller, lambda p: appear(p, node))
@@ -72,7 +73,7 @@ async def passed(controller: Served) -> None:
 
 
 async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     async with moving(controller, PATIENT):
         await submit(controller, lambda p: create(p, "n1"))
@@ -90,7 +91,7 @@ async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
     assert last.body().reason == "its agent reports: health OK"
 
 
-async def test_a_thousand_nodes_are_moved_in_few_commits(controller: Served) -> None:
+async def test_a_thousand_nodes_are_moved_in_few_commits(controller: Controller) -> None:
     nodes = [f"n{number}" for number in range(1000)]
     async with moving(controller, PATIENT):
         for first in range(0, 1000, 250):
@@ -102,7 +103,7 @@ async def test_a_thousand_nodes_are_moved_in_few_commits(controller: Served) -> 
     assert went(controller, "n7") == [Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE]
 
 
-async def test_health_degrades_a_node_and_brings_it_back(controller: Served) -> None:
+async def test_health_degrades_a_node_and_brings_it_back(controller: Controller) -> None:
     async with moving(controller, AT_ONCE):
         await submit(controller, lambda p: appear(p, "n1"))
         await until(lambda: stage(controller) is Stage.ACTIVE)
@@ -113,7 +114,7 @@ async def test_health_degrades_a_node_and_brings_it_back(controller: Served) -> 
 
 
 async def test_the_last_report_of_a_linked_node_counts_again_after_a_while(
-    controller: Served, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Health that was bad already when an operator ended a maintenance is not reported a second time."""
     monkeypatch.setattr("controller.fleet.lifecycle.evidence.REPORTED_WITHIN_MS", 500)
@@ -137,7 +138,9 @@ async def test_the_last_report_of_a_linked_node_counts_again_after_a_while(
         assert stage(controller, "away") is Stage.ACTIVE
 
 
-async def test_health_that_does_not_last_or_is_replayed_moves_nothing(controller: Served) -> None:
+async def test_health_that_does_not_last_or_is_replayed_moves_nothing(
+    controller: Controller,
+) -> None:
     async with moving(controller, PATIENT):
         await submit(controller, lambda p: appear(p, "n1"))
         await until(lambda: stage(controller) is Stage.ACTIVE)
@@ -152,7 +155,7 @@ async def test_health_that_does_not_last_or_is_replayed_moves_nothing(controller
     assert went(controller) == [Stage.PROVISIONING, Stage.ENROLLED, Stage.ACTIVE]
 
 
-async def test_the_next_master_finds_what_this_one_left(controller: Served) -> None:
+async def test_the_next_master_finds_what_this_one_left(controller: Controller) -> None:
     await submit(controller, lambda p: appear(p, "n1"))
     async with moving(controller, PATIENT):
         await until(lambda: stage(controller) is Stage.ACTIVE)
@@ -163,7 +166,7 @@ async def test_the_next_master_finds_what_this_one_left(controller: Served) -> N
         await until(lambda: stage(controller) is Stage.DEGRADED)
 
 
-async def test_a_superseded_master_moves_nothing(controller: Served) -> None:
+async def test_a_superseded_master_moves_nothing(controller: Controller) -> None:
     await submit(controller, lambda p: appear(p, "n1"))
     journal = controller.replica.journal()
     await journal.close()
@@ -178,7 +181,7 @@ async def test_a_superseded_master_moves_nothing(controller: Served) -> None:
     assert controller.replica.state.next_offset == before
 
 
-async def test_what_people_decide_stands(controller: Served) -> None:
+async def test_what_people_decide_stands(controller: Controller) -> None:
     async with moving(controller, AT_ONCE):
         await submit(controller, *(partial(appear, node=n) for n in ("n1", "n2", "n3")))
         await until(lambda: all(stage(controller, n) is Stage.ACTIVE for n in ("n1", "n2", "n3")))
@@ -200,7 +203,7 @@ async def test_what_people_decide_stands(controller: Served) -> None:
     assert stage(controller, "n3") is Stage.DEGRADED
 
 
-async def test_a_domain_may_leave_enrollment_to_people(controller: Served) -> None:
+async def test_a_domain_may_leave_enrollment_to_people(controller: Controller) -> None:
     own = DomainLifecycleSection(domain=ROOT, enrollment="by-operator")
     async with moving(controller, LifecycleSection(domains=(own,))):
         await submit(controller, lambda p: appear(p, "n1"))

@@ -17,19 +17,19 @@ from controller.features.domains.point_history import PointHistory
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, root_served
-from tests.unit.controller.live_controllers import as_caller
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path) as served:
         yield served
 
 
 @pytest.fixture
-def history(controller: Served) -> PointHistory[NodeCounts]:
+def history(controller: Controller) -> PointHistory[NodeCounts]:
     """What the recorder keeps."""
     directory = controller.replica.config.controller.data_dir / "node-counts"
     return PointHistory(directory, NodeCounts, DAY_HOURS)
@@ -37,7 +37,7 @@ def history(controller: Served) -> PointHistory[NodeCounts]:
 
 @pytest.fixture
 async def counts(
-    controller: Served, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[NodeCountRecorder]:
     monkeypatch.setattr(node_counts, "POLL_INTERVAL_S", 0.01)
     recorder = NodeCountRecorder(controller.replica)
@@ -49,7 +49,7 @@ async def counts(
 
 
 async def test_absent_and_drifting_nodes_are_counted(
-    controller: Served, history: PointHistory[NodeCounts], counts: NodeCountRecorder
+    controller: Controller, history: PointHistory[NodeCounts], counts: NodeCountRecorder
 ) -> None:
     desired = node_pb2.DesiredState(target_version="2.0.0")
     for node in ("here", "away"):
@@ -70,7 +70,7 @@ async def test_absent_and_drifting_nodes_are_counted(
 
 
 async def test_a_domain_shows_what_it_seldom_exceeds(
-    controller: Served, history: PointHistory[NodeCounts], counts: NodeCountRecorder
+    controller: Controller, history: PointHistory[NodeCounts], counts: NodeCountRecorder
 ) -> None:
     request = domain_pb2.GetDomainRequest(
         name=f"domains/{ROOT}", view=domain_pb2.DOMAIN_VIEW_SUMMARY

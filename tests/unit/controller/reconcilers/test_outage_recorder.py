@@ -18,19 +18,20 @@ from federation.events.aspects import LINK_STATE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, report, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import report, root_served
 
 KEY = outage_key(ROOT, "global-control")
 HOUR_MS = 3_600_000
 
 
 @pytest.fixture
-async def root(tmp_path: Path) -> AsyncIterator[Served]:
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path) as served:
         yield served
 
 
-async def begin_after(root: Served, outage_ms: int) -> None:
+async def begin_after(root: Controller, outage_ms: int) -> None:
     """A mastership begins so long after the last sign of life."""
     log, journal = root.replica.log, root.replica.journal()
     now_ms = wall_clock_ms()
@@ -44,7 +45,7 @@ async def begin_after(root: Served, outage_ms: int) -> None:
         await end(task)
 
 
-async def test_an_outage_is_recorded_and_a_change_of_masters_is_not(root: Served) -> None:
+async def test_an_outage_is_recorded_and_a_change_of_masters_is_not(root: Controller) -> None:
     await begin_after(root, MIN_OUTAGE_MS - 1_000)
     assert KEY.read(root.replica.state) is None
     await begin_after(root, 2 * MIN_OUTAGE_MS)
@@ -53,7 +54,7 @@ async def test_an_outage_is_recorded_and_a_change_of_masters_is_not(root: Served
     assert lasted_ms == 2 * MIN_OUTAGE_MS
 
 
-async def test_nobody_knows_how_nodes_were_during_outages(root: Served) -> None:
+async def test_nobody_knows_how_nodes_were_during_outages(root: Controller) -> None:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain=ROOT))
     live = connectivity_pb2.LinkState(
         mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE,

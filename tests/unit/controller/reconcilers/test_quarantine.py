@@ -18,8 +18,9 @@ from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, DOMAIN_SPEC, 
 from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.node_steps import appear, move, report, stage, submit
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 FAILED = node_pb2.RUNTIME_HEALTH_FAILED
@@ -28,7 +29,7 @@ LATE = timedelta(hours=1)
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller, with the duty under test."""
     async with root_served(tmp_path) as served:
         duty = QuarantineReconciler(served.replica)
@@ -40,7 +41,7 @@ async def controller(tmp_path: Path) -> AsyncIterator[Served]:
             await task
 
 
-async def rule(controller: Served, **rules: Any) -> None:
+async def rule(controller: Controller, **rules: Any) -> None:
     spec = domain_pb2.DomainSpec(quarantine=domain_pb2.QuarantineRules(**rules))
 
     def decide(proposal: Proposal) -> None:
@@ -65,7 +66,7 @@ def drift(proposal: Proposal, node: str) -> None:
     proposal.write(ROOT, f"nodes/{node}", ACTUAL_STATE, actual, principal=f"node:{node}")
 
 
-async def test_a_node_that_stays_failed_is_quarantined(controller: Served) -> None:
+async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED), partial(serve, node="n2"))
     await rule(controller, failed_after=SOON)
     await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
@@ -81,7 +82,7 @@ async def test_a_node_that_stays_failed_is_quarantined(controller: Served) -> No
     assert told == [(f"domains/{ROOT}/nodes/n1", "HEALTH_FAILED")]
 
 
-async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Served) -> None:
+async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1"), partial(drift, node="n1"))
     await rule(controller, drift_score=6, drift_after=SOON)
     await asyncio.sleep(0.3)
@@ -90,7 +91,9 @@ async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Served) 
     await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
 
 
-async def test_without_a_rule_or_before_its_time_nodes_stay_in_service(controller: Served) -> None:
+async def test_without_a_rule_or_before_its_time_nodes_stay_in_service(
+    controller: Controller,
+) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED))
     await asyncio.sleep(0.3)
     await rule(controller, drift_score=1, failed_after=LATE)
@@ -98,7 +101,7 @@ async def test_without_a_rule_or_before_its_time_nodes_stay_in_service(controlle
     assert stage(controller, "n1") is Stage.ACTIVE
 
 
-async def test_a_released_node_is_judged_by_new_reports(controller: Served) -> None:
+async def test_a_released_node_is_judged_by_new_reports(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED))
     await rule(controller, failed_after=SOON)
     await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)

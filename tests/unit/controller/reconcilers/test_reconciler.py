@@ -18,7 +18,8 @@ from federation.state.state import Applied
 from federation.writes.proposal import Proposal
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, root_served
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 #: More than a commit takes, in events that each fit into one.
@@ -26,7 +27,7 @@ TOO_MUCH = ["x" * 200 * 1024] * 6
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with root_served(tmp_path) as served:
         yield served
 
@@ -70,7 +71,7 @@ def _copy_of(subject: str, number: int) -> Key:
 
 
 @contextlib.asynccontextmanager
-async def running(controller: Served, copier: Copier) -> AsyncIterator[None]:
+async def running(controller: Controller, copier: Copier) -> AsyncIterator[None]:
     task = asyncio.create_task(copier.run(controller.replica.journal()))
     try:
         yield
@@ -80,7 +81,7 @@ async def running(controller: Served, copier: Copier) -> AsyncIterator[None]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def write(controller: Served, *ids: str) -> list[str]:
+async def write(controller: Controller, *ids: str) -> list[str]:
     """Writes policies in one commit, and returns their subjects."""
     subjects = [f"policies/{id_}" for id_ in ids]
 
@@ -93,7 +94,7 @@ async def write(controller: Served, *ids: str) -> list[str]:
 
 
 async def test_what_was_there_and_what_a_commit_brings_is_written_in_few_commits(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     copier = Copier(controller.replica)
     before = await write(controller, *(f"p{number}" for number in range(300)))
@@ -106,7 +107,7 @@ async def test_what_was_there_and_what_a_commit_brings_is_written_in_few_commits
 
 
 async def test_a_key_that_cannot_be_written_costs_no_other_and_is_tried_again(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     problems = {"policies/p1": ["x"] * 2, "policies/p2": ["x"]}
 
@@ -123,7 +124,7 @@ async def test_a_key_that_cannot_be_written_costs_no_other_and_is_tried_again(
         await until(lambda: all(map(copier.has_copied, subjects)), "all")
 
 
-async def test_a_key_with_more_than_a_commit_takes_costs_no_other(controller: Served) -> None:
+async def test_a_key_with_more_than_a_commit_takes_costs_no_other(controller: Controller) -> None:
     copier = Copier(controller.replica, lambda s: TOO_MUCH if s == "policies/p2" else [s])
     async with running(controller, copier):
         large, *others = await write(controller, "p2", "p1", "p3")
@@ -132,7 +133,7 @@ async def test_a_key_with_more_than_a_commit_takes_costs_no_other(controller: Se
 
 
 async def test_nothing_ends_before_the_past_is_known(
-    controller: Served, monkeypatch: pytest.MonkeyPatch
+    controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.replica.reconciler.LOOK_S", 0.01)
     known: list[bool] = []

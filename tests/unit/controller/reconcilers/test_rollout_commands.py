@@ -21,7 +21,7 @@ from souverix.v1 import (
     rollout_pb2,
 )
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, refusal
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.node_steps import submit
 from tests.unit.controller.reconcilers.rollout_steps import (
     NAME,
@@ -36,10 +36,11 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     update,
     updating,
 )
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
 
-def deliveries(controller: Served) -> list[tuple[str, str]]:
+def deliveries(controller: Controller) -> list[tuple[str, str]]:
     """The command of each node that got one, in the order in which they were issued."""
     state = controller.replica.state
     found = []
@@ -56,12 +57,12 @@ def deliver(proposal: Proposal, answer: command_pb2.Delivery) -> None:
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_rollouts(tmp_path) as served:
         yield served
 
 
-async def test_nodes_carry_out_a_command_within_the_budget(controller: Served) -> None:
+async def test_nodes_carry_out_a_command_within_the_budget(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
     restart = command_pb2.Action(restart=command_pb2.Restart(component="gateway"))
     await start(controller, action=restart, max_unavailable=1)
@@ -79,7 +80,7 @@ async def test_nodes_carry_out_a_command_within_the_budget(controller: Served) -
 
 
 async def test_of_two_rollouts_the_last_one_wins_and_each_command_is_given_once(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=V2)
@@ -104,7 +105,7 @@ async def test_of_two_rollouts_the_last_one_wins_and_each_command_is_given_once(
 
 
 async def test_a_node_that_does_not_come_back_from_a_restart_keeps_its_place(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1", "n2")
     restart = command_pb2.Action(restart=command_pb2.Restart())
@@ -126,7 +127,7 @@ async def test_a_node_that_does_not_come_back_from_a_restart_keeps_its_place(
     await until(lambda: len(deliveries(controller)) == 2)
 
 
-async def test_commands_cannot_be_undone(controller: Served) -> None:
+async def test_commands_cannot_be_undone(controller: Controller) -> None:
     await start(controller, action=command_pb2.Action(restart=command_pb2.Restart()))
     code, info, _ = await refusal(start(controller, "back", undoes=NAME))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.undoes")

@@ -20,7 +20,7 @@ from souverix.v1 import (
     rollout_pb2,
 )
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.node_steps import submit
 from tests.unit.controller.reconcilers.rollout_steps import (
     NAME,
@@ -38,7 +38,7 @@ from tests.unit.controller.reconcilers.rollout_steps import (
 from tools.lab.waiting import until
 
 
-async def restrict(controller: Served, **spec: Any) -> None:
+async def restrict(controller: Controller, **spec: Any) -> None:
     """Declares when nodes of the root may be changed."""
     domain = domain_pb2.Domain(name=f"domains/{ROOT}", spec=domain_pb2.DomainSpec(**spec))
     request = domain_pb2.UpdateDomainRequest(domain=domain)
@@ -47,12 +47,12 @@ async def restrict(controller: Served, **spec: Any) -> None:
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_rollouts(tmp_path) as served:
         yield served
 
 
-async def test_a_node_waits_until_it_matches_the_condition(controller: Served) -> None:
+async def test_a_node_waits_until_it_matches_the_condition(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=V2, condition="version >= 1.5 AND battery >= 50")
     await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
@@ -62,7 +62,7 @@ async def test_a_node_waits_until_it_matches_the_condition(controller: Served) -
     await until(lambda: attempt(controller, "n1") is State.UPDATING)
 
 
-async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Served) -> None:
+async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
     await restrict(controller, freezes=[freeze])
@@ -80,7 +80,7 @@ async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Serv
 
 
 async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "free", "closed", "low")
     # A window of one minute is too short for any update.
@@ -102,7 +102,7 @@ async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
 
 
 async def test_an_emergency_overrides_the_constraints_and_the_audit_log_says_why(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")

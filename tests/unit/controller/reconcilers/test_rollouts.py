@@ -24,7 +24,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import advice_pb2, domain_pb2, node_pb2, policy_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.api.served import Served, refusal, root_served
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.node_steps import submit
 from tests.unit.controller.reconcilers.rollout_steps import (
     FAILED,
@@ -43,16 +43,17 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     update,
     updating,
 )
+from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import until
 
 
 @pytest.fixture
-async def controller(tmp_path: Path) -> AsyncIterator[Served]:
+async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     async with serving_rollouts(tmp_path) as served:
         yield served
 
 
-async def test_no_more_nodes_are_updated_at_once_than_allowed(controller: Served) -> None:
+async def test_no_more_nodes_are_updated_at_once_than_allowed(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
     await start(controller, target=V2, max_unavailable=2)
     await until(lambda: len(updating(controller)) == 2)
@@ -81,7 +82,7 @@ async def test_a_draft_that_has_waited_writes_nothing_after_a_transfer(tmp_path:
         assert run.key_in(ROOT).read(served.replica.state) is not None
 
 
-async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Served) -> None:
+async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "canary")
     canary = rollout_pb2.RolloutWave(name="canary", node_filter="id = canary")
     await start(controller, target=V2, waves=[canary])
@@ -96,7 +97,7 @@ async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Serve
     assert [each.details["released_waves"] for each in progress] == ["1", "2"]
 
 
-async def test_a_wave_of_absent_nodes_does_not_count_as_good(controller: Served) -> None:
+async def test_a_wave_of_absent_nodes_does_not_count_as_good(controller: Controller) -> None:
     await add_nodes(controller, "canary", is_live=False)
     await add_nodes(controller, "n1")
     canary = rollout_pb2.RolloutWave(name="canary", node_filter="id = canary")
@@ -110,7 +111,7 @@ async def test_a_wave_of_absent_nodes_does_not_count_as_good(controller: Served)
 
 
 async def test_a_failed_update_stops_the_rollout_until_there_is_a_better_target(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, target=V2, max_unavailable=1, max_failures=1)
@@ -136,7 +137,7 @@ async def test_a_failed_update_stops_the_rollout_until_there_is_a_better_target(
     assert desired.target_version == "2.1"
 
 
-async def test_failures_count_also_when_their_wave_is_removed(controller: Served) -> None:
+async def test_failures_count_also_when_their_wave_is_removed(controller: Controller) -> None:
     await add_nodes(controller, "canary", "n1", "n2")
     canary = rollout_pb2.RolloutWave(node_filter="id = canary")
     await start(controller, target=V2, waves=[canary], max_failures=1)
@@ -152,7 +153,7 @@ async def test_failures_count_also_when_their_wave_is_removed(controller: Served
     assert (await rollout(controller)).waves[0].failed == 1
 
 
-async def test_a_node_never_gets_again_what_it_refused(controller: Served) -> None:
+async def test_a_node_never_gets_again_what_it_refused(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=V2)
     await until(lambda: bool(updating(controller)))
@@ -164,7 +165,7 @@ async def test_a_node_never_gets_again_what_it_refused(controller: Served) -> No
     assert updating(controller) == ["n2"]
 
 
-async def test_a_node_that_comes_late_is_updated(controller: Served) -> None:
+async def test_a_node_that_comes_late_is_updated(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await add_nodes(controller, "late", is_live=False)
     await start(controller, target=V2)
@@ -180,7 +181,7 @@ async def test_a_node_that_comes_late_is_updated(controller: Served) -> None:
 
 
 async def test_of_several_rollouts_a_late_node_gets_only_the_newest_target(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=node_pb2.DesiredState(target_version="1.9"))
@@ -198,7 +199,7 @@ async def test_of_several_rollouts_a_late_node_gets_only_the_newest_target(
     assert held.before == node_pb2.DesiredState(), "it should not have got the older target first"
 
 
-async def test_a_person_pauses_and_resumes(controller: Served) -> None:
+async def test_a_person_pauses_and_resumes(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, target=V2, max_unavailable=1)
     await until(lambda: bool(updating(controller)))
@@ -212,7 +213,7 @@ async def test_a_person_pauses_and_resumes(controller: Served) -> None:
     await until(lambda: len(updating(controller)) == 2)
 
 
-async def test_nodes_that_come_after_an_abort_get_nothing(controller: Served) -> None:
+async def test_nodes_that_come_after_an_abort_get_nothing(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=V2)
     await update(controller, "n1")
@@ -225,7 +226,7 @@ async def test_nodes_that_come_after_an_abort_get_nothing(controller: Served) ->
 
 
 async def test_a_rollout_with_the_id_of_a_deleted_one_begins_at_the_beginning(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=V2)
@@ -236,7 +237,7 @@ async def test_a_rollout_with_the_id_of_a_deleted_one_begins_at_the_beginning(
     await until(lambda: attempt(controller, "n1") is State.UPDATING)
 
 
-async def test_a_rollout_is_undone_by_another_one(controller: Served) -> None:
+async def test_a_rollout_is_undone_by_another_one(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     old = node_pb2.DesiredState(target_version="1.0")
     key = Key(ROOT, "nodes/n1", DESIRED_STATE)
@@ -258,7 +259,7 @@ async def test_a_rollout_is_undone_by_another_one(controller: Served) -> None:
     await until_shown(controller, rollout_pb2.ROLLOUT_STATE_COMPLETED, name)
 
 
-async def test_a_deleted_node_takes_no_place(controller: Served) -> None:
+async def test_a_deleted_node_takes_no_place(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, target=V2, max_unavailable=1)
     await until(lambda: bool(updating(controller)))
@@ -272,7 +273,7 @@ async def test_a_deleted_node_takes_no_place(controller: Served) -> None:
     await until(lambda: len(updating(controller)) == 2)
 
 
-async def test_a_node_is_not_moved_during_its_update(controller: Served) -> None:
+async def test_a_node_is_not_moved_during_its_update(controller: Controller) -> None:
     child = domain_pb2.CreateDomainRequest(domain_id="edge-a2", spec={"parent": ROOT})
     await controller.stub.CreateDomain(child)
     await add_nodes(controller, "n1")
@@ -286,7 +287,7 @@ async def test_a_node_is_not_moved_during_its_update(controller: Served) -> None
 
 
 async def test_a_node_that_has_the_target_already_does_not_wait_for_its_next_report(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")
     await submit(controller, partial(report, node="n1", version="2.0"))
@@ -300,7 +301,7 @@ async def test_a_node_that_has_the_target_already_does_not_wait_for_its_next_rep
     await until(lambda: attempt(controller, "n1") is State.SUCCEEDED)
 
 
-async def test_a_policy_reaches_nodes_like_a_version(controller: Served) -> None:
+async def test_a_policy_reaches_nodes_like_a_version(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=node_pb2.DesiredState(policy="strict"))
     await until(lambda: attempt(controller, "n1") is State.UPDATING)
@@ -308,7 +309,9 @@ async def test_a_policy_reaches_nodes_like_a_version(controller: Served) -> None
     await until(lambda: attempt(controller, "n1") is State.SUCCEEDED)
 
 
-async def test_a_policy_that_decides_otherwise_makes_the_update_fail(controller: Served) -> None:
+async def test_a_policy_that_decides_otherwise_makes_the_update_fail(
+    controller: Controller,
+) -> None:
     await add_nodes(controller, "n1")
     spec = policy_pb2.PolicySpec(target_version="1.9", enforced=True)
     request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id="held", spec=spec)
@@ -320,7 +323,7 @@ async def test_a_policy_that_decides_otherwise_makes_the_update_fail(controller:
 
 
 async def test_what_a_person_declares_for_a_node_during_its_update_stays(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, target=V2, max_unavailable=1)
@@ -339,7 +342,7 @@ async def test_what_a_person_declares_for_a_node_during_its_update_stays(
     await until(lambda: bool(updating(controller)))
 
 
-async def test_a_silent_node_keeps_its_place(controller: Served) -> None:
+async def test_a_silent_node_keeps_its_place(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, target=V2, max_unavailable=1, node_timeout=NO_TIME)
     await until(lambda: State.SILENT in (attempt(controller, "n1"), attempt(controller, "n2")))
@@ -350,7 +353,7 @@ async def test_a_silent_node_keeps_its_place(controller: Served) -> None:
 
 
 async def test_a_better_target_reaches_nodes_that_the_last_one_left_unhealthy(
-    controller: Served,
+    controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, target=V2, max_unavailable=1, max_failures=1)
@@ -367,13 +370,13 @@ async def test_a_better_target_reaches_nodes_that_the_last_one_left_unhealthy(
     await until(lambda: attempt(controller, first) is State.SUCCEEDED)
 
 
-async def test_a_small_percentage_of_a_few_nodes_is_left_out(controller: Served) -> None:
+async def test_a_small_percentage_of_a_few_nodes_is_left_out(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=V2, waves=[rollout_pb2.RolloutWave(percent=1)])
     await update(controller, "n1")
 
 
-async def test_a_node_that_is_unhealthy_afterwards_is_stuck(controller: Served) -> None:
+async def test_a_node_that_is_unhealthy_afterwards_is_stuck(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await start(controller, target=V2)
     await until(lambda: bool(updating(controller)))
@@ -395,7 +398,7 @@ async def test_a_node_that_is_unhealthy_afterwards_is_stuck(controller: Served) 
     ],
 )
 async def test_what_cannot_be_rolled_out_is_refused(
-    controller: Served, spec: Any, field: str
+    controller: Controller, spec: Any, field: str
 ) -> None:
     code, info, _ = await refusal(start(controller, **spec))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)

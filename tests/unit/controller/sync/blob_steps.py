@@ -7,15 +7,15 @@ from federation.events.aspects import DOMAIN_SPEC, INVENTORY
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import domain_pb2, observation_pb2
-from tests.unit.controller.sync.tree import Place
+from tests.unit.controller.harness import Controller
 
 
-def store_of(place: Place) -> BlobStore:
+def store_of(place: Controller) -> BlobStore:
     """The controller's store, as its process uses it."""
     return BlobStore(place.config.controller.data_dir / "values")
 
 
-async def observe(place: Place, node: str, *chunks: bytes, stored: bool = True) -> StreamId:
+async def observe(place: Controller, node: str, *chunks: bytes, stored: bool = True) -> StreamId:
     """Commits an inventory that names these chunks; the stream it stands in."""
     value = observation_pb2.BlobRef(name="packages", digest="sha256:whole")
     for data in chunks:
@@ -32,13 +32,13 @@ async def observe(place: Place, node: str, *chunks: bytes, stored: bool = True) 
     return StreamId(place.domain, origin, Lane.TELEMETRY)
 
 
-def acknowledged(place: Place, stream: StreamId) -> int:
+def acknowledged(place: Controller, stream: StreamId) -> int:
     """How far the parent acknowledged a stream to this controller."""
     parent = place.links.parent
     return parent.session.acked.get(stream, 0) if parent is not None else 0
 
 
-async def describe(place: Place, spec: domain_pb2.DomainSpec) -> None:
+async def describe(place: Controller, spec: domain_pb2.DomainSpec) -> None:
     """Writes the description of the controller's own domain."""
     key = Key(place.domain, f"domains/{place.domain}", DOMAIN_SPEC)
     await place.replica.journal().submit(lambda p: p.write(*key, spec, principal="user:a"))

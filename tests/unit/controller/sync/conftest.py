@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.controller.sync.tree import Tree, tree_in
+from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import until
 
 

@@ -14,12 +14,13 @@ from controller.sync import blobs
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import child_limit_pb2, domain_pb2
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import Tree
 from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
-from tests.unit.controller.sync.tree import Place, Tree
 from tools.lab.waiting import until
 
 
-def path_of(place: Place, digest: str) -> Path:
+def path_of(place: Controller, digest: str) -> Path:
     name = digest.partition(":")[2]
     return place.config.controller.data_dir / "values" / name[:2] / name
 
@@ -54,7 +55,7 @@ async def test_an_event_whose_chunk_cannot_be_stored_is_acknowledged_once_there_
     await observe(zone, "n2", b"blocked")
     await observe(zone, "n3", b"free")
     await until(lambda: top.replica.state.received(stream) == 3, "the events above")
-    await zone.write("zone", "later")
+    await zone.create_policy("zone", "later")
     await until(lambda: top.knows("zone", "later"), "what comes later")
     assert acknowledged(zone, stream) == 1
     assert zone.links.parent is not None
@@ -132,7 +133,7 @@ async def test_chunks_beyond_the_limit_of_a_child_wait_until_it_is_raised(
     stream = await observe(zone, "n1", b"first")
     await until(lambda: acknowledged(zone, stream) == 1, "the first acknowledgement")
     await observe(zone, "n2", b"second")
-    await zone.write("zone", "later")
+    await zone.create_policy("zone", "later")
     await until(lambda: top.knows("zone", "later"), "what comes later")
     assert acknowledged(zone, stream) == 1
     assert await store_of(top).missing([sha256_digest(b"second")])

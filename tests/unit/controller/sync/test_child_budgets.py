@@ -11,10 +11,11 @@ from federation.events.identifiers import Key
 from federation.sync.child_limits import Limited
 from souverix.v1 import domain_pb2
 from souverix.v1.child_limit_pb2 import ChildLimit
-from tests.unit.controller.sync.tree import Place, Tree
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import Tree
 
 
-async def limit(place: Place, events: int) -> None:
+async def limit(place: Controller, events: int) -> None:
     """Limits all children of a controller."""
     spec = domain_pb2.DomainSpec(child_limits=[ChildLimit(events_per_day=events)])
     key = Key(place.domain, f"domains/{place.domain}", DOMAIN_SPEC)

@@ -6,7 +6,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import POLICY
 from federation.events.clock import wall_ms_of
 from federation.events.identifiers import Key
-from tests.unit.controller.sync.tree import Tree
+from tests.unit.controller.linked_federation import Tree
 from tools.lab.waiting import until
 
 BEHIND_MS = 10_000
@@ -24,7 +24,7 @@ async def test_timestamps_follow_the_clock_of_the_highest_linked_controller(tree
     await tree["zone"].start()
     await until(tree["zone"].session_up, "the zone's link")
 
-    await tree["zone"].write("zone", "p1")
+    await tree["zone"].create_policy("zone", "p1")
 
     await until(lambda: tree["global"].knows("zone", "p1"), "the policy at the root")
     written = tree["global"].replica.state.winner(Key("zone", "policies/p1", POLICY))

@@ -15,7 +15,8 @@ from controller.sync import forwarded_writes as forwards_module
 from souverix.internal.v1 import sync_pb2
 from souverix.trust.tokens import MAX_GROUPS
 from souverix.v1 import audit_pb2, policy_pb2
-from tests.unit.controller.sync.tree import PRINCIPAL, PlayedChild, Tree, tree_in
+from tests.unit.controller.harness import PRINCIPAL
+from tests.unit.controller.linked_federation import PlayedChild, Tree, tree_in
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -56,19 +57,19 @@ async def three(tree: Tree) -> Tree:
 
 
 async def test_writes_are_made_by_the_master_of_record_over_one_hop_and_two(three: Tree) -> None:
-    down = await three["region"].write("zone", "from-the-region")
+    down = await three["region"].create_policy("zone", "from-the-region")
     assert down.receipt.controller == "zone-control"
-    far = await three["global"].write("zone", "from-the-top")
+    far = await three["global"].create_policy("zone", "from-the-top")
     assert far.receipt.controller == "zone-control"
     assert three["zone"].knows("zone", "from-the-top")
-    up = await three["governed"].write("governed", "from-below")
+    up = await three["governed"].create_policy("governed", "from-below")
     assert up.receipt.controller == "region-control"
 
 
 async def test_a_request_is_executed_once_however_often_it_is_forwarded(three: Tree) -> None:
-    first = await three["global"].write("zone", "once", request_id="request-1")
-    again = await three["global"].write("zone", "once", request_id="request-1")
-    nearer = await three["region"].write("zone", "once", request_id="request-1")
+    first = await three["global"].create_policy("zone", "once", request_id="request-1")
+    again = await three["global"].create_policy("zone", "once", request_id="request-1")
+    nearer = await three["region"].create_policy("zone", "once", request_id="request-1")
     assert not first.receipt.repeated_request
     assert again.receipt.repeated_request
     assert nearer.receipt.repeated_request
@@ -76,11 +77,11 @@ async def test_a_request_is_executed_once_however_often_it_is_forwarded(three: T
 
 
 async def test_a_refusal_arrives_as_the_master_gave_it(three: Tree) -> None:
-    await three["zone"].write("zone", "taken")
+    await three["zone"].create_policy("zone", "taken")
     with pytest.raises(grpc.aio.AioRpcError) as near:
-        await three["zone"].write("zone", "taken")
+        await three["zone"].create_policy("zone", "taken")
     with pytest.raises(grpc.aio.AioRpcError) as far:
-        await three["global"].write("zone", "taken")
+        await three["global"].create_policy("zone", "taken")
     statuses: list[status_pb2.Status] = []
     for caught in (near, far):
         status = rpc_status.from_call(caught.value)  # type: ignore[arg-type]
@@ -249,14 +250,14 @@ async def test_a_cut_further_on_counts_like_one_at_the_next_hop(three: Tree) -> 
     await three["zone"].stop()
     await until(lambda: "zone-control" not in three["region"].links.children, "the end of the link")
     assert three["region"].session_up()
-    far = await three["global"].write("zone", "from-the-top", request_id="r-1")
+    far = await three["global"].create_policy("zone", "from-the-top", request_id="r-1")
     assert (far.receipt.controller, far.receipt.unconfirmed) == ("global-control", True)
-    again = await three["global"].write("zone", "from-the-top", request_id="r-1")
+    again = await three["global"].create_policy("zone", "from-the-top", request_id="r-1")
     assert again.receipt.repeated_request
 
     await three["zone"].start()
     await until(lambda: three["zone"].knows("zone", "from-the-top"), "the write at its master")
-    after = await three["global"].write("zone", "after-the-cut")
+    after = await three["global"].create_policy("zone", "after-the-cut")
     assert after.receipt.controller == "zone-control"
 
 
@@ -273,7 +274,9 @@ async def test_a_request_too_large_to_pass_on_is_refused_and_the_link_stands(pai
         await pair["global"].stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert pair["global"].links.children["zone-control"] is session
-    assert (await pair["global"].write("zone", "small")).receipt.controller == "zone-control"
+    assert (
+        await pair["global"].create_policy("zone", "small")
+    ).receipt.controller == "zone-control"
 
 
 @pytest.fixture
@@ -297,7 +300,7 @@ async def test_the_outcome_is_unknown_when_the_link_is_cut_and_a_repeat_finds_it
     tree, link = proxied
     zone = tree["zone"]
     link.swallow_replies()
-    writing = asyncio.create_task(zone.write("zone", "lost-answer", request_id="r-1"))
+    writing = asyncio.create_task(zone.create_policy("zone", "lost-answer", request_id="r-1"))
     await until(lambda: tree["global"].knows("zone", "lost-answer"), "the write at its master")
     await until(lambda: link.swallowed_bytes, "an answer that is lost")
     link.heal()
@@ -306,7 +309,7 @@ async def test_the_outcome_is_unknown_when_the_link_is_cut_and_a_repeat_finds_it
     assert lost.value.code() is grpc.StatusCode.UNAVAILABLE
     assert reason_of(lost.value) == "OUTCOME_UNKNOWN"
     await until(zone.session_up, "the link again")
-    again = await zone.write("zone", "lost-answer", request_id="r-1")
+    again = await zone.create_policy("zone", "lost-answer", request_id="r-1")
     assert again.receipt.repeated_request
 
 
@@ -322,14 +325,14 @@ async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a
             tree.add("zone", "region")
             await tree.start()
             zone = tree["zone"]
-            written = await zone.write("zone", "first", durable_at="global")
+            written = await zone.create_policy("zone", "first", durable_at="global")
             assert list(written.receipt.durable_at) == ["zone", "region", "global"]
 
             link.cut()
             await until(lambda: not tree["region"].session_up(), "the cut")
-            near = await zone.write("zone", "second", durable_at="region")
+            near = await zone.create_policy("zone", "second", durable_at="region")
             assert list(near.receipt.durable_at) == ["zone", "region"]
-            waiting = asyncio.create_task(zone.write("zone", "third", durable_at="global"))
+            waiting = asyncio.create_task(zone.create_policy("zone", "third", durable_at="global"))
             await until(lambda: tree["region"].knows("zone", "third"), "the write one level up")
             assert not waiting.done()
             link.heal()
@@ -344,7 +347,7 @@ async def test_a_restarted_child_is_told_at_once_what_is_durable_above(tree: Tre
     tree.add("zone", "region")
     await tree.start()
     zone = tree["zone"]
-    await zone.write("zone", "early", durable_at="global")
+    await zone.create_policy("zone", "early", durable_at="global")
     await zone.stop()
     await zone.start()
     streams = [s for s in zone.replica.state.streams if s.origin.controller == "zone-control"]

@@ -19,8 +19,9 @@ from souverix.internal.v1 import sync_pb2
 from souverix.payloads.files import PayloadStore
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import audit_pb2, backup_pb2, data_policy_pb2, domain_pb2, node_pb2
+from tests.unit.controller.harness import PRINCIPAL, Controller
+from tests.unit.controller.linked_federation import Tree
 from tests.unit.controller.sync.blob_steps import acknowledged, describe, observe, store_of
-from tests.unit.controller.sync.tree import PRINCIPAL, Place, Tree
 from tools.lab.waiting import DEADLINE_S, until
 
 
@@ -33,7 +34,7 @@ async def keep(pair: Tree, kind: data_policy_pb2.DataKind) -> None:
     )
 
 
-def refusals(place: Place) -> list[str]:
+def refusals(place: Controller) -> list[str]:
     """The reasons of all refusals in the controller's audit log."""
     records = [item.write.body() for item in place.replica.state.audits]
     return [r.reason for r in records if r.outcome == audit_pb2.AUDIT_OUTCOME_DENIED]

@@ -25,7 +25,8 @@ from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
 from tests.processes import free_port
-from tests.unit.controller.sync.tree import PRINCIPAL, Place, Tree, tree_in
+from tests.unit.controller.harness import PRINCIPAL, Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
 from tools.lab.waiting import DEADLINE_S, until
 
 CLASH = attention_pb2.ATTENTION_KIND_NAME_CLASH
@@ -41,28 +42,30 @@ async def siblings(tmp_path: Path) -> AsyncIterator[Tree]:
         yield tree
 
 
-async def call(place: Place, method: str, **fields: Any) -> Any:
+async def call(place: Controller, method: str, **fields: Any) -> Any:
     module = node_pb2 if "Node" in method else domain_pb2
     request = getattr(module, f"{method}Request")(**fields)
     return await getattr(place.stub, method)(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
 
 
-async def create_domain(place: Place, domain: str, parent: str, **fields: Any) -> None:
+async def create_domain(place: Controller, domain: str, parent: str, **fields: Any) -> None:
     await call(place, "CreateDomain", domain_id=domain, spec={"parent": parent}, **fields)
 
 
-async def create_node(place: Place, domain: str, **fields: Any) -> None:
+async def create_node(place: Controller, domain: str, **fields: Any) -> None:
     spec = {"display_name": f"of {place.domain}"}
     await call(place, "CreateNode", domain=domain, node_id="gw-1", spec=spec, **fields)
 
 
-async def gateway(place: Place) -> tuple[str, str]:
+async def gateway(place: Controller) -> tuple[str, str]:
     """Returns the domain and the display name of the node that a controller means by the id."""
     node = (await call(place, "GetNode", name="nodes/gw-1")).node
     return node.domain, node.spec.display_name
 
 
-async def items(place: Place, count: int, kind: int = CLASH) -> list[attention_pb2.AttentionItem]:
+async def items(
+    place: Controller, count: int, kind: int = CLASH
+) -> list[attention_pb2.AttentionItem]:
     """Waits until a controller shows this many items of a kind, and returns them."""
     deadline = time.monotonic() + DEADLINE_S
     while True:
@@ -75,9 +78,9 @@ async def items(place: Place, count: int, kind: int = CLASH) -> list[attention_p
         await asyncio.sleep(0.05)
 
 
-async def in_sync(place: Place, mark: str) -> None:
+async def in_sync(place: Controller, mark: str) -> None:
     """Waits until the root has all that a controller wrote in its own domain, and its parent all that it takes."""
-    reply = await place.write(place.domain, mark, durable_at="global")
+    reply = await place.create_policy(place.domain, mark, durable_at="global")
     assert "global" in reply.receipt.durable_at
     await until(lambda: place.links.parent and place.links.parent.session.is_in_sync, "level")
 
@@ -94,7 +97,7 @@ async def test_a_second_domain_with_an_id_is_declined_alone_and_the_way_out_ends
     link = b.links.parent
     await create_domain(b, "staging", "b")
     await create_domain(b, "below", "staging")
-    await b.write("staging", "of-b")
+    await b.create_policy("staging", "of-b")
     await call(b, "MoveNode", name="nodes/gw-1", domain="staging")
     await in_sync(b, "after")
 
@@ -136,7 +139,7 @@ async def test_a_clash_from_before_a_restart_is_found_by_the_next_session(siblin
     await items(root, 1)
 
 
-async def carry(exporter: Place, importer: Place, directory: Path) -> int:
+async def carry(exporter: Controller, importer: Controller, directory: Path) -> int:
     """Carries all that a controller has for a neighbour there in a bundle. Returns the outcome of the import."""
     replica, now_ms = exporter.replica, int(time.time() * 1000)
     peer = peer_of(replica.config, replica.state, importer.controller)
@@ -161,7 +164,7 @@ async def test_bundles_carry_a_clash_to_both_ends(siblings: Tree, tmp_path: Path
     b.config = dataclasses.replace(b.config, parent=nowhere)
     await b.start()
     await create_domain(b, "staging", "b")
-    await b.write("b", "after")
+    await b.create_policy("b", "after")
 
     for exporter, importer in ((b, root), (root, b)):
         outcome = await carry(exporter, importer, tmp_path / "stick")

@@ -13,7 +13,7 @@ from controller.config.sections import SyncSection
 from controller.sync.service import MAX_REPLAYS, REPLAY_EVENTS, RETRY_AFTER_MS, ReplayLimiter
 from federation.state.applied import Applied
 from souverix.internal.v1 import sync_pb2
-from tests.unit.controller.sync.tree import PlayedChild, Tree
+from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import DEADLINE_S, until
 
 MANY = REPLAY_EVENTS + 1
@@ -89,7 +89,7 @@ async def test_a_child_that_reads_no_more_is_let_go(childless: Tree) -> None:
     await until(lambda: not session_tasks(), "the end of its tasks")
     await zone.start()
     await until(zone.session_up, "the child's next session")
-    await zone.write("zone", "goes-on")
+    await zone.create_policy("zone", "goes-on")
     await until(lambda: top.knows("zone", "goes-on"), "a write by the child's next session")
     child.call.cancel()
 
@@ -109,7 +109,7 @@ async def test_a_childs_goodbye_arrives_though_it_ends_the_call(tree: Tree) -> N
     await tree.start()
     top, zone = tree["global"], tree["zone"]
     for number in range(10):
-        await zone.write("zone", f"p-{number}")
+        await zone.create_policy("zone", f"p-{number}")
         async for _ in zone.links.sync_now(DEADLINE_S):
             pass
         await until(lambda: not top.links.children, "the end of the session")

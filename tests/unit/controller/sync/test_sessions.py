@@ -15,7 +15,7 @@ from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import stream_pb2
-from tests.unit.controller.sync.tree import PlayedChild, Tree
+from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
 
@@ -27,8 +27,8 @@ async def test_a_child_learns_its_place_at_first_contact(pair: Tree) -> None:
 
 
 async def test_events_flow_both_ways(pair: Tree) -> None:
-    await pair["global"].write("global", "from-above")
-    await pair["zone"].write("zone", "from-below")
+    await pair["global"].create_policy("global", "from-above")
+    await pair["zone"].create_policy("zone", "from-below")
     await until(lambda: pair["zone"].knows("global", "from-above"), "the parent's policy below")
     await until(lambda: pair["global"].knows("zone", "from-below"), "the child's policy above")
 
@@ -58,7 +58,7 @@ async def test_sessions_resume_by_position_after_cuts(tree: Tree) -> None:
         for number in range(3):
             link.cut()
             await until(lambda: not zone.session_up(), "the child sees the cut")
-            await zone.write("zone", f"cut-off-{number}")
+            await zone.create_policy("zone", f"cut-off-{number}")
             link.heal()
             await until(lambda n=number: top.knows("zone", f"cut-off-{n}"), "the write above")  # type: ignore[misc]
         held = {s: h.received for s, h in zone.replica.state.streams.items() if s.domain == "zone"}
@@ -118,7 +118,7 @@ async def test_a_lost_mastership_ends_sessions_and_the_child_comes_back(childles
     assert goodbye.reason == sync_pb2.GOODBYE_REASON_NOT_MASTER
     await zone.start()
     await until(zone.session_up, "a session with the next mastership")
-    await zone.write("zone", "afterwards")
+    await zone.create_policy("zone", "afterwards")
     await until(lambda: top.knows("zone", "afterwards"), "a write after the change of master")
 
 
@@ -160,7 +160,7 @@ async def test_bytes_that_are_no_frame_end_the_session_only(pair: Tree) -> None:
     assert response.frame.goodbye.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
     assert await call.read() is grpc.aio.EOF
     assert pair["zone"].session_up()
-    await pair["zone"].write("zone", "unharmed")
+    await pair["zone"].create_policy("zone", "unharmed")
     await until(lambda: top.knows("zone", "unharmed"), "the other session goes on")
 
 
@@ -208,7 +208,7 @@ async def test_what_comes_while_the_log_has_no_room_is_taken_later_in_the_same_s
     top, zone = pair["global"], pair["zone"]
     session = zone.links.parent
     with patch.object(top.log, "append", side_effect=LogUnavailable("the disk is full")):
-        await zone.write("zone", "late")
+        await zone.create_policy("zone", "late")
         await until(lambda: "sync paused: event log unavailable" in caplog.text, "a refusal")
         assert not top.knows("zone", "late")
     await until(lambda: top.knows("zone", "late"), "what was written meanwhile")
@@ -254,7 +254,7 @@ async def test_runs_of_an_earlier_connection_that_come_late_do_no_harm(tree: Tre
         await until(zone.session_up, "the first session")
         slow.stall()
         for number in range(20):
-            await zone.write("zone", f"held-{number}")
+            await zone.create_policy("zone", f"held-{number}")
         # The child gives the stalled connection up and comes by another way.
         await zone.stop()
         parent = zone_plan.config.parent
@@ -264,7 +264,7 @@ async def test_runs_of_an_earlier_connection_that_come_late_do_no_harm(tree: Tre
         await until(lambda: top.knows("zone", "held-19"), "all writes by the new connection")
         before = {s: h.chain_hash for s, h in top.replica.state.streams.items()}
         slow.heal()
-        await zone.write("zone", "after")
+        await zone.create_policy("zone", "after")
         await until(lambda: top.knows("zone", "after"), "a write after the late ones")
         await until(lambda: slow.connections == 0, "the end of the old connection")
         assert top.replica.state.streams.keys() >= before.keys()
@@ -281,5 +281,5 @@ async def test_a_demand_to_truncate_what_is_not_held_ends_the_session(pair: Tree
     demand.streams.add(stream=stream_to_message(stream), sequence=1_000_000)
     first.send(sync_pb2.Frame(truncate=demand))
     await until(lambda: first.closed, "the end of the session")
-    await top.write("zone", "later")
+    await top.create_policy("zone", "later")
     await until(lambda: top.knows("zone", "later") and zone.knows("zone", "later"), "a new session")

@@ -26,7 +26,8 @@ from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, policy_pb2, signing_key_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.live_controllers import Federation, LiveController, federation_in
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.unlinked_federation import Federation, federation_in
 from tests.unit.formats.bundle_files import manifest_of, with_manifest
 
 Chain = Sequence[signing_key_pb2.RootSuccession]
@@ -44,8 +45,8 @@ class Gap:
 
     directory: Path
     federation: Federation
-    top: LiveController
-    zone: LiveController
+    top: Controller
+    zone: Controller
     roots: list[Ed25519Signer]
     chain: Chain
 
@@ -106,7 +107,7 @@ async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
     """A federation whose root was rotated twice."""
     async with federation_in(tmp_path) as federation:
         top = await federation.start_root()
-        zone = LiveController(federation, ZONE_CONTROL, ZONE, top.name)
+        zone = Controller(federation, ZONE_CONTROL, ZONE, top.name)
         federation.controllers[zone.name] = zone
         await top.declare(zone, ROOT)
         await top.stop()

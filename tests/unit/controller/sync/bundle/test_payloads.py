@@ -16,7 +16,8 @@ from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT
-from tests.unit.controller.live_controllers import LiveController, federation_in
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.unlinked_federation import federation_in
 
 ZONE = "edge-a1"
 EXISTS = facts_pb2.Existence(exists=True)
@@ -26,7 +27,7 @@ def digest(number: int) -> str:
     return f"sha256:{number:064x}"
 
 
-async def write(controller: LiveController, domain: str, subject: str, **aspects: Any) -> None:
+async def write(controller: Controller, domain: str, subject: str, **aspects: Any) -> None:
     for aspect, body in {"existence": EXISTS, **aspects}.items():
         await controller.write(Key(domain, subject, ASPECTS[aspect]), body)
 

@@ -1,21 +1,16 @@
-"""A tree of running controllers in one process: real replicas on SQLite logs, real servers and sync links on loopback
-sockets.
-"""
+"""A tree of controllers with all features and real sync sessions, in one process."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import dataclasses
-import uuid
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
-from controller.app import assemble
 from controller.config.sections import (
     AutonomySection,
     ChildSection,
@@ -29,92 +24,10 @@ from controller.config.sections import (
 )
 from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import make_genesis
-from controller.replica.replica import Replica
-from controller.rpc.host import Host
-from controller.sync.links import Links
 from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
-from souverix.v1 import policy_pb2
 from tests.processes import free_port
-from tests.unit.controller.gated_log import LeasedLog
-from tools.lab.stubs import Stub
+from tests.unit.controller.harness import Controller
 from tools.lab.waiting import DEADLINE_S, until
-
-T = TypeVar("T")
-
-
-PRINCIPAL = (("souverix-principal", "user:tester"),)
-
-
-@dataclass
-class Place:
-    """One controller of the tree."""
-
-    domain: str
-    parent: str
-    config: ControllerConfig
-    signer: Ed25519Signer
-    log: LeasedLog = field(init=False)
-    replica: Replica = field(init=False)
-    links: Links = field(init=False)
-    host: Host = field(init=False)
-    stub: Stub = field(init=False)
-    channel: grpc.aio.Channel = field(init=False)
-    _stack: contextlib.AsyncExitStack = field(default_factory=contextlib.AsyncExitStack)
-
-    @property
-    def controller(self) -> str:
-        return self.config.controller.id
-
-    @property
-    def address(self) -> str:
-        return self.config.listen.address
-
-    async def start(self) -> None:
-        """Starts it, and waits until it is master and serves. The root has written its genesis then."""
-        self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
-        self.log = LeasedLog(self.config.controller.data_dir / "log.sqlite", uuid.uuid4().hex)
-        self._stack.push_async_callback(self.log.close)
-        assembled = assemble(self.config, log=self.log, signer=self.signer)
-        self.host = host = await self._stack.enter_async_context(assembled)
-        self.replica, self.links = host.replica, host.links
-        host.start()
-        self.channel = grpc.aio.insecure_channel(self.address)
-        self._stack.push_async_callback(self.channel.close)
-        self.stub = Stub(self.channel)
-        await host.serving()
-        await until(
-            lambda: host.failure.done() or self.replica.is_master, f"mastership of {self.domain}"
-        )
-        if not self.parent and not host.failure.done():
-            known = self.replica.state.authority.records
-            await until(lambda: self.domain in known, f"the genesis of {self.domain}")
-
-    async def stop(self) -> None:
-        """Stops it; it can be started again."""
-        await self._stack.aclose()
-
-    async def write(self, domain: str, policy: str, **fields: Any) -> Any:
-        """Creates a policy with a client's call."""
-        request = policy_pb2.CreatePolicyRequest(
-            domain=domain, policy_id=policy, spec=policy_pb2.PolicySpec(version="v1"), **fields
-        )
-        return await self.stub.CreatePolicy(request, timeout=DEADLINE_S, metadata=PRINCIPAL)
-
-    def knows(self, domain: str, policy: str) -> bool:
-        """Returns whether a policy has arrived here."""
-        subjects = self.replica.state.subjects_of(domain, "policies")
-        return f"policies/{policy}" in set(subjects)
-
-    def session_up(self) -> bool:
-        """Returns whether the session with the parent exchanges events, and the domain's authority has arrived."""
-        parent, known = self.links.parent, self.replica.state.authority.records
-        return (
-            parent is not None and parent.session.phase.value == "syncing" and self.domain in known
-        )
-
-    def connect(self) -> Any:
-        """Opens a sync call to this controller, for a test that plays the child."""
-        return sync_pb2_grpc.SyncServiceStub(self.channel).Connect()
 
 
 class Tree:
@@ -123,9 +36,9 @@ class Tree:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.root = Ed25519Signer.generate()
-        self.places: dict[str, Place] = {}
+        self.places: dict[str, Controller] = {}
 
-    def __getitem__(self, domain: str) -> Place:
+    def __getitem__(self, domain: str) -> Controller:
         return self.places[domain]
 
     def add(
@@ -138,7 +51,7 @@ class Tree:
         dial: str = "",
         controller: str = "",
         directory_name: str = "",
-    ) -> Place:
+    ) -> Controller:
         """Adds a controller. `dial` is an address instead of its parent's."""
         controller = controller or f"{domain}-control"
         directory = self.directory / (directory_name or domain)
@@ -156,9 +69,7 @@ class Tree:
             ),
             ListenSection(f"127.0.0.1:{free_port()}"),
             LogSection(kind="sqlite", lease_ttl_s=2.0),
-            parent=ParentSection(
-                self.places[parent].controller, (dial or self.places[parent].address,)
-            )
+            parent=ParentSection(self.places[parent].name, (dial or self.places[parent].address,))
             if parent
             else None,
         )
@@ -175,7 +86,7 @@ class Tree:
             above.config = dataclasses.replace(
                 above.config, children=(*above.config.children, child)
             )
-        place = Place(domain, parent, config, signer)
+        place = Controller(config, signer)
         self.places[domain] = place
         return place
 
@@ -208,9 +119,9 @@ async def tree_in(directory: Path) -> AsyncIterator[Tree]:
 class PlayedChild:
     """A child whose frames a test sends."""
 
-    def __init__(self, place: Place, controller: str, domain: str) -> None:
+    def __init__(self, place: Controller, controller: str, domain: str) -> None:
         self.place = place
-        self.call = place.connect()
+        self.call = sync_pb2_grpc.SyncServiceStub(place.channel).Connect()
         self.controller = controller
         self.domain = domain
 

@@ -1,0 +1,117 @@
+"""One controller without sessions: the root's, or that of a zone whose parent exists only in memory."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.rpc import error_details_pb2
+from grpc_status import rpc_status
+
+from controller.features import (
+    access,
+    attention,
+    attestation,
+    commands,
+    domains,
+    graph,
+    nodes,
+    policies,
+    rollouts,
+    supply,
+)
+from controller.pki.signing import Ed25519Signer
+from controller.rpc.host import Feature
+from federation.writes.proposal import Proposal
+from federation.writes.receipt import Receipt
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import (
+    authority_pb2,
+)
+from tests.federation_fixture import ROOT, MemoryController, root_controller
+from tests.unit.controller.harness import Controller, ScriptedLinks, config_of
+
+#: Without `lifecycle`, which would move the nodes of a test on.
+FEATURES = tuple(
+    each.install
+    for each in (
+        access,
+        domains,
+        nodes,
+        policies,
+        commands,
+        rollouts,
+        supply,
+        attestation,
+        graph,
+        attention,
+    )
+)
+
+
+@contextlib.asynccontextmanager
+async def root_served(
+    directory: Path, features: Sequence[Feature] = FEATURES, **sections: Any
+) -> AsyncIterator[Controller]:
+    """The root's controller, "global-control", with its bootstrap record and these sections of its settings."""
+    root_signer = Ed25519Signer.generate()
+    config = config_of("global-control", ROOT, directory, root_signer.public_key, **sections)
+    async with Controller(
+        config, Ed25519Signer.generate(), features, scripted=ScriptedLinks()
+    ) as controller:
+        await controller.write_genesis(root_signer)
+        yield controller
+
+
+@contextlib.asynccontextmanager
+async def zone_served(
+    directory: Path,
+    autonomy: authority_pb2.Autonomy,
+    master: str = "",
+    features: Sequence[Feature] = FEATURES,
+) -> AsyncIterator[tuple[Controller, MemoryController]]:
+    """A zone's controller, "edge-a1-control", and its parent in memory. `master`: the parent is the zone's
+    master-of-record.
+    """
+    root = root_controller()
+    zone = MemoryController("edge-a1-control", "edge-a1", root.root_signer)
+    root.declare("edge-a1", ROOT, zone, master=master, autonomy=autonomy)
+    config = config_of(zone.name, "edge-a1", directory, root.root_signer.public_key)
+    async with Controller(config, zone.signer, features, scripted=ScriptedLinks()) as controller:
+        await hand_over(root, controller)
+        yield controller, root
+
+
+async def hand_over(sender: MemoryController, receiver: Controller) -> None:
+    """Gives a controller all runs of another controller's log, as a sync session does."""
+
+    def take(proposal: Proposal, run: event_pb2.Run) -> Receipt:
+        return proposal.receive(sender.name, run)
+
+    for commit in sender.commits:
+        for run in commit.runs:
+            if run.stream.controller != receiver.replica.config.controller.id:
+                await receiver.replica.journal().submit(partial(take, run=run))
+
+
+async def refusal(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorInfo, str]:
+    """Returns status, ErrorInfo and text of a refused call."""
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await call
+    status = rpc_status.from_call(caught.value)  # type: ignore[arg-type]
+    assert status is not None, caught.value.details()
+    info = error_details_pb2.ErrorInfo()
+    assert any(detail.Unpack(info) for detail in status.details)
+    return caught.value.code(), info, status.message
+
+
+async def report(root: Controller, body: Any, aspect: str = "actual_state") -> None:
+    """Writes what the node n1 reports."""
+    await root.replica.journal().submit(
+        lambda p: p.write(ROOT, "nodes/n1", aspect, body, principal="node:n1")
+    )

@@ -1,0 +1,99 @@
+"""Controllers without sessions. Tests pass runs from one to the other; forwarded writes go there directly."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+from controller.config.sections import (
+    ParentSection,
+)
+from controller.errors.exceptions import JournalClosed
+from controller.eventlog.port import Log
+from controller.features import audit, conflicts, domains, peers, rollouts
+from controller.pki.signing import Ed25519Signer
+from federation.rules.root_succession import succeed
+from souverix.v1 import authority_pb2, signing_key_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.harness import Controller, ScriptedLinks, as_caller, config_of
+
+FEATURES = tuple(each.install for each in (peers, domains, rollouts, conflicts, audit))
+
+
+class Federation:
+    """Controllers below one root key."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.root = Ed25519Signer.generate()
+        self.controllers: dict[str, Controller] = {}
+
+    async def start_root(self, open_log: Callable[[], Log] | None = None) -> Controller:
+        """Starts the root's controller, with its bootstrap record."""
+        root = await self._start("global-control", ROOT, "", open_log)
+        await root.write_genesis(self.root)
+        return root
+
+    async def rotate_root(
+        self, top: Controller, new: Ed25519Signer
+    ) -> list[signing_key_pb2.RootSuccession]:
+        """Replaces the first root key, with a call to the API. Returns the chain."""
+        chain = [succeed([], top.state.keys.roots.genesis_hash, self.root, new)]
+        request = signing_key_pb2.PublishRootChainRequest(
+            chain=signing_key_pb2.RootChain(successions=chain)
+        )
+        await top.api.publish_root_chain(request, as_caller())
+        return chain
+
+    async def start_below(
+        self,
+        parent: Controller,
+        name: str,
+        domain: str,
+        master: str = "",
+        autonomy: authority_pb2.Autonomy | None = None,
+        open_log: Callable[[], Log] | None = None,
+    ) -> Controller:
+        """Starts a controller whose domain its parent has declared, after it has received that."""
+        child = await self._start(name, domain, parent.name, open_log)
+        await parent.declare(
+            domain,
+            parent.domain,
+            name,
+            master=master or name,
+            signer=child.signer,
+            autonomy=autonomy,
+        )
+        await child.receive_from(parent)
+        return child
+
+    async def _start(
+        self, name: str, domain: str, parent: str, open_log: Callable[[], Log] | None = None
+    ) -> Controller:
+        above = ParentSection(parent, ("127.0.0.1:1",)) if parent else None
+        config = config_of(name, domain, self.directory / name, self.root.public_key, parent=above)
+        controller = Controller(
+            config, Ed25519Signer.generate(), FEATURES, scripted=ScriptedLinks()
+        )
+        controller.scripted.controllers = self.controllers
+        controller.open_log = open_log or controller.open_log
+        self.controllers[name] = controller
+        await controller.start()
+        return controller
+
+    async def stop(self) -> None:
+        """Stops all."""
+        for controller in self.controllers.values():
+            with contextlib.suppress(JournalClosed):
+                await controller.stop()
+
+
+@contextlib.asynccontextmanager
+async def federation_in(directory: Path) -> AsyncIterator[Federation]:
+    """Runs a federation while the block runs."""
+    federation = Federation(directory)
+    try:
+        yield federation
+    finally:
+        await federation.stop()
