@@ -30,14 +30,15 @@ class Clock:
     """Controls time for the running event loop and the whole process, until `patch` is undone."""
 
     def __init__(self, patch: pytest.MonkeyPatch, *, runs_in_real_time: bool) -> None:
-        self._loop: Any = asyncio.get_running_loop()
+        loop: Any = asyncio.get_running_loop()
+        self._loop = loop
         self._runs_in_real_time = runs_in_real_time
         self._began_ns = _real_ns()
         self._skipped_ns = self._wall_ahead_ns = self._turns = 0
         self._advances_until_s = 0.0 if runs_in_real_time else math.inf
         self._in_threads: set[asyncio.Future[Any]] = set()
         self._idle_waiters: list[asyncio.Future[None]] = []
-        selector = self._loop._selector  # noqa: SLF001 asyncio has no hook for a loop that waits
+        selector = loop._selector  # noqa: SLF001 asyncio has no hook for a loop that waits
         self._select = selector.select
         self._run_in_executor = self._loop.run_in_executor
         patch.setattr(selector, "select", self._wait_for_events)
@@ -65,6 +66,10 @@ class Clock:
     def set_wall_clock(self, *, ahead_s: float) -> None:
         """Makes the wall clock wrong, or right again with 0. The monotonic clocks and timers do not change."""
         self._wall_ahead_ns = round(ahead_s * 1e9)
+
+    def block(self, *, seconds: float) -> None:
+        """Lets time pass in which the event loop does nothing, as during a long computation."""
+        self._skipped_ns += round(seconds * 1e9)
 
     async def advance(self, *, seconds: float) -> None:
         """Lets time pass. Timers fire in their order, and what each one starts is done before the next one fires."""

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import html
 import re
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
@@ -118,8 +117,9 @@ def test_sums_lead_to_the_nodes_that_were_counted(running: Running) -> None:
 
 def test_all_pages_that_a_page_of_the_past_leads_to_are_of_the_same_time(running: Running) -> None:
     running.ctl("create", "node", "gone")
-    time.sleep(1)  # Pages show whole seconds.
-    then = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S}"
+    at = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=1)
+    wait_until(lambda: datetime.now(UTC) > at, "the next second, since pages show whole ones")
+    then = f"{at:%Y-%m-%dT%H:%M:%S}"
     running.ctl("delete", "node", "gone")
     shown: dict[str, str] = {}
     with running.browser() as browser:

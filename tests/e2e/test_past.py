@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -42,9 +41,9 @@ def listed(ctl: Ctl, *arguments: str) -> list[Any]:
 
 def moment() -> str:
     """A time between two changes."""
-    time.sleep(0.01)
-    now = datetime.now(UTC).isoformat(timespec="milliseconds")
-    time.sleep(0.01)
+    at = datetime.now(UTC) + timedelta(milliseconds=10)
+    wait_until(lambda: datetime.now(UTC) > at + timedelta(milliseconds=10), "a later time")
+    now = at.isoformat(timespec="milliseconds")
     return now.removesuffix("+00:00")
 
 

@@ -10,7 +10,6 @@ zone: only their roles do.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import itertools
@@ -28,6 +27,7 @@ from controller.auth.methods import CONTRACT
 from controller.config.sections import AccessSection
 from controller.replica.blobs import BlobStore
 from controller.replica.owners import Owned
+from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
@@ -274,7 +274,8 @@ class Neighbours:
             await self.write(
                 at, key, access_pb2.RoleBindingSpec(role=role, members=["user:operator"])
             )
-            await asyncio.sleep(0.002)  # Timestamps count milliseconds.
+            written_ms = wall_clock_ms()
+            await until(lambda ms=written_ms: wall_clock_ms() > ms, "a later timestamp")  # type: ignore[misc]
         await self.heal()
 
 

@@ -54,7 +54,6 @@ from tests.isolation.neighbours import (
     request_for,
 )
 from tests.isolation.planted import FAULTS
-from tests.unit.controller.sync import tree
 
 EXAMPLES = int(os.environ.get("SOUVERIX_HOSTILE_EXAMPLES", "20"))
 FAULT = os.environ.get("SOUVERIX_HOSTILE_FAULT", "")
@@ -412,10 +411,8 @@ def test_no_method_reaches_beyond_the_zone(who: str) -> None:
 
 @pytest.mark.system
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_planted_fault_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_planted_fault_is_found(name: str) -> None:
     fault = FAULTS[name]
     play(fault.demand, fault.steps)
-    # A link that has ended shows only when the wait for it is over.
-    monkeypatch.setattr(tree, "DEADLINE_S", 10.0)
     with fault.plant(), pytest.raises(AssertionError, match=fault.found):
         play(fault.demand, fault.steps)

@@ -268,7 +268,7 @@ class Controller:
         return (await self.replica.journal().submit(decide)).value
 
     async def write(
-        self, key: Key[Any], body: Any, principal: str = "user:alice", **options: Any
+        self, key: Key, body: Any, principal: str = "user:alice", **options: Any
     ) -> None:
         """Commits one event, like a client's write."""
         await self.submit(lambda p: p.write(*key, body, principal=principal, **options))

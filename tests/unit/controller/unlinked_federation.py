@@ -68,17 +68,22 @@ class Federation:
         await child.receive_from(parent)
         return child
 
-    async def _start(
-        self, name: str, domain: str, parent: str, open_log: Callable[[], Log] | None = None
-    ) -> Controller:
+    def add(self, name: str, domain: str, parent: str = "") -> Controller:
+        """Adds a controller, without starting it. `parent` is the name of its parent."""
         above = ParentSection(parent, ("127.0.0.1:1",)) if parent else None
         config = config_of(name, domain, self.directory / name, self.root.public_key, parent=above)
         controller = Controller(
             config, Ed25519Signer.generate(), FEATURES, scripted=ScriptedLinks()
         )
         controller.scripted.controllers = self.controllers
-        controller.open_log = open_log or controller.open_log
         self.controllers[name] = controller
+        return controller
+
+    async def _start(
+        self, name: str, domain: str, parent: str, open_log: Callable[[], Log] | None
+    ) -> Controller:
+        controller = self.add(name, domain, parent)
+        controller.open_log = open_log or controller.open_log
         await controller.start()
         return controller
 

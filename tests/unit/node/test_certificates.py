@@ -21,6 +21,7 @@ from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, w
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from tests.certificates import TRUST_DOMAIN, CertificateTree, authority_below
+from tests.clock import Clock
 
 ZONE = f"edge-zone-a1.region-a.global.{TRUST_DOMAIN}"
 
@@ -105,7 +106,10 @@ def test_a_relay_takes_the_agents_of_its_own_domain_only(
 
 @pytest.mark.usefixtures("outside")
 async def test_a_renewal_counts_once_the_other_side_takes_it(
-    certificate_tree: CertificateTree, files: TrustFiles, monkeypatch: pytest.MonkeyPatch
+    certificate_tree: CertificateTree,
+    files: TrustFiles,
+    monkeypatch: pytest.MonkeyPatch,
+    clock: Clock,
 ) -> None:
     monkeypatch.setattr(certificates, "POLL_S", 0.01)
     server = grpc.aio.server()
@@ -115,7 +119,7 @@ async def test_a_renewal_counts_once_the_other_side_takes_it(
     certificate = certificate_of(files, "n1", [Kind.NODE])
     used = certificate.agent_tls()
     waiting = asyncio.create_task(certificate.renewed(used, f"127.0.0.1:{port}", ()))
-    await asyncio.sleep(0.1)
+    await clock.advance(seconds=0.1)
     assert not waiting.done()
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)
     async with asyncio.timeout(60):

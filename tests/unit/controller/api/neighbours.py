@@ -60,7 +60,7 @@ async def neighbours(directory: Path) -> AsyncIterator[Controller]:
     """Runs the root's controller. `OURS` has the node "own", and `THEIRS` the node "foreign" and a controller."""
     async with tree_in(directory) as tree:
         top = tree.add("global")
-        tree.add(THEIRS, "global", master=top.controller)
+        tree.add(THEIRS, "global", master=top.name)
         del tree.places[THEIRS]  # It is declared, but never runs.
         await start_enforcing(tree)
         creation = domain_pb2.CreateDomainRequest(domain_id=OURS)

@@ -82,7 +82,7 @@ async def report(
         digest = f"sha256:{hashlib.sha256(document).hexdigest()}"
         inventory.blobs.add(name="sbom", digest=digest, size_bytes=len(document))
         if held:
-            await root.blobs.put(digest, document, "global")
+            await root.host.blobs.put(digest, document, "global")
     if sequence == 1:
         request = node_pb2.CreateNodeRequest(
             domain="global", node_id=node, spec=node_pb2.NodeSpec()

@@ -23,7 +23,7 @@ ALICE: Any = {"metadata": (("souverix-principal", "user:alice"),)}
 async def enforced(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with roles enforced, and regions a and b."""
     section = AccessSection("enforce", ("user:admin",))
-    async with root_served(tmp_path / "root", section) as controller:
+    async with root_served(tmp_path / "root", access=section) as controller:
         for region in ("region-a", "region-b"):
             creation = domain_pb2.CreateDomainRequest(domain_id=region)
             creation.spec.parent = "global"

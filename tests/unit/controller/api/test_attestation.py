@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -325,7 +324,7 @@ async def test_release_asks_for_a_verification_since(controller: Controller) -> 
         transition(controller, "RELEASE_FROM_QUARANTINE"),
         missing="attestation",
     )
-    await asyncio.sleep(0.002)  # the next millisecond, of which stamps are made
+    await controller.clock.advance(seconds=0.002)  # the next millisecond, of which stamps are made
     await record(controller, 1)
     freed = await transition(controller, "RELEASE_FROM_QUARANTINE")
     assert freed.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
@@ -385,7 +384,7 @@ async def test_silence_of_a_node_is_told(controller: Controller) -> None:
 
 async def test_an_operator_demands_and_does_not_decide(tmp_path: Path) -> None:
     section = AccessSection("enforce", ("user:admin",))
-    async with root_served(tmp_path, section) as controller:
+    async with root_served(tmp_path, access=section) as controller:
         await controller.stub.CreateNode(
             node_pb2.CreateNodeRequest(domain=ROOT, node_id="n1"), **ADMIN
         )

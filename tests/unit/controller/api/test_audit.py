@@ -114,9 +114,9 @@ async def test_entries_that_come_late_are_listed_at_their_time(
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     for number in range(0, 8, 2):
         await audit(zone, number, "edge-zone-a1")
-        await asyncio.sleep(0.002)  # Entries of one millisecond have no order in time.
+        await top.clock.advance(seconds=0.002)  # Entries of one millisecond have no order in time.
         await audit(top, number + 1)
-        await asyncio.sleep(0.002)
+        await top.clock.advance(seconds=0.002)
     await top.receive_from(zone)
     expected = [f"nodes/n{n}" for n in reversed(range(8))]
     for page_size in (0, 1, 3):
@@ -202,7 +202,7 @@ async def test_a_watch_sends_entries_as_they_are_committed(
 ) -> None:
     await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     request = audit_pb2.WatchAuditEntriesRequest(domain="edge-zone-a1")
-    async with aclosing(top.api.watch_audit_entries(request, as_caller())) as watch:  # type: ignore[type-var]
+    async with aclosing(top.api.watch_audit_entries(request, as_caller())) as watch:
         assert not (await anext(watch)).HasField("changed")
         first = asyncio.ensure_future(anext(watch))
         await audit(top, 1)
@@ -220,7 +220,7 @@ async def test_a_follower_that_reconnects_misses_nothing(
     async def follow(request: audit_pb2.WatchAuditEntriesRequest, count: int) -> list[str]:
         """Reads so many entries, then hangs up; the request goes on from there."""
         seen: list[str] = []
-        async with aclosing(top.api.watch_audit_entries(request, as_caller())) as watch:  # type: ignore[type-var]
+        async with aclosing(top.api.watch_audit_entries(request, as_caller())) as watch:
             async for step in watch:
                 request.resume_token = step.resume_token
                 if step.HasField("changed"):
@@ -241,7 +241,7 @@ async def test_a_follower_that_reconnects_misses_nothing(
     assert sorted(rest) == sorted(f"nodes/n{number}" for number in (1, 2, 3, 4, *range(10, 15)))
 
     live = audit_pb2.WatchAuditEntriesRequest()
-    async with aclosing(top.api.watch_audit_entries(live, as_caller())) as watch:  # type: ignore[type-var]
+    async with aclosing(top.api.watch_audit_entries(live, as_caller())) as watch:
         await anext(watch)
         await audit(top, 20)
         live.resume_token = (await anext(watch)).resume_token
@@ -361,7 +361,7 @@ async def test_verifications_are_bounded_in_number(
 ) -> None:
     monkeypatch.setattr("controller.features.audit.api.MAX_VERIFICATIONS", 1)
     request = audit_pb2.VerifyAuditRequest()
-    async with aclosing(top.api.verify_audit(request, as_caller())) as running:  # type: ignore[type-var]
+    async with aclosing(top.api.verify_audit(request, as_caller())) as running:
         await anext(running)
         with pytest.raises(ServiceError, match="run already"):
             await verified(top)

@@ -182,7 +182,7 @@ async def test_blobs_in_use_get_their_owners_once_after_an_upgrade(tmp_path: Pat
     async with tree_in(tmp_path) as tree:
         top = tree.add("global")
         for domain in (OURS, THEIRS):
-            tree.add(domain, "global", master=top.controller)
+            tree.add(domain, "global", master=top.name)
         await top.start()
         await until(lambda: len(top.replica.state.authority.records) == 3, "the domains")
         await create_node(top, THEIRS, "foreign")

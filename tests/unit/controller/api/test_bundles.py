@@ -3,25 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 
 from controller.config.sections import ChildSection
-from controller.features.peers.bundles import BundleMethods
 from controller.replica.blobs import BlobStore
-from controller.rpc.calls import CallInterceptor, RefusalAudit
-from controller.rpc.services import Services
 from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import MAX_PROPOSALS_IN_FLIGHT, PROPOSED_BYTES
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.peers import peer_of
-from controller.sync.links import Links
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Lane
 from souverix.internal.v1 import bundle_pb2
@@ -91,22 +84,6 @@ async def written_for(root: Controller, zone: Controller) -> bytes:
         return await asyncio.to_thread(volume.read_bytes)
 
 
-@contextlib.asynccontextmanager
-async def importing(zone: Controller) -> AsyncIterator[Any]:
-    """The zone's bundles on a real server."""
-    blobs, directory = BlobStore(zone.directory / "values"), zone.directory / "bundles"
-    service = BundleMethods(zone.replica, Links(), blobs, payloads_of(zone), directory, None)
-    server = grpc.aio.server(interceptors=[CallInterceptor(RefusalAudit(zone.replica))])
-    Services().add(controller_pb2.DESCRIPTOR, service, *zone.federation.parts, to=[server])
-    port = server.add_insecure_port("127.0.0.1:0")
-    await server.start()
-    try:
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-            yield Stub(channel)
-    finally:
-        await server.stop(None)
-
-
 def brought(stub: Any, data: bytes) -> Any:
     """The call that brings a file."""
     size = 1024 * 1024
@@ -136,37 +113,36 @@ async def test_an_import_that_its_bringer_leaves_is_on_record_and_goes_on_where_
             root, "edge-a1-control", "edge-a1", open_log=lambda: log
         )
         data, held_before = await written_for(root, zone), received(zone)
-        async with importing(zone) as stub:
-            log.gate.clear()
-            call = brought(stub, data)
-            async for reply in call:
-                if reply.progress.phase == controller_pb2.IMPORT_PHASE_APPLYING:
-                    break
-            await log.waiting.wait()
-            [under_way] = [
-                task for task in asyncio.all_tasks() if "Importer.run" in repr(task.get_coro())
-            ]
-            call.cancel()
-            await until(under_way.cancelling, "word of it at the server")
-            log.gate.set()
-            [broken_off] = await until(lambda: zone.audited(IMPORT), "the record of the import")
-            assert broken_off.reason == "INTERRUPTED"
-            assert broken_off.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
-            assert broken_off.principal == "user:anonymous"
-            assert broken_off.resource.startswith("bundles/")
-            taken = received(zone) - held_before
-            assert 0 < taken < COMMITS * POLICIES_A_COMMIT
-            assert f" {taken} events applied" in broken_off.message
-            # Until all of it is here, the peer's word of what it holds is not taken down either.
-            assert Ledger(zone.directory / "bundles").known_ms(OTHERS) == 0
+        log.gate.clear()
+        call = brought(zone.stub, data)
+        async for reply in call:
+            if reply.progress.phase == controller_pb2.IMPORT_PHASE_APPLYING:
+                break
+        await log.waiting.wait()
+        [under_way] = [
+            task for task in asyncio.all_tasks() if "Importer.run" in repr(task.get_coro())
+        ]
+        call.cancel()
+        await until(under_way.cancelling, "word of it at the server")
+        log.gate.set()
+        [broken_off] = await until(lambda: zone.audited(IMPORT), "the record of the import")
+        assert broken_off.reason == "INTERRUPTED"
+        assert broken_off.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
+        assert broken_off.principal == "user:anonymous"
+        assert broken_off.resource.startswith("bundles/")
+        taken = received(zone) - held_before
+        assert 0 < taken < COMMITS * POLICIES_A_COMMIT
+        assert f" {taken} events applied" in broken_off.message
+        # Until all of it is here, the peer's word of what it holds is not taken down either.
+        assert Ledger(zone.directory / "bundles").known_ms(OTHERS) == 0
 
-            held = zone.directory / "bundles"
-            await until(lambda: not list(held.glob("import-*")), "the end of the import")
-            rest = await result_of(brought(stub, data))
-            assert rest.outcome == controller_pb2.IMPORT_OUTCOME_APPLIED
-            assert rest.events_applied == COMMITS * POLICIES_A_COMMIT - taken
-            assert rest.events_repeated >= taken
-            again = await result_of(brought(stub, data))
-            assert again.outcome == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
-            assert [record.reason for record in zone.audited(IMPORT)] == ["INTERRUPTED", "", ""]
-            assert Ledger(zone.directory / "bundles").known_ms(OTHERS) == MADE_MS
+        held = zone.directory / "bundles"
+        await until(lambda: not list(held.glob("import-*")), "the end of the import")
+        rest = await result_of(brought(zone.stub, data))
+        assert rest.outcome == controller_pb2.IMPORT_OUTCOME_APPLIED
+        assert rest.events_applied == COMMITS * POLICIES_A_COMMIT - taken
+        assert rest.events_repeated >= taken
+        again = await result_of(brought(zone.stub, data))
+        assert again.outcome == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
+        assert [record.reason for record in zone.audited(IMPORT)] == ["INTERRUPTED", "", ""]
+        assert Ledger(zone.directory / "bundles").known_ms(OTHERS) == MADE_MS

@@ -75,10 +75,10 @@ async def hand_to_root(tree: Tree) -> None:
     """Makes the root the master-of-record of `OURS`, so that the zone forwards its writes."""
     top, table = tree["global"], tree[OURS].replica.state.authority
     transfer = domain_pb2.TransferAuthorityRequest(
-        domain=OURS, to_controller=top.controller, force=True, reason="x"
+        domain=OURS, to_controller=top.name, force=True, reason="x"
     )
     await top.stub.TransferAuthority(transfer, **ADMIN)
-    await until(lambda: table.is_decided_by(top.controller, OURS), "the transfer")
+    await until(lambda: table.is_decided_by(top.name, OURS), "the transfer")
 
 
 async def bind(place: Controller, domain: str, role: Any, member: str) -> None:

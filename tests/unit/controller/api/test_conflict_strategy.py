@@ -32,7 +32,8 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
 async def update(at: Controller, *mask: str, **spec: Any) -> domain_pb2.Domain:
     request = domain_pb2.UpdateDomainRequest(domain={"name": f"domains/{ZONE}", "spec": spec})
     request.update_mask.paths.extend(mask)
-    return (await at.api.update_domain(request, as_caller())).domain
+    updated: domain_pb2.Domain = (await at.api.update_domain(request, as_caller())).domain
+    return updated
 
 
 async def disagree(pair: Pair) -> conflict_pb2.Conflict:

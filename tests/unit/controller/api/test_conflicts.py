@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -99,7 +98,7 @@ async def test_without_autonomy_no_value_is_restored_in_the_masters_place(pair: 
 
 async def test_bad_restorations_are_refused_with_the_reason(pair: Pair) -> None:
     conflict = await pair.disagree()
-    call = pair.zone.federation.restore_conflict_value
+    call = pair.zone.api.restore_conflict_value
     with pytest.raises(InvalidWrite, match="has no value of stranger"):
         await call(restore(conflict, "stranger"), as_caller())
     with pytest.raises(InvalidWrite, match="has no value 99 of global-control"):
@@ -248,10 +247,10 @@ async def test_conflicts_of_the_past_are_those_that_were_listed_then(pair: Pair)
     times, before = [], []
     for number in range(2):
         await pair.disagree(Key("edge-zone-a1", f"policies/p{number}", aspects.POLICY))
-        await asyncio.sleep(0.01)
+        await pair.top.clock.advance(seconds=0.01)
         times.append(timestamp(time.time_ns() // 1_000_000))
         before.append(await listed())
-        await asyncio.sleep(0.01)
+        await pair.top.clock.advance(seconds=0.01)
     first = before[0][0]
     await pair.zone.api.restore_conflict_value(restore(first, pair.top.name), as_caller())
 

@@ -18,6 +18,7 @@ from federation.sync.settings import PeerRole
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import controller_pb2, domain_pb2, stream_pb2
 from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tests.unit.controller.unlinked_federation import Federation, federation_in
 
 
@@ -154,6 +155,11 @@ async def test_a_peer_without_a_link_is_behind_by_what_its_bundles_acknowledged(
 async def test_status_names_the_master_its_token_and_the_logs_head(
     federation: Federation, top: Controller
 ) -> None:
+    agents = [ScriptedAgent(top, node) for node in ("n1", "n2", "n3")]
+    for agent in agents:
+        await top.create_node(agent.node)
+        await agent.greet()
+    await top.clock.advance(seconds=1)
     status = await top.api.get_status(controller_pb2.GetStatusRequest(), as_caller())
     head = await top.replica.log.head()
     assert (status.controller, status.domain, status.replica) == ("global-control", "global", "r1")

@@ -110,7 +110,7 @@ async def test_a_current_list_waits_for_nodes_that_it_would_leave_out(
 ) -> None:
     top, _ = above
     fleet: Any = Stub(top.channel)
-    monkeypatch.setattr(current_reads, "PENDING_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(current_reads, "PENDING_TIMEOUT_S", 0.0)
     with monkeypatch.context() as behind:
         behind.setattr(top.replica.nodes, "work", lambda most: False)
         behind.setattr(top.replica.nodes, "read_now", lambda subject: None)

@@ -7,8 +7,6 @@ from typing import Any
 
 import grpc
 from google.protobuf.timestamp_pb2 import Timestamp
-from tests.unit.controller.harness import Controller, as_caller
-from tests.unit.controller.single_controllers import refusal
 
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.lag_recorder import LagRecorder
@@ -16,6 +14,8 @@ from controller.features.domains.node_counts import NodeCountRecorder
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.identifiers import Aspect
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2, lifecycle_pb2, node_pb2
+from tests.unit.controller.harness import Controller, as_caller
+from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import DEADLINE_S
 
 SUMMARY = domain_pb2.DOMAIN_VIEW_SUMMARY
@@ -117,10 +117,10 @@ async def test_overviews_of_a_past_time_count_what_was(root: Controller) -> None
     await register(root, "region-a", ["a", "b"])
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     await report(root, "region-a", "a", LINK_STATE, live)
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     await register(root, "region-a", ["c"])
     gone = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
     await report(root, "region-a", "a", LINK_STATE, gone)
@@ -137,10 +137,10 @@ async def test_overviews_of_a_past_time_count_what_was(root: Controller) -> None
 
 async def test_a_domain_of_a_past_time_is_as_it_was(root: Controller) -> None:
     await region(root)
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     renamed = domain_pb2.Domain(name="domains/region-a")
     renamed.spec.display_name = "later"
     await root.stub.UpdateDomain(domain_pb2.UpdateDomainRequest(domain=renamed))

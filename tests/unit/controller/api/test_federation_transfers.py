@@ -47,7 +47,10 @@ def transfer(
 
 async def authority_of(controller: Controller, domain: str) -> domain_pb2.DomainAuthority:
     request = domain_pb2.GetDomainRequest(name=f"domains/{domain}")
-    return (await controller.api.get_domain(request, as_caller())).domain.authority
+    authority: domain_pb2.DomainAuthority = (
+        await controller.api.get_domain(request, as_caller())
+    ).domain.authority
+    return authority
 
 
 async def test_a_planned_transfer_waits_for_the_release_and_ends_one_term_later(tree: Tree) -> None:
@@ -160,7 +163,7 @@ async def test_autonomy_does_not_reach_to_the_authority_of_others(tree: Tree) ->
 
 
 async def test_what_cannot_be_transferred_is_refused_with_the_reason(tree: Tree) -> None:
-    call = tree.region.domains.transfer_authority
+    call = tree.region.api.transfer_authority
     with pytest.raises(WrongState, match="is the root"):
         await tree.top.api.transfer_authority(transfer("region-a-control", "global"), as_caller())
     with pytest.raises(NotFound, match="no authority record"):

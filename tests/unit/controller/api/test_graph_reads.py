@@ -360,9 +360,9 @@ async def test_the_graph_of_the_past_is_what_it_was_then(root: Controller) -> No
     for node in ("n1", "n2"):
         await link(root, node, "zone-1", "LIVE")
     before = await around(root, f"domains/{ROOT}", depth=32)
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     then = timestamp(time.time_ns() // 1_000_000)
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=edge.name))
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n2"))
     await add_node(root, "later", "zone-1")

@@ -194,7 +194,7 @@ async def test_a_page_token_leads_to_events_of_no_other_node(top: Controller, do
     (write,) = top.replica.state.siblings(other)
     place = [0, LISTED_ASPECTS.index(other.aspect), 1, write.origin.incarnation, write.sequence]
     request = node_pb2.ListNodeEventsRequest(name="nodes/own")
-    places = json.dumps([[domain, top.controller], [place]])
+    places = json.dumps([[domain, top.name], [place]])
     request.page_token = encode_token(query_digest(request), places)
     assert not (await top.stub.ListNodeEvents(request, **ALICE)).events
 

@@ -35,6 +35,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
 from souverix.v1 import controller_pb2, enrollment_pb2, revocation_pb2
+from tests.clock import Clock
 from tests.unit.controller.enrolling import DOMAIN, RELAY, Enrolling, enrolling, kept, laid_out
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.stubs import Stub
@@ -127,7 +128,7 @@ async def test_a_token_that_is_over_or_taken_back_lets_nobody_in(zone: Enrolling
     soon = enrollment_pb2.JoinTokenSpec().expire_time
     soon.FromDatetime(utc_now() + timedelta(seconds=0.3))
     short = await zone.token(expire_time=soon)
-    await asyncio.sleep(0.4)
+    await Clock.running().advance(seconds=0.4)
     reason = await refused(zone.enroll(short, "edge-7", new_tls_key()))
     assert reason == (grpc.StatusCode.PERMISSION_DENIED, "JOIN_TOKEN_EXPIRED")
     back = await zone.token()
@@ -326,7 +327,7 @@ async def test_what_was_revoked_is_not_recovered_and_a_token_brings_its_node_bac
     with pytest.raises(JoinRefused, match="CERTIFICATE_REVOKED"):
         await recover(zone.address, old, new_tls_key())
     # What was issued in the very second of the revocation is revoked, too.
-    await asyncio.sleep(1.1)
+    await Clock.running().advance(seconds=1.1)
     token = await zone.token(node="edge-7")
     assert (await zone.enroll(token, "edge-7", new_tls_key())).HasField("issued")
 

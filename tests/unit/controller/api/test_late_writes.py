@@ -25,7 +25,9 @@ NODE = "nodes/n1"
 async def declare_zone(root: Controller) -> MemoryController:
     """A zone below the root, its controller in memory."""
     zone = MemoryController("edge-a1-control", "edge-a1", Ed25519Signer.generate())
-    zone.state = State(zone.name, Ed25519Verifier(), root.root_key)
+    zone.state = State(
+        zone.name, Ed25519Verifier(), bytes.fromhex(root.config.trust.root_public_key)
+    )
     declaration = DomainDeclaration(
         domain="edge-a1",
         spec=domain_pb2.DomainSpec(parent=ROOT),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
 from typing import Any
@@ -175,10 +174,10 @@ async def test_a_node_is_shown_as_it_was(root: Controller) -> None:
     policy.spec.target_version = "1.0.0"
     await root.stub.CreatePolicy(policy)
     await report(root, node_pb2.ActualState(reported_version="1.0.0"))
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     change = policy_pb2.UpdatePolicyRequest(
         policy=policy_pb2.Policy(name="domains/global/policies/base")
     )
@@ -280,10 +279,10 @@ async def test_a_list_is_filtered_ordered_and_paged_by_what_was(root: Controller
     await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n2", spec=spec))
     )
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
-    await asyncio.sleep(0.01)
+    await root.clock.advance(seconds=0.01)
     await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(name="nodes/n1", spec=spec))
     )

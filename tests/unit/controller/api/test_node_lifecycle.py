@@ -12,19 +12,25 @@ import grpc
 import pytest
 from google.protobuf.json_format import MessageToDict, ParseDict
 
+from controller.features.lifecycle.maintenance import MaintenanceExpiry
+from controller.rpc.host import Host
 from souverix.v1 import domain_pb2, lifecycle_pb2, node_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served
+from tests.unit.controller.single_controllers import FEATURES, refusal, root_served
 from tools.lab.waiting import DEADLINE_S
 
 ALICE = (("souverix-principal", "user:alice"),)
 
 
+def maintenance_expiry(host: Host) -> None:
+    host.run_on_master(MaintenanceExpiry(host.replica))
+
+
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
     """The root's controller with the node n1, just registered."""
-    async with root_served(tmp_path) as served:
+    async with root_served(tmp_path, (*FEATURES, maintenance_expiry)) as served:
         hardware = supply_chain_pb2.HardwareIdentity(serial="HW-1")
         await served.stub.CreateNode(
             node_pb2.CreateNodeRequest(
@@ -149,18 +155,18 @@ async def test_maintenance_ends_by_itself(controller: Controller) -> None:
 
 
 async def test_a_clock_that_jumps_ahead_for_a_while_ends_no_maintenance(
-    controller: Controller, monkeypatch: pytest.MonkeyPatch
+    controller: Controller,
 ) -> None:
     await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2"))
-    true_ns, ends_ms = time.time_ns, {"nodes/n1": 3_600_000, "nodes/n2": 2_000}
+    ends_ms = {"nodes/n1": 3_600_000, "nodes/n2": 2_000}
     for name, span_ms in ends_ms.items():
         for transition in ("ENROLL", "ACTIVATE", "ENTER_MAINTENANCE"):
             request = asking(transition, reason="new fan")
             request.name = name
             if transition == "ENTER_MAINTENANCE":
-                request.expire_time.FromMilliseconds(true_ns() // 1_000_000 + span_ms)
+                request.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + span_ms)
             await controller.stub.TransitionNode(request)
-    monkeypatch.setattr(time, "time_ns", lambda: true_ns() + 86_400_000_000_000)
+    controller.clock.set_wall_clock(ahead_s=86_400)
 
     async def state(name: str) -> str:
         request = node_pb2.GetNodeRequest(name=name)

@@ -199,7 +199,7 @@ async def test_nodes_are_counted_now_and_at_a_past_time(root: Controller) -> Non
     assert (reply.total.node_count, reply.total.not_live_node_count) == (3, 3)
 
     request.as_of_time.FromDatetime(utc_now())
-    await asyncio.sleep(0.002)  # Times in the log are whole milliseconds.
+    await root.clock.advance(seconds=0.002)  # Times in the log are whole milliseconds.
     await report(root, "a", "1.4.10")
     assert (await root.stub.CountNodes(request)).groups == reply.groups
     request.ClearField("as_of_time")

@@ -148,7 +148,7 @@ async def test_blob_is_read_chunk_by_chunk_and_from_an_offset(root: Controller) 
     digests = ["sha256:" + hashlib.sha256(chunk).hexdigest() for chunk in chunks]
     whole = "sha256:" + hashlib.sha256(b"".join(chunks)).hexdigest()
     for digest, chunk in zip(digests, chunks, strict=True):
-        await root.blobs.put(digest, chunk, "global")
+        await root.host.blobs.put(digest, chunk, "global")
     await create_nodes(root, node_pb2.CreateNodeRequest(node_id="n1"))
     inventory = observation_pb2.Inventory()
     reference = inventory.blobs.add(name="packages", digest=whole, size_bytes=1500)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 
 import grpc
@@ -12,6 +11,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.rpc import past as node_past
 from federation.events.aspects import ACTUAL_STATE
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2
+from tests.clock import Clock
 from tests.unit.controller.api.attention_steps import (
     DISCONNECTED,
     LIVE,
@@ -30,10 +30,10 @@ ANY_STATE = [attention_pb2.ATTENTION_STATE_OPEN, attention_pb2.ATTENTION_STATE_A
 
 async def moment() -> Timestamp:
     """A time between two commits."""
-    await asyncio.sleep(0.01)
+    await Clock.running().advance(seconds=0.01)
     then = Timestamp()
     then.FromNanoseconds(time.time_ns())
-    await asyncio.sleep(0.01)
+    await Clock.running().advance(seconds=0.01)
     return then
 
 

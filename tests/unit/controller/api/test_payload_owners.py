@@ -132,7 +132,7 @@ async def test_a_bundle_has_no_payload_that_its_recipient_has_only_named(tmp_pat
     async with tree_in(tmp_path) as tree:
         top = tree.add("global")
         for domain in (OURS, THEIRS):
-            tree.add(domain, "global", master=top.controller)
+            tree.add(domain, "global", master=top.name)
         await start_enforcing(tree)
         await bind_alice(top)
         await upload(top, THEIRS)
@@ -147,7 +147,7 @@ async def test_a_bundle_brings_the_owners_of_its_payloads(tmp_path: Path) -> Non
     async with tree_in(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         for domain in (OURS, THEIRS):
-            tree.add(domain, "region", master=top.controller)
+            tree.add(domain, "region", master=top.name)
         await tree.start()
         await until(lambda: len(top.replica.state.authority.records) == 4, "the domains")
         await upload(top, THEIRS)

@@ -113,7 +113,7 @@ async def test_machines_may_read_and_operators_may_upload(
 async def test_machines_of_other_parts_of_the_tree_get_nothing(
     root: Controller, tmp_path: Path
 ) -> None:
-    rights = PayloadRights(root.replica, root.blobs.owners.uploaded)
+    rights = PayloadRights(root.replica, root.host.blobs.owners.uploaded)
     methods = PayloadMethods(root.replica, Payloads(PayloadStore(tmp_path, 2**30), None), rights)
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     with pytest.raises(AccessDenied, match="is not below global"):

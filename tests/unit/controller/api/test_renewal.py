@@ -40,6 +40,7 @@ from souverix.trust.keys import new_tls_key, to_pem
 from souverix.trust.renewal import sign
 from souverix.v1 import domain_pb2, revocation_pb2
 from tests.certificates import authority_below
+from tests.clock import Clock
 from tests.unit.controller.enrolling import DOMAIN, Enrolling, enrolling, laid_out
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.stubs import Stub
@@ -103,7 +104,7 @@ async def test_a_machine_renews_after_two_thirds_of_the_life_and_not_before(
         tasks.create_task(renewer(zone, young, "young").run(stop))
         tasks.create_task(renewer(zone, due, "due").run(stop))
         await until(lambda: fingerprint(read(due).leaf) != before["due"], "the renewal")
-        await asyncio.sleep(0.2)
+        await Clock.running().advance(seconds=1)
         stop.set()
     assert fingerprint(read(young).leaf) == before["young"]
     renewed = read(due)

@@ -15,6 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.config.sections import AccessSection
 from controller.fleet.revocation import entries
+from controller.fleet.revocation.entries import RevokedCaller, RevokedCallers
 from souverix.trust.authority import MAX_LEAF_LIFETIME
 from souverix.trust.certificates import fingerprint, to_der, to_pem
 from souverix.trust.files import ReloadedCredentials
@@ -248,7 +249,9 @@ async def test_a_zone_that_is_cut_off_revokes_its_own_and_not_what_is_above(tmp_
 
 
 async def test_who_goes_on_calling_is_raised(controller: Controller) -> None:
-    controller.revoked_callers.take("region-a", "controller:region-a-control", "it was revoked")
+    callers = RevokedCallers(controller.replica.steady_clock.now_ms)
+    controller.host.signals.provide(RevokedCaller, callers.recent)
+    callers.take("region-a", "controller:region-a-control", "it was revoked")
     kind = attention_pb2.ATTENTION_KIND_REVOKED_CALLER
     watch = controller.stub.WatchAttentionItems(
         attention_pb2.WatchAttentionItemsRequest(kinds=[kind]), **ADMIN

@@ -145,7 +145,7 @@ async def test_a_conflict_brings_back_neither_an_approval_nor_the_lack_of_its_ne
         next_revision(facts_pb2.RolloutRevision(), narrow, "user:alice", ""), "user:bob"
     )
     async with cut_off_zone(tmp_path) as zone:
-        restore = zone.here.federation.restore_conflict_value
+        restore = zone.here.api.restore_conflict_value
         await zone.declare(key, narrow)
         # An order without a revision would be read as one of an earlier release.
         earlier, order = facts_pb2.RolloutOrder(), facts_pb2.RolloutOrder(revision=revision)

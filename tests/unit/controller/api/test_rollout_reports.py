@@ -18,18 +18,17 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     NAME,
     V2,
     add_nodes,
-    serving_rollouts,
     start,
     until_shown,
     updating,
 )
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import until
 
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serving_rollouts(tmp_path) as served:
+    async with root_served(tmp_path) as served:
         yield served
 
 

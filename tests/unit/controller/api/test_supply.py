@@ -212,7 +212,7 @@ async def test_bad_sbom_is_refused_and_not_kept(root: Controller, data: bytes, r
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert info.metadata["document_reason"] == reason
     digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
-    assert await root.blobs.missing([digest]) == [digest]
+    assert await root.host.blobs.missing([digest]) == [digest]
 
 
 async def test_uploads_are_bounded(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:

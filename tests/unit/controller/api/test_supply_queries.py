@@ -50,6 +50,7 @@ async def test_nodes_that_run_a_component_are_found_and_what_is_not_known_is_cou
     await report(root, "silent", None)
     await report(root, "away", bom_of(openssl="3.0.8"), held=False)
     await report(root, "broken", b'{"bomFormat": "CycloneDX", "specVersion": "1.6", "x": 1}')
+    await root.clock.advance(seconds=10)
 
     reply = await settled(root, lambda r: r.counts.unknown_not_read == 1 and r.counts.nodes == 6)
 
@@ -102,7 +103,7 @@ async def test_wrong_chunks_of_a_digest_do_not_spoil_it_for_others(root: Control
     digest = f"sha256:{hashlib.sha256(good).hexdigest()}"
     other = bom_of(bash="1")
     other_digest = f"sha256:{hashlib.sha256(other).hexdigest()}"
-    await root.blobs.put(other_digest, other, "global")
+    await root.host.blobs.put(other_digest, other, "global")
     await report(root, "liar", None)
     inventory = observation_pb2.Inventory()
     value = inventory.blobs.add(name="sbom", digest=digest, size_bytes=len(other))

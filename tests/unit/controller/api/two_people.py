@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from controller.config.sections import AccessSection
-from controller.features.rollouts.reconciler import RolloutReconciler
-from controller.scheduling.tasks import end
 from federation.events.aspects import DESIRED_STATE, LINK_STATE
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
@@ -55,11 +53,7 @@ async def serving_people(directory: Path) -> AsyncIterator[Controller]:
                 spec=access_pb2.RoleBindingSpec(role=role, members=members),
             )
             await served.stub.CreateRoleBinding(binding, **ADMIN)
-        task = asyncio.create_task(RolloutReconciler(served.replica).run(served.replica.journal()))
-        try:
-            yield served
-        finally:
-            await end(task)
+        yield served
 
 
 async def set_domain(served: Controller, domain: str, by: Any = ADMIN, **spec: Any) -> None:

@@ -20,6 +20,7 @@ from controller.rpc.calls import caller_of
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.identity import Kind
 from souverix.trust.tokens import ReloadedTokenKeys, TokenRules
+from tests.clock import Clock
 from tests.tokens import AUDIENCE, ISSUER, PROVIDER, Provider
 
 RULES = TokenRules(
@@ -148,7 +149,7 @@ async def test_a_key_that_is_taken_out_ends_the_calls_that_stand_on_it_and_no_ot
             await asyncio.Event().wait()
     assert refused.value.reason == "TOKEN_KEY_UNKNOWN"
     async with listener.people.track(new):
-        await asyncio.sleep(0.05)
+        await Clock.running().advance(seconds=1)
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
 
@@ -162,7 +163,7 @@ async def test_a_broken_file_changes_nothing_and_is_told_once(
     async with asyncio.timeout(60):
         while "failed to reload the OIDC signing keys" not in caplog.text:  # noqa: ASYNC110 as above
             await asyncio.sleep(0.01)
-    await asyncio.sleep(0.1)
+    await Clock.running().advance(seconds=1)
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
     assert caplog.text.count("failed to reload the OIDC signing keys") == 1

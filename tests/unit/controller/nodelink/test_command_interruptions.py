@@ -101,7 +101,7 @@ async def test_nothing_leaves_before_its_commit_stands(served: Controller) -> No
     for ping_ms in range(10):
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
         assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
-        await asyncio.sleep(0.02)
+        await served.clock.advance(seconds=0.02)
     assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
     durable.set()
     kinds = {(await agent.hear()).WhichOneof("kind") for _ in range(2)}

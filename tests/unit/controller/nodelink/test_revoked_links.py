@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
+from controller.fleet.revocation.entries import RevokedCaller
 from controller.fleet.revocation.targets import subject_of
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import REVOCATION
@@ -90,7 +91,7 @@ async def test_a_revoked_nodes_stream_ends_and_a_new_certificate_lets_it_in(
     assert await other.hear("heartbeat_ack")
     again = guarded.agent("n1", old)
     assert (await ending(again.call)).code() is grpc.StatusCode.UNAUTHENTICATED
-    (revoked_caller,) = guarded.served.revoked_callers.recent()
+    (revoked_caller,) = guarded.served.host.signals.read(RevokedCaller)
     assert revoked_caller.principal == "node:n1"
     await until(lambda: ("node:n1", "CERTIFICATE_REVOKED") in guarded.audited())
     renewed = guarded.agent("n1", guarded.leaf("n1", at=utc_now() + timedelta(seconds=2)))
@@ -116,7 +117,10 @@ async def test_a_node_behind_a_relay_is_held_to_its_own_certificate(guarded: Gua
     assert "n2" in {link.node for link in guarded.served.host.node_links.links}
     await until(
         lambda: (
-            [revoked_caller.principal for revoked_caller in guarded.served.revoked_callers.recent()]
+            [
+                revoked_caller.principal
+                for revoked_caller in guarded.served.host.signals.read(RevokedCaller)
+            ]
             == ["node:n1"]
         )
     )

@@ -189,12 +189,12 @@ async def test_a_certificate_that_ended_or_is_of_a_stranger_vouches_for_nothing(
     served: Controller, relay: ScriptedRelay, directory: Directory
 ) -> None:
     short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
-    directory.later = timedelta(hours=2)
+    served.clock.set_wall_clock(ahead_s=7200)
     answer = await relay.bring(0, "n1", vouching=short)
     assert (
         await refused(served, answer, "CERTIFICATE_EXPIRED", "relay-1")
     ).reason == "CERTIFICATE_EXPIRED"
-    directory.later = timedelta()
+    served.clock.set_wall_clock(ahead_s=0)
     stranger = CertificateTree(directory.path / "stranger").leaf(ROOT, Kind.NODE, "n1").read()
     answer = await relay.bring(1, "n1", vouching=stranger)
     await refused(served, answer, "CERTIFICATE_ISSUER_UNKNOWN", "relay-1")
@@ -221,12 +221,12 @@ async def test_a_renewed_certificate_vouches_for_the_same_key(
 
 
 async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
-    served: Controller, relay: ScriptedRelay, directory: Directory
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
     await relay.close(0)
-    directory.later = timedelta(hours=2)
+    served.clock.set_wall_clock(ahead_s=7200)
     away = await relay.bring(1, "n1", vouching=short, backlog_reports=2, oldest_report=1)
     assert away.goodbye.reason == IDENTITY
     renewed = ScriptedAgent(served, source="s-n1", shown=served.leaf(Kind.NODE, "n1"))
@@ -371,13 +371,13 @@ async def test_another_key_is_refused_though_the_nodes_certificate_vouches_for_i
 
 
 async def test_a_node_behind_a_relay_is_left_when_its_certificate_ends_or_is_withdrawn(
-    served: Controller, relay: ScriptedRelay, directory: Directory
+    served: Controller, relay: ScriptedRelay
 ) -> None:
     short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
     assert (await relay.bring(0, "n1", vouching=short)).HasField("welcome")
-    directory.later = timedelta(hours=2)
+    served.clock.set_wall_clock(ahead_s=7200)
     assert (await relay.hear_node(0)).response.goodbye.reason == IDENTITY
-    directory.later = timedelta()
+    served.clock.set_wall_clock(ahead_s=0)
     assert (await relay.hear_node(0)).HasField("closed")
     await relay.close(0)
 

@@ -136,7 +136,7 @@ async def test_a_message_is_repeated_with_its_id_until_it_is_accepted(
         await until(lambda: len(hook.bodies) > 2)
         assert webhook.waits_s() > 0
         hook.go_away()
-        await asyncio.sleep(0.1)
+        await root.clock.advance(seconds=0.1)
         hook.come_back()
     async with posting(root, hook) as webhook:
         hook.status = 200
@@ -172,7 +172,7 @@ async def test_items_that_do_not_matter_to_a_receiver_are_not_posted(
         await link(root, "n1", connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
         await link(root, "n2", DISCONNECTED)
         await until(lambda: types(hook) == ["began"])
-        await asyncio.sleep(0.3)
+        await root.clock.advance(seconds=0.3)
     assert [body["data"]["resource"] for body in hook.bodies] == ["nodes/n2"]
 
 

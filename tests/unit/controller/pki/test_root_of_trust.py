@@ -71,7 +71,7 @@ async def test_controllers_go_on_under_the_new_root_with_its_chain_and_not_witho
         for controller in (zone, top):
             await controller.stop()
             give(controller, new, "")
-            with pytest.raises(AssertionError, match=r"trust\.root_chain"):
+            with pytest.raises(ConfigError, match=r"trust\.root_chain"):
                 await controller.start()
             await controller.stop()
             give(controller, new, path)
@@ -91,7 +91,7 @@ async def test_a_chain_that_forks_from_the_log_is_a_fault_of_the_configuration(
         fork = succeed([], named, federation.root, Ed25519Signer.generate())
         await top.stop()
         give(top, federation.root, chain_file(tmp_path, [fork]))
-        with pytest.raises(AssertionError, match="names other roots than the log"):
+        with pytest.raises(ConfigError, match="names other roots than the log"):
             await top.start()
 
 
@@ -102,10 +102,9 @@ async def test_a_new_zone_with_the_new_root_and_its_chain_takes_everything_in(
         top = await federation.start_root()
         new = Ed25519Signer.generate()
         path = chain_file(tmp_path, await federation.rotate_root(top, new))
-        zone = Controller(federation, "zone-control", "zone", top.name)
-        federation.controllers[zone.name] = zone
+        zone = federation.add("zone-control", "zone", top.name)
         give(zone, new, path)
         await zone.start()
-        await top.declare(zone, "global")
+        await top.declare(zone.domain, "global", zone.name, master=zone.name, signer=zone.signer)
         await zone.receive_from(top)
         await until(lambda: zone.state.authority.path_of("zone") == ("global", "zone"))

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections.abc import AsyncIterator
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.fleet.facts import timestamp
 from controller.fleet.rollout.attempts import State, attempt_key
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, LINK_STATE
@@ -20,7 +16,6 @@ from souverix.v1 import connectivity_pb2, node_pb2, rollout_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.node_steps import create, submit
-from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import DEADLINE_S, until
 
 OK = node_pb2.RUNTIME_HEALTH_OK
@@ -28,18 +23,6 @@ NAME = f"domains/{ROOT}/rollouts/r1"
 NO_TIME = timedelta(microseconds=1)
 V2 = node_pb2.DesiredState(target_version="2.0")
 FAILED = node_pb2.RUNTIME_HEALTH_FAILED
-
-
-@contextlib.asynccontextmanager
-async def serving_rollouts(directory: Path) -> AsyncIterator[Controller]:
-    """The root's controller, which carries out rollouts."""
-    async with root_served(directory) as served:
-        task = asyncio.create_task(RolloutReconciler(served.replica).run(served.replica.journal()))
-        yield served
-        assert not task.done()
-        task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await task
 
 
 def report(

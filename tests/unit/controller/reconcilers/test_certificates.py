@@ -18,6 +18,7 @@ from souverix.trust.channels import ListenerTls, served_certificate
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
+from tests.clock import Clock
 from tests.federation_fixture import root_controller
 
 pytestmark = pytest.mark.usefixtures("outside")
@@ -77,6 +78,6 @@ async def test_a_broken_file_changes_nothing_and_is_told_once(
     before = followed.held.current
     followed.held.files.certificate.write_bytes(b"torn")
     await said(caplog, "failed to reload certificates")
-    await asyncio.sleep(0.1)
+    await Clock.running().advance(seconds=0.1)
     assert followed.held.current is before
     assert caplog.text.count("failed to reload certificates") == 1

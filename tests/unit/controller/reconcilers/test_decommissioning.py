@@ -11,6 +11,7 @@ import pytest
 from controller.features.lifecycle import decommissioning
 from controller.features.lifecycle.decommissioning import DecommissionReconciler
 from controller.fleet.lifecycle.stages import Stage, Trigger
+from controller.fleet.revocation import entries
 from federation.events import aspects
 from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.identifiers import Key
@@ -88,7 +89,7 @@ async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Control
 
 async def test_what_a_node_cannot_do_is_left_to_a_person(controller: Controller) -> None:
     await answer(controller, 1, "REJECTED")
-    await asyncio.sleep(0.6)
+    await controller.clock.advance(seconds=10)
     assert stage(controller) is Stage.DECOMMISSIONING_GRACEFUL
     assert len(commands(controller)) == 1
     await submit(controller, confirm(MOVED), confirm(EXPORTED))
@@ -100,11 +101,12 @@ async def test_certificates_are_revoked_if_the_domain_has_room(
 ) -> None:
     revocations = controller.replica.revocations
     controller.replica.credentials = ReloadedCredentials(certificate_tree.controller(ROOT))
-    monkeypatch.setattr("controller.fleet.revocation.entries.MAX_IN_FORCE", 0)
+    room = entries.MAX_IN_FORCE
+    monkeypatch.setattr(entries, "MAX_IN_FORCE", 0)
     await submit(controller, confirm(MOVED), confirm(EXPORTED))
-    await asyncio.sleep(0.6)
+    await controller.clock.advance(seconds=10)
     assert stage(controller) is Stage.DECOMMISSIONING_GRACEFUL
-    monkeypatch.undo()
+    monkeypatch.setattr(entries, "MAX_IN_FORCE", room)
     await until(lambda: stage(controller) is Stage.RETIRED)
     revoked = revocations.held(ROOT, "revocations/identity-node-n1")
     assert revoked is not None

@@ -28,7 +28,6 @@ from tests.unit.controller.harness import Controller
 from tests.unit.controller.reconcilers.rollout_steps import (
     V2,
     add_nodes,
-    serving_rollouts,
     start,
     update,
 )
@@ -71,7 +70,7 @@ def _gauged_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_the_nodes_of_a_running_rollout_are_gauged_until_it_ends(tmp_path: Path) -> None:
-    async with serving_rollouts(tmp_path / "root") as root, gauging(root, tmp_path) as telemetry:
+    async with root_served(tmp_path / "root") as root, gauging(root, tmp_path) as telemetry:
         read = telemetry.gauges[catalogue.ROLLOUT_NODES.name]
         await add_nodes(root, "n1", "n2")
         await start(root, target=V2, max_unavailable=1)

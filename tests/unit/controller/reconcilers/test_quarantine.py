@@ -85,7 +85,7 @@ async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -
 async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controller) -> None:
     await submit(controller, partial(serve, node="n1"), partial(drift, node="n1"))
     await rule(controller, drift_score=6, drift_after=SOON)
-    await asyncio.sleep(0.3)
+    await controller.clock.advance(seconds=10)
     assert stage(controller, "n1") is Stage.ACTIVE
     await rule(controller, drift_score=5, drift_after=SOON)
     await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
@@ -95,9 +95,9 @@ async def test_without_a_rule_or_before_its_time_nodes_stay_in_service(
     controller: Controller,
 ) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED))
-    await asyncio.sleep(0.3)
+    await controller.clock.advance(seconds=10)
     await rule(controller, drift_score=1, failed_after=LATE)
-    await asyncio.sleep(0.3)
+    await controller.clock.advance(seconds=10)
     assert stage(controller, "n1") is Stage.ACTIVE
 
 
@@ -107,7 +107,7 @@ async def test_a_released_node_is_judged_by_new_reports(controller: Controller) 
     await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)
     release = Trigger.RELEASE_FROM_QUARANTINE
     await submit(controller, lambda p: move(p, "n1", release))
-    await asyncio.sleep(0.3)
+    await controller.clock.advance(seconds=10)
     assert stage(controller, "n1") is Stage.ACTIVE
     await submit(controller, lambda p: report(p, "n1", FAILED))
     await until(lambda: stage(controller, "n1") is Stage.QUARANTINED)

@@ -142,7 +142,7 @@ async def test_nothing_ends_before_the_past_is_known(
     patient.needs_recovery = True
     [subject] = await write(controller, "p1")
     async with running(controller, patient):
-        await asyncio.sleep(0.1)
+        await controller.clock.advance(seconds=10)
         assert not patient.has_copied(subject)
         known.append(True)
         await until(lambda: patient.has_copied(subject), "the copy")

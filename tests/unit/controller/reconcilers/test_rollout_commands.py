@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -30,13 +29,12 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     attempt,
     link,
     report,
-    serving_rollouts,
     start,
     until_shown,
     update,
     updating,
 )
-from tests.unit.controller.single_controllers import refusal
+from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import until
 
 
@@ -58,7 +56,7 @@ def deliver(proposal: Proposal, answer: command_pb2.Delivery) -> None:
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serving_rollouts(tmp_path) as served:
+    async with root_served(tmp_path) as served:
         yield served
 
 
@@ -69,7 +67,7 @@ async def test_nodes_carry_out_a_command_within_the_budget(controller: Controlle
     answers = (command_pb2.DELIVERY_STATE_SUCCEEDED, command_pb2.DELIVERY_STATE_FAILED)
     for number, state in enumerate([*answers, answers[0]], start=1):
         await until(lambda n=number: len(deliveries(controller)) == n)  # type: ignore[misc]
-        await asyncio.sleep(0.7)
+        await controller.clock.advance(seconds=10)
         *_, (command, node) = deliveries(controller)
         assert len(deliveries(controller)) == number
         answer = command_pb2.Delivery(command_id=command, node=node, state=state)
@@ -88,7 +86,7 @@ async def test_of_two_rollouts_the_last_one_wins_and_each_command_is_given_once(
     restart = command_pb2.Action(restart=command_pb2.Restart(component="gateway"))
     await start(controller, "restart", action=restart)
     await until(lambda: len(deliveries(controller)) == 1)
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     ((command, node),) = deliveries(controller)
     done = command_pb2.Delivery(
         command_id=command, node=node, state=command_pb2.DELIVERY_STATE_SUCCEEDED
@@ -99,7 +97,7 @@ async def test_of_two_rollouts_the_last_one_wins_and_each_command_is_given_once(
     await until(lambda: not updating(controller))
     await submit(controller, partial(report, node="n1", version="3.0"))
     await until(lambda: attempt(controller, "n1") is State.SUCCEEDED)
-    await asyncio.sleep(2.5)
+    await controller.clock.advance(seconds=10)
     assert not updating(controller)
     assert len(deliveries(controller)) == 1
 
@@ -111,7 +109,7 @@ async def test_a_node_that_does_not_come_back_from_a_restart_keeps_its_place(
     restart = command_pb2.Action(restart=command_pb2.Restart())
     await start(controller, action=restart, max_unavailable=1)
     await until(lambda: len(deliveries(controller)) == 1)
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     ((command, node),) = deliveries(controller)
     lost = command_pb2.Delivery(
         command_id=command,
@@ -121,7 +119,7 @@ async def test_a_node_that_does_not_come_back_from_a_restart_keeps_its_place(
         dispatch_time=timestamp(1),
     )
     await submit(controller, partial(link, node=node, is_live=False), partial(deliver, answer=lost))
-    await asyncio.sleep(2.5)
+    await controller.clock.advance(seconds=10)
     assert len(deliveries(controller)) == 1
     await submit(controller, partial(link, node=node))
     await until(lambda: len(deliveries(controller)) == 2)

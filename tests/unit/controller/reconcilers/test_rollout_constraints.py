@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -30,11 +29,11 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     attempt,
     report,
     rollout,
-    serving_rollouts,
     start,
     until_shown,
     updating,
 )
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 
@@ -48,7 +47,7 @@ async def restrict(controller: Controller, **spec: Any) -> None:
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serving_rollouts(tmp_path) as served:
+    async with root_served(tmp_path) as served:
         yield served
 
 
@@ -56,7 +55,7 @@ async def test_a_node_waits_until_it_matches_the_condition(controller: Controlle
     await add_nodes(controller, "n1")
     await start(controller, target=V2, condition="version >= 1.5 AND battery >= 50")
     await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     assert (await rollout(controller)).waves[0].deferred == 1
     await submit(controller, partial(report, node="n1", version="1.5"))
     await until(lambda: attempt(controller, "n1") is State.UPDATING)
@@ -68,7 +67,7 @@ async def test_nodes_of_a_frozen_domain_wait_until_it_is_thawed(controller: Cont
     await restrict(controller, freezes=[freeze])
     await start(controller, target=V2)
     await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     assert (await rollout(controller)).waves[0].deferred == 1
     explained = await controller.stub.ExplainRollout(rollout_pb2.ExplainRolloutRequest(name=NAME))
     assert explained.nodes[0].reason == f"domains/{ROOT} is frozen: elections"
@@ -97,7 +96,7 @@ async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
     await submit(controller, declare)
     await start(controller, target=V2)
     await until(lambda: updating(controller) == ["free"])
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     assert updating(controller) == ["free"]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -37,7 +36,6 @@ from tests.unit.controller.reconcilers.rollout_steps import (
     link,
     report,
     rollout,
-    serving_rollouts,
     start,
     until_shown,
     update,
@@ -49,7 +47,7 @@ from tools.lab.waiting import until
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    async with serving_rollouts(tmp_path) as served:
+    async with root_served(tmp_path) as served:
         yield served
 
 
@@ -57,7 +55,7 @@ async def test_no_more_nodes_are_updated_at_once_than_allowed(controller: Contro
     await add_nodes(controller, "n1", "n2", "n3")
     await start(controller, target=V2, max_unavailable=2)
     await until(lambda: len(updating(controller)) == 2)
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     first = updating(controller)[0]
     await update(controller, first)
     await until(lambda: len(updating(controller)) == 3)
@@ -87,7 +85,7 @@ async def test_the_next_wave_begins_when_the_canary_is_updated(controller: Contr
     canary = rollout_pb2.RolloutWave(name="canary", node_filter="id = canary")
     await start(controller, target=V2, waves=[canary])
     await until(lambda: bool(updating(controller)))
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     assert updating(controller) == ["canary"]
     assert (await rollout(controller)).reason == "canary: 1 nodes are not updated yet"
     await update(controller, "canary")
@@ -103,7 +101,7 @@ async def test_a_wave_of_absent_nodes_does_not_count_as_good(controller: Control
     canary = rollout_pb2.RolloutWave(name="canary", node_filter="id = canary")
     await start(controller, target=V2, waves=[canary])
     await until_shown(controller, rollout_pb2.ROLLOUT_STATE_RUNNING)
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     assert not updating(controller)
     assert "nothing shows that the target works" in (await rollout(controller)).reason
     await submit(controller, partial(link, node="canary"))
@@ -149,7 +147,7 @@ async def test_failures_count_also_when_their_wave_is_removed(controller: Contro
     request = rollout_pb2.UpdateRolloutRequest(rollout=rollout_pb2.Rollout(name=NAME))
     request.update_mask.paths.append("spec.waves")
     await controller.stub.UpdateRollout(request)
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     assert (await rollout(controller)).waves[0].failed == 1
 
 
@@ -207,7 +205,7 @@ async def test_a_person_pauses_and_resumes(controller: Controller) -> None:
     await until_shown(controller, rollout_pb2.ROLLOUT_STATE_PAUSED)
     (first,) = updating(controller)
     await update(controller, first)
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     assert len(updating(controller)) == 1
     await control(controller, rollout_pb2.ROLLOUT_ACTION_RESUME)
     await until(lambda: len(updating(controller)) == 2)
@@ -221,7 +219,7 @@ async def test_nodes_that_come_after_an_abort_get_nothing(controller: Controller
     await control(controller, rollout_pb2.ROLLOUT_ACTION_ABORT)
     await until_shown(controller, rollout_pb2.ROLLOUT_STATE_ABORTED)
     await add_nodes(controller, "n2")
-    await asyncio.sleep(2.5)
+    await controller.clock.advance(seconds=10)
     assert updating(controller) == ["n1"]
 
 
@@ -346,7 +344,7 @@ async def test_a_silent_node_keeps_its_place(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2")
     await start(controller, target=V2, max_unavailable=1, node_timeout=NO_TIME)
     await until(lambda: State.SILENT in (attempt(controller, "n1"), attempt(controller, "n2")))
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     (first,) = updating(controller)
     await submit(controller, partial(report, node=first, version="2.0"))
     await until(lambda: len(updating(controller)) == 2)
@@ -382,7 +380,7 @@ async def test_a_node_that_is_unhealthy_afterwards_is_stuck(controller: Controll
     await until(lambda: bool(updating(controller)))
     verifying = partial(report, update=node_pb2.UPDATE_STATE_VERIFYING)
     await submit(controller, partial(verifying, node="n1", version="2.0", health=FAILED))
-    await asyncio.sleep(0.7)
+    await controller.clock.advance(seconds=10)
     assert attempt(controller, "n1") is State.UPDATING, "the node is not done yet"
     await submit(controller, partial(report, node="n1", version="2.0", health=FAILED))
     await until(lambda: attempt(controller, "n1") is State.STUCK)

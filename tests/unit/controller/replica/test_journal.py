@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -39,6 +38,7 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
+from tests.clock import Clock
 from tests.unit.controller.gated_log import GatedLog, Stands
 
 ME = Identity("edge-a1-control", "edge-a1", 1)
@@ -161,7 +161,7 @@ async def test_writes_that_keep_coming_do_not_put_a_commit_off_for_ever(bench: B
 
 def slowly(proposal: Proposal, number: int) -> int:
     """Drafts for longer than other tasks should wait."""
-    time.sleep(2 * SLICE_S)
+    Clock.running().block(seconds=2 * SLICE_S)
     return put(proposal, number)
 
 

@@ -6,6 +6,7 @@ import weakref
 import pytest
 
 from controller.scheduling.tasks import CANCEL_AGAIN_S, end, finish
+from tests.clock import Clock
 
 
 async def test_tasks_are_cancelled_and_waited_for() -> None:
@@ -62,7 +63,7 @@ async def test_work_that_must_not_be_broken_off_is_finished_however_often_its_ca
     done = []
 
     async def write() -> None:
-        await asyncio.sleep(3 * CANCEL_AGAIN_S)
+        await Clock.running().advance(seconds=3 * CANCEL_AGAIN_S)
         done.append(1)
 
     async def live() -> None:

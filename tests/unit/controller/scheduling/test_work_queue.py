@@ -35,7 +35,7 @@ class Clock:
 
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+def still_clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     made = Clock()
     monkeypatch.setattr(time, "monotonic", made)
     return made
@@ -73,7 +73,7 @@ def test_a_key_that_is_added_often_is_looked_at_once(queue: WorkQueue[str]) -> N
 
 
 def test_a_key_for_later_comes_at_its_time_or_as_soon_as_it_is_added_again(
-    queue: WorkQueue[str], clock: Clock
+    queue: WorkQueue[str], still_clock: Clock
 ) -> None:
     queue.add("later", 10.0)
     queue.add("touched", 10.0)
@@ -81,7 +81,7 @@ def test_a_key_for_later_comes_at_its_time_or_as_soon_as_it_is_added_again(
     queue.add("touched", 10.0)
     assert taken(queue) == ["touched"]
     assert queue.is_idle
-    clock.now_s += 10.0
+    still_clock.now_s += 10.0
     assert taken(queue) == ["later"]
 
 
@@ -105,34 +105,34 @@ def test_keys_of_scans_come_after_all_others_and_a_scan_asked_for_meanwhile_runs
     assert found == ["touched", "first", "urgent", "second", "first", "second"]
 
 
-def test_a_slice_of_work_is_bounded(queue: WorkQueue[str], clock: Clock) -> None:
+def test_a_slice_of_work_is_bounded(queue: WorkQueue[str], still_clock: Clock) -> None:
     for number in range(10):
         queue.add(str(number))
     found = []
     for key in queue.due(0.75):
-        clock.now_s += 0.25
+        still_clock.now_s += 0.25
         found.append(key)
     assert found == ["0", "1", "2"]
     assert queue.has_due
 
 
 def test_a_failure_is_repeated_at_growing_and_bounded_intervals(
-    queue: WorkQueue[str], clock: Clock, errors: Counted
+    queue: WorkQueue[str], still_clock: Clock, errors: Counted
 ) -> None:
     pauses = []
     for _ in range(1100):
         fail(queue, "a", "full")
-        failed_s = clock.now_s
+        failed_s = still_clock.now_s
         while not queue.has_due:
-            clock.now_s += RETRY_S / 2
-        pauses.append(clock.now_s - failed_s)
+            still_clock.now_s += RETRY_S / 2
+        pauses.append(still_clock.now_s - failed_s)
         assert next(queue.due()) == "a"
     assert pauses[:4] == [RETRY_S, 2 * RETRY_S, 4 * RETRY_S, 8 * RETRY_S]
     assert max(pauses) == MAX_RETRY_S
     assert errors.counts == {"tested": 1100}
     queue.done("a")
     fail(queue, "a", "full")
-    clock.now_s += RETRY_S
+    still_clock.now_s += RETRY_S
     assert queue.has_due
 
 

@@ -28,7 +28,7 @@ async def observe(place: Controller, node: str, *chunks: bytes, stored: bool = T
             place.domain, f"nodes/{node}", INVENTORY, inventory, principal=f"node:{node}"
         )
     )
-    origin = Origin(place.controller, place.replica.incarnation)
+    origin = Origin(place.name, place.replica.incarnation)
     return StreamId(place.domain, origin, Lane.TELEMETRY)
 
 

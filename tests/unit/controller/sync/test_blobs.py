@@ -98,7 +98,7 @@ async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
     tree.add("zone", "region")
     await tree.start()
     zone, region = tree["zone"], tree["region"]
-    stream = StreamId("zone", Origin(zone.controller, zone.replica.incarnation), Lane.TELEMETRY)
+    stream = StreamId("zone", Origin(zone.name, zone.replica.incarnation), Lane.TELEMETRY)
     digest, get, put = sha256_digest(b"just in time"), BlobStore.get_owned, BlobStore.put
     await put(store_of(zone), digest, b"just in time", "zone")
     looked = []

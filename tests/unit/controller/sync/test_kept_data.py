@@ -66,7 +66,7 @@ async def test_a_parent_cannot_ask_for_single_runs_of_kept_observations(pair: Tr
     await keep(pair, OBSERVATIONS)
     stream = await observe(zone, "n1", b"secret")
     question = sync_pb2.ShowRun(after=sync_pb2.StreamPosition(stream=stream_to_message(stream)))
-    top.links.children[zone.controller].send(sync_pb2.Frame(show_run=question))
+    top.links.children[zone.name].send(sync_pb2.Frame(show_run=question))
     await until(lambda: refusals(zone) == ["DATA_KEPT"], "the audit entry")
     assert top.replica.state.received(stream) == 0
 

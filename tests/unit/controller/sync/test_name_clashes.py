@@ -142,7 +142,7 @@ async def test_a_clash_from_before_a_restart_is_found_by_the_next_session(siblin
 async def carry(exporter: Controller, importer: Controller, directory: Path) -> int:
     """Carries all that a controller has for a neighbour there in a bundle. Returns the outcome of the import."""
     replica, now_ms = exporter.replica, int(time.time() * 1000)
-    peer = peer_of(replica.config, replica.state, importer.controller)
+    peer = peer_of(replica.config, replica.state, importer.name)
     order = ExportOptions(peer, now_ms, now_ms + 3_600_000, None, None, {})
     blobs = BlobStore(directory / "values")
     payloads = Payloads(PayloadStore(directory / "payloads", 2**30), None)
@@ -160,7 +160,7 @@ async def test_bundles_carry_a_clash_to_both_ends(siblings: Tree, tmp_path: Path
     await in_sync(a, "first")
     await in_sync(b, "first")
     await b.stop()
-    nowhere = ParentSection(root.controller, (f"127.0.0.1:{free_port()}",))
+    nowhere = ParentSection(root.name, (f"127.0.0.1:{free_port()}",))
     b.config = dataclasses.replace(b.config, parent=nowhere)
     await b.start()
     await create_domain(b, "staging", "b")
@@ -189,7 +189,7 @@ async def test_a_second_controller_with_an_id_works_on_below_its_parent(
         await b.start()
         await second.start()
         await until(second.session_up, "the link of the second zone")
-        reply = await second.write(zone_of_b, "of-b", durable_at="b")
+        reply = await second.create_policy(zone_of_b, "of-b", durable_at="b")
         await in_sync(b, "after")
         await in_sync(first, "later")
         assert not root.knows(zone_of_b, "of-b")
@@ -282,10 +282,10 @@ async def test_a_forwarded_deletion_means_the_node_of_the_subtree_that_asks(sibl
     await create_node(a, "a")
     await until(lambda: lost_in(a.replica.state, "nodes/gw-1"), "the clash")
     await call(
-        root, "TransferAuthority", domain="a", to_controller=root.controller, force=True, reason="x"
+        root, "TransferAuthority", domain="a", to_controller=root.name, force=True, reason="x"
     )
     table = a.replica.state.authority
-    await until(lambda: table.is_decided_by(root.controller, "a"), "the transfer")
+    await until(lambda: table.is_decided_by(root.name, "a"), "the transfer")
 
     await call(a, "DeleteNode", name="nodes/gw-1")
     await items(root, 0)

@@ -275,8 +275,8 @@ async def test_runs_of_an_earlier_connection_that_come_late_do_no_harm(tree: Tre
 async def test_a_demand_to_truncate_what_is_not_held_ends_the_session(pair: Tree) -> None:
     """The parent sends nothing more after its demand, so the link would stand still."""
     zone, top = pair["zone"], pair["global"]
-    first = top.links.children[zone.controller]
-    stream = next(s for s in top.replica.state.streams if s.origin.controller == top.controller)
+    first = top.links.children[zone.name]
+    stream = next(s for s in top.replica.state.streams if s.origin.controller == top.name)
     demand = sync_pb2.Truncate()
     demand.streams.add(stream=stream_to_message(stream), sequence=1_000_000)
     first.send(sync_pb2.Frame(truncate=demand))

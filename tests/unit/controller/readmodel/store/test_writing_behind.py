@@ -23,6 +23,9 @@ from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
 from tools.lab.waiting import until
 
 
+@pytest.mark.usefixtures(
+    "outside"
+)  # In real time, the copies catch the writing thread at different points.
 async def test_every_image_that_a_crash_may_leave_is_used_correctly_or_discarded(
     path: Path, log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -107,9 +107,8 @@ async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
     """A federation whose root was rotated twice."""
     async with federation_in(tmp_path) as federation:
         top = await federation.start_root()
-        zone = Controller(federation, ZONE_CONTROL, ZONE, top.name)
-        federation.controllers[zone.name] = zone
-        await top.declare(zone, ROOT)
+        zone = federation.add(ZONE_CONTROL, ZONE, top.name)
+        await top.declare(zone.domain, ROOT, zone.name, master=zone.name, signer=zone.signer)
         await top.stop()
         child = ChildSection(zone.name, ZONE, zone.signer.public_key.hex())
         top.config = dataclasses.replace(top.config, children=(child,))

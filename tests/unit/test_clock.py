@@ -1,0 +1,64 @@
+"""The clock of tests: it stands still during work, jumps when all wait, and fires timers in their order."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+
+import pytest
+
+from controller.scheduling.steady_clock import boot_clock_ms, utc_now, wall_clock_ms
+from tests.clock import Clock
+
+DAY_S = 86_400
+
+
+def readings_s() -> list[float]:
+    loop_s = asyncio.get_running_loop().time()
+    return [loop_s, time.monotonic(), boot_clock_ms() / 1e3, wall_clock_ms() / 1e3, utc_now().timestamp()]
+
+
+async def test_all_clocks_advance_together(clock: Clock) -> None:
+    before = readings_s()
+    await clock.advance(seconds=DAY_S)
+    assert readings_s() == pytest.approx([each + DAY_S for each in before], abs=0.002, rel=0)
+
+
+async def test_no_time_passes_while_a_thread_works(clock: Clock) -> None:
+    before = readings_s()
+    async with asyncio.timeout(0.001):
+        await asyncio.to_thread(threading.Event().wait, 0.02)
+    assert readings_s() == before
+
+
+async def test_idle_waits_for_threads_and_not_for_timers(clock: Clock) -> None:
+    working = asyncio.create_task(asyncio.to_thread(threading.Event().wait, 0.02))
+    timer = asyncio.create_task(clock.advance(seconds=1))
+    await clock.idle()
+    assert (working.done(), timer.done()) == (True, False)
+    await timer
+
+
+@pytest.mark.parametrize("runs_in_real_time", [False, True])
+async def test_what_a_timer_starts_is_done_before_the_next_one_fires(
+    monkeypatch: pytest.MonkeyPatch, runs_in_real_time: bool
+) -> None:
+    clock, done = Clock(monkeypatch, runs_in_real_time=runs_in_real_time), list[int]()
+
+    async def daily() -> None:
+        while True:
+            await asyncio.sleep(DAY_S)
+            await asyncio.to_thread(done.append, len(done))
+
+    task = asyncio.create_task(daily())
+    await clock.advance(seconds=3.5 * DAY_S)
+    assert done == [0, 1, 2]
+    task.cancel()
+
+
+async def test_a_wrong_wall_clock_moves_no_other(clock: Clock) -> None:
+    before = readings_s()
+    clock.set_wall_clock(ahead_s=DAY_S)
+    moved = [round(now - then) for now, then in zip(readings_s(), before, strict=True)]
+    assert moved == [0, 0, 0, DAY_S, DAY_S]

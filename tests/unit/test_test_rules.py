@@ -1,0 +1,52 @@
+"""Rules for the tests themselves: they wait for conditions, not for time, and do not import each other."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).resolve().parents[1]
+
+#: The files that may sleep outside a loop that waits for a condition, and why.
+MAY_SLEEP = {
+    "clock.py": "the time is its own",
+    "test_etcd_quota.py": "a lease outlives its time to live by the clock of etcd",
+    "test_hostile_relays.py": "a relay holds a command back from a real agent",
+    "test_writing_behind.py": "copies catch a writing thread at different points",
+}
+
+IMPORT_OF_A_TEST = re.compile(r"^\s*(from tests\b.*\btest_|import tests\b.*\btest_)", re.MULTILINE)
+
+
+def sleeps(node: ast.AST) -> Iterator[int]:
+    """Yields the lines of sleeps. A pause in a `while` loop is none, nor is `sleep(0)`, which lets other tasks run."""
+    if isinstance(node, ast.Call) and re.fullmatch(r"(asyncio\.|time\.)?sleep", ast.unparse(node.func)):
+        if ast.unparse(node.args[0]) != "0":
+            yield node.lineno
+    elif not isinstance(node, ast.While):
+        for child in ast.iter_child_nodes(node):
+            yield from sleeps(child)
+
+
+@pytest.fixture(scope="module")
+def sources() -> dict[Path, str]:
+    return {path: path.read_text() for path in TESTS.rglob("*.py")}
+
+
+def test_no_test_sleeps(sources: dict[Path, str]) -> None:
+    """Use `until`, `wait_until`, or the fixture `clock`."""
+    sleeping = {
+        path.name: lines
+        for path, source in sources.items()
+        if "sleep(" in source and (lines := list(sleeps(ast.parse(source))))
+    }
+    assert sleeping.keys() == MAY_SLEEP.keys(), sleeping
+
+
+def test_no_module_imports_a_test_module(sources: dict[Path, str]) -> None:
+    """Move what they share to a module beside them."""
+    assert not [path for path, source in sources.items() if IMPORT_OF_A_TEST.search(source)]
