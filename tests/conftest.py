@@ -10,12 +10,13 @@ import signal
 import sqlite3
 import subprocess
 from collections.abc import Generator, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 
 import hypothesis
 import pytest
 
+from souverix.trust.keys import Ed25519Verifier
 from tests.certificates import CertificateTree
 from tests.clock import Clock
 from tests.confinement import confined
@@ -67,12 +68,32 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks tests as quick if they stay within their process and do not take minutes."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Marks tests as quick if they stay within their process and do not take minutes. Orders them for workers."""
     for item in items:
         is_inside = "outside" not in getattr(item, "fixturenames", ())
         if is_inside and not item.get_closest_marker("system"):
             item.add_marker("quick")
+    if hasattr(config, "workerinput"):
+        _interleave(items)
+
+
+def _interleave(items: list[pytest.Item]) -> None:
+    """Spreads the files of tests that mostly wait among those that compute, so that the processors are always busy.
+
+    The long ones come within the first part of the run. Otherwise one of them would run alone at its end.
+    """
+    outside = {item.path for item in items if not item.get_closest_marker("quick")}
+    by_share: dict[float, list[Path]] = {}
+    for path in dict.fromkeys(item.path for item in items):
+        share = 0.7 if "e2e" in path.parts else 0.85 if path in outside else 1.0
+        by_share.setdefault(share, []).append(path)
+    positions = {
+        path: share * number / len(paths)
+        for share, paths in by_share.items()
+        for number, path in enumerate(paths)
+    }
+    items.sort(key=lambda item: positions[item.path])
 
 
 @pytest.hookimpl(wrapper=True)
@@ -93,6 +114,15 @@ def _no_leftovers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     # After one failure, pytest keeps the directories of all fixtures that tests share: more than a gigabyte.
     if tmp_path_factory.getbasetemp().is_relative_to(MEMORY_FILES):
         delete_large_files(tmp_path_factory.getbasetemp())
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _verify_signatures_once() -> Iterator[None]:
+    """Tests replay the same logs again and again, and a third of that time would go into signatures."""
+    verify = lru_cache(maxsize=4096)(Ed25519Verifier().verify)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Ed25519Verifier, "verify", staticmethod(verify))
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -16,7 +16,13 @@ DAY_S = 86_400
 
 def readings_s() -> list[float]:
     loop_s = asyncio.get_running_loop().time()
-    return [loop_s, time.monotonic(), boot_clock_ms() / 1e3, wall_clock_ms() / 1e3, utc_now().timestamp()]
+    return [
+        loop_s,
+        time.monotonic(),
+        boot_clock_ms() / 1e3,
+        wall_clock_ms() / 1e3,
+        utc_now().timestamp(),
+    ]
 
 
 async def test_all_clocks_advance_together(clock: Clock) -> None:

@@ -15,6 +15,7 @@ from controller.config.sections import (
 )
 from controller.features import access, attestation, commands, nodes
 from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import LINK_STATE
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
 from tests.unit.controller.harness import Controller, ScriptedLinks, config_of
@@ -85,7 +86,7 @@ class Directory:
 
 
 def link_state(controller: Controller, node: str) -> Any:
-    return controller.body(ROOT, f"nodes/{node}", "link_state")
+    return controller.body(ROOT, f"nodes/{node}", LINK_STATE)
 
 
 async def recorded_of(controller: Controller, node: str) -> Any:

@@ -32,7 +32,7 @@ from federation.events.aspects import (
     NODE_SPEC,
     PLACEMENT,
 )
-from federation.events.identifiers import Key
+from federation.events.identifiers import Aspect, Key
 from federation.rules.bounds import KnownInvalidations
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
@@ -282,7 +282,7 @@ class Controller:
         """Registers a node."""
 
         def decide(proposal: Proposal) -> None:
-            facts: dict[Any, Any] = {
+            facts: dict[Aspect, Any] = {
                 EXISTENCE: facts_pb2.Existence(exists=True),
                 PLACEMENT: facts_pb2.Placement(domain=domain, epoch=epoch),
                 NODE_SPEC: node_pb2.NodeSpec(),
@@ -340,7 +340,7 @@ class Controller:
 
     # Its state.
 
-    def body(self, domain: str, subject: str, aspect: Any) -> Any:
+    def body(self, domain: str, subject: str, aspect: Aspect) -> Any:
         """Returns the value of a fact, or None."""
         winner = self.state.winner(Key(domain, subject, aspect))
         return winner.body() if winner is not None else None

@@ -27,6 +27,8 @@ from controller.features import (
 )
 from controller.pki.signing import Ed25519Signer
 from controller.rpc.host import Feature
+from federation.events.aspects import ACTUAL_STATE
+from federation.events.identifiers import Aspect
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
@@ -110,7 +112,7 @@ async def refusal(call: Any) -> tuple[grpc.StatusCode, error_details_pb2.ErrorIn
     return caught.value.code(), info, status.message
 
 
-async def report(root: Controller, body: Any, aspect: str = "actual_state") -> None:
+async def report(root: Controller, body: Any, aspect: Aspect = ACTUAL_STATE) -> None:
     """Writes what the node n1 reports."""
     await root.replica.journal().submit(
         lambda p: p.write(ROOT, "nodes/n1", aspect, body, principal="node:n1")

@@ -6,13 +6,12 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tests.unit.controller.harness import Controller
-
 from controller.fleet.facts import timestamp
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.harness import Controller
 from tools.lab.waiting import until
 
 DISCONNECTED = connectivity_pb2.CONNECTIVITY_MODE_DISCONNECTED

@@ -11,8 +11,6 @@ import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.field_mask_pb2 import FieldMask
-from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal, root_served
 
 from controller.config.sections import AccessSection
 from controller.fleet.attestation.baseline import Baseline
@@ -35,6 +33,8 @@ from souverix.v1 import (
 )
 from tests.federation_fixture import ROOT
 from tests.unit.controller.fleet.attestation.attestations import KEY, expected, said, value
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import until
 
 VERIFIED = supply_chain_pb2.INTEGRITY_STATE_VERIFIED

@@ -4,8 +4,6 @@ import hashlib
 
 import grpc
 from google.protobuf.field_mask_pb2 import FieldMask
-from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import refusal
 
 from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, INVENTORY, LINK_STATE
 from federation.events.identifiers import Aspect
@@ -17,6 +15,8 @@ from souverix.v1 import (
     reconnect_pb2,
     supply_chain_pb2,
 )
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
 
 
 async def create_nodes(root: Controller, *creations: node_pb2.CreateNodeRequest) -> None:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.unit.controller.agent_controllers import CONTROLLER
-from tests.unit.controller.harness import Controller
-
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ATTESTATION
@@ -14,6 +11,8 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.agent_proofs import Attester, extended, statement_message
 from souverix.v1 import attestation_pb2, supply_chain_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import CONTROLLER
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tools.lab.waiting import until
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from tests.unit.controller.harness import Controller
-
 from federation.events.codec import ASPECTS
 from tests.federation_fixture import ROOT
+from tests.unit.controller.harness import Controller
 from tests.unit.node.made_up import NODE
 from tools.lab.waiting import until
 

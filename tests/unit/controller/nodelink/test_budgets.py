@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.controller.agent_controllers import Directory, recorded_of
-from tests.unit.controller.harness import Controller
 
 from controller.nodelink import report_events
 from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS, LINK_STATE
@@ -21,6 +19,8 @@ from souverix.agent.v1.nodelink_pb2 import Report
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory, recorded_of
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.report_steps import inventory, reports_written
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, batch_of
 from tools.lab.waiting import until

@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.controller.agent_controllers import CONTROLLER, Directory, key_of
-from tests.unit.controller.harness import Controller
 
 from controller.nodelink import duplicate_agents
 from controller.nodelink.duplicate_agents import DuplicateAgents
@@ -21,6 +19,8 @@ from souverix.trust.identity import Kind
 from souverix.v1 import connectivity_pb2, reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import CONTROLLER, Directory, key_of
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
 from tools.lab.waiting import until
 

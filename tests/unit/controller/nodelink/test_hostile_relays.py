@@ -10,8 +10,6 @@ from typing import Any, Literal
 
 import grpc.aio
 import pytest
-from tests.unit.controller.agent_controllers import CONTROLLER, Directory
-from tests.unit.controller.harness import Controller
 
 from federation.events.aspects import ACTUAL_STATE, AGENT_KEY, NODE_SPEC, RETURN_INCIDENT
 from federation.writes.placement import move_node
@@ -29,6 +27,8 @@ from souverix.trust.identity import Kind
 from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import CONTROLLER, Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import EXPIRED, SUCCEEDED, issue, lasting, reached
 from tests.unit.controller.nodelink.real_agents import fact, give_way
 from tests.unit.node.made_up import NODE, command, running_agent

@@ -7,8 +7,6 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.unit.controller.agent_controllers import CONTROLLER, Directory
-from tests.unit.controller.harness import Controller
 
 from controller.eventlog.sqlite_log import SqliteMastershipLease
 from controller.nodelink.connectivity import COMMITS_BURST, COMMITS_PER_S
@@ -20,6 +18,8 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import CONTROLLER, Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tools.lab.waiting import until
 

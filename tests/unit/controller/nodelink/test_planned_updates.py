@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from google.protobuf.struct_pb2 import Struct
-from tests.unit.controller.harness import Controller
 
 from controller.fleet.twin.configuration_drift import configuration_hash
 from federation.events.aspects import ACTUAL_STATE, ATTESTATION_BASELINE
@@ -13,6 +12,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.agent_proofs import extended
 from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, node_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.attestation_steps import (
     CHANGED,
     FAILED,

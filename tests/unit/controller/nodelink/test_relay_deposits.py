@@ -9,8 +9,6 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.unit.controller.agent_controllers import key_of, recorded_of
-from tests.unit.controller.harness import Controller
 
 from controller.nodelink.relay.stream import MAX_ANSWERS
 from federation.events.aspects import ACTUAL_STATE, RETURN_INCIDENT
@@ -18,6 +16,8 @@ from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import end_message
 from souverix.v1 import observation_pb2, reconnect_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import key_of, recorded_of
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_of, report
 from tools.lab.waiting import DEADLINE_S, until
 

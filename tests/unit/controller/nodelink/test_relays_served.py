@@ -5,8 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tests.unit.controller.agent_controllers import link_state, recorded_of
-from tests.unit.controller.harness import Controller
 
 from controller.nodelink.relay.stream import (
     MAX_ANSWERS,
@@ -19,6 +17,8 @@ from souverix.agent.v1 import nodelink_pb2, relay_pb2
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
 from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import link_state, recorded_of
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay, report
 from tools.lab.waiting import until
 

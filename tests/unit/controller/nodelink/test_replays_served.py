@@ -76,6 +76,7 @@ async def test_a_return_is_told_from_its_admission_to_its_end(served: Controller
     assert not replay.HasField("end_time")
     assert not replay.HasField("rate_per_s")
 
+    await served.clock.advance(seconds=1)
     await agent.say(replay_chunk=agent.chunk(1, *reports(3)))
     await agent.hear("lock_released")
     (replay,) = (await listed(served)).reconnects

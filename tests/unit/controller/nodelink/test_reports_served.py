@@ -7,8 +7,6 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from tests.unit.controller.agent_controllers import Directory
-from tests.unit.controller.harness import Controller
 
 import controller.nodelink.reports as under_test
 from controller.nodelink.report_events import highest_report
@@ -24,6 +22,8 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import node_pb2, observation_pb2
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.report_steps import inventory, reports_written
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tools.lab.waiting import until

@@ -6,8 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.controller.agent_controllers import Directory
-from tests.unit.controller.harness import Controller
 
 from federation.events.aspects import AGENT_KEY
 from souverix.agent.v1 import nodelink_pb2
@@ -16,6 +14,8 @@ from souverix.trust.files import Credentials
 from souverix.v1 import reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 
 pytestmark = pytest.mark.usefixtures("outside")

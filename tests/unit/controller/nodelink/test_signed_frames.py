@@ -6,8 +6,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.unit.controller.agent_controllers import Directory, key_of
-from tests.unit.controller.harness import Controller
 
 from federation.events.aspects import ACTUAL_STATE
 from souverix.agent.v1 import nodelink_pb2
@@ -17,6 +15,8 @@ from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory, key_of
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent, ScriptedRelay
 
 pytestmark = pytest.mark.usefixtures("outside")

@@ -12,8 +12,6 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from tests.unit.controller.agent_controllers import Directory, key_of
-from tests.unit.controller.harness import Controller
 
 from controller.fleet.lifecycle.stages import Trigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, transit
@@ -28,6 +26,8 @@ from souverix.trust.identity import Kind
 from souverix.v1 import command_pb2, lifecycle_pb2, node_pb2, reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory, key_of
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.command_steps import deliveries, issue, reached
 from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
 from tools.lab.waiting import DEADLINE_S, until

@@ -8,8 +8,6 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.unit.controller.agent_controllers import Directory, key_of, recorded_of
-from tests.unit.controller.harness import Controller
 
 from controller.auth.active_calls import ClientRefused
 from controller.pki.signing import Ed25519Signer
@@ -29,6 +27,8 @@ from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
 from tests.certificates import CertificateTree
 from tests.federation_fixture import ROOT
+from tests.unit.controller.agent_controllers import Directory, key_of, recorded_of
+from tests.unit.controller.harness import Controller
 from tests.unit.controller.nodelink.scripted_links import (
     ScriptedAgent,
     ScriptedRelay,

@@ -11,8 +11,6 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import root_served
 
 from controller.auth.caller import Caller
 from controller.features.attention.api import AttentionService
@@ -58,6 +56,8 @@ from souverix.v1 import (
     reconnect_pb2,
 )
 from tests.federation_fixture import ROOT, MemoryController
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 ZONE = "edge-a1"

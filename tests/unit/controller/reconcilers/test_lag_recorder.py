@@ -8,8 +8,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.unit.controller.harness import Controller
-from tests.unit.controller.single_controllers import hand_over, zone_served
 
 from controller.features.domains import lag_recorder, point_history
 from controller.features.domains.lag_recorder import LagRecorder
@@ -18,6 +16,8 @@ from federation.sync.lag import SyncDebt
 from federation.sync.phases import Phase
 from federation.sync.settings import PeerRole
 from souverix.v1 import authority_pb2
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import hand_over, zone_served
 from tools.lab.waiting import until
 
 PARENT = "global-control"
