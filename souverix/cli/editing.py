@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,6 +26,8 @@ def add_edit(kind: Resource) -> None:
     """Adds `edit KIND NAME`."""
 
     def run(session: Session, name: str, **given: Any) -> None:
+        import tempfile  # Not at the top: every command of a kind loads this module.
+
         _, before = kind.fetch(session, name)
         declared = kind.declared_fields(before)
         document = {part: declared.get(part, {}) for part in kind.json_parts}
