@@ -14,6 +14,7 @@ SOURCES := controller federation souverix tools tests hatch_build.py
 RUNNABLE := .venv/.runnable
 INSTALLED := .venv/.installed
 BROWSER_FILES := .tools/.browser-files
+DOCS_INSTALLED := .venv/.docs-installed
 GENERATED := .venv/.generated
 TOOLS := .tools/.complete
 
@@ -111,11 +112,14 @@ demo-check: setup $(TOOLS) ## run the demo and the tour as tests, and exit; STEP
 pictures: setup $(TOOLS) ## make a picture of every page of the console: make pictures TO=build/pictures
 	$(BIN)/python -m tests.pictures $(TO)
 
-docs: setup ## build the documentation, with its generated reference, into build/docs/site; needs npm
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ./client -e '.[docs]'
+$(DOCS_INSTALLED): $(INSTALLED)
+	$(PIP_INSTALL) -e ./client -e '.[docs]'
+	touch $@
+
+docs: setup $(DOCS_INSTALLED) ## build the documentation, with its generated reference, into build/docs/site; needs npm
 	$(BIN)/python -m tools.docs
 
-constraints: setup ## update constraints.txt with the versions in .venv
+constraints: setup $(DOCS_INSTALLED) ## update constraints.txt with the versions in .venv
 	{ sed -n 1p constraints.txt; $(BIN)/pip freeze --exclude-editable; } > constraints.new
 	mv constraints.new constraints.txt
 
