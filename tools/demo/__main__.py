@@ -37,7 +37,7 @@ PREPARATION = (
 TO_TRY = """\
 souverixctl get overview
 souverixctl get attention
-souverixctl describe node edge-7
+souverixctl describe node edge-7 --summary
 souverixctl command ping --domain edge-zone-a1 --wait
 
 # Cut a zone off, change one policy on both sides, and heal the link.
