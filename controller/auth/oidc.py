@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 MAX_CACHED: Final = 4096
 
 #: Seconds between checks of the key file. Tokens of a removed key are refused within this time.
-LOOK_S: Final = 1.0
+RELOAD_INTERVAL_S: Final = 1.0
 
 _SCHEME: Final = "bearer "
 
@@ -72,7 +72,7 @@ class OidcAuthenticator:
         """Reloads the key file when it changes, until cancelled, and ends calls with tokens of removed keys."""
         self._log_skipped_keys()
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(RELOAD_INTERVAL_S)
             self._reload_keys()
 
     def _reload_keys(self) -> None:

@@ -49,7 +49,7 @@ STOP_TIMEOUT_S = 5.0
 RESTART_PAUSE_S = 0.1
 LONGEST_RESTART_PAUSE_S = 10.0
 """Pauses before restarts double up to this, so that a broken disk does not cause a busy loop."""
-STEADY_S = 30.0
+STABLE_AFTER_S = 30.0
 """If etcd ran for this long before it died, the pauses start again with the shortest one."""
 SNAPSHOT_COUNT = 2_000
 """Requests between two snapshots. etcd keeps these and 5,000 more in memory."""
@@ -168,7 +168,7 @@ class EmbeddedEtcd:
                 status = await process.wait()
                 self._process = None
                 _log.warning("embedded etcd exited with status %d: %s", status, self._last_output())
-            if time.monotonic() - started_s > STEADY_S:
+            if time.monotonic() - started_s > STABLE_AFTER_S:
                 pauses.reset()
             await asyncio.sleep(pauses.next_s())
             try:

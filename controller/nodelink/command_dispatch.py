@@ -50,7 +50,7 @@ from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
 from controller.nodelink.session_states import SessionState
 from controller.replica.journal import Journal
-from controller.replica.recovery import LOOK_S
+from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit, submissions
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -211,7 +211,7 @@ class Dispatcher:
         self._wake.clear()
         timeout_s = None if due_ms is None else max(0.0, (due_ms - self._clock.now_ms()) / 1000)
         if not self._knows_past:
-            timeout_s = LOOK_S
+            timeout_s = POLL_INTERVAL_S
         try:
             async with asyncio.timeout(timeout_s):
                 await self._wake.wait()

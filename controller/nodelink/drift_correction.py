@@ -16,7 +16,7 @@ from controller.nodelink.links import Links
 from controller.nodelink.planned_updates import PlannedApply, record_planned_updates
 from controller.nodelink.session_states import SessionState
 from controller.replica.journal import Journal
-from controller.replica.recovery import LOOK_S
+from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
 from controller.scheduling.work_queue import WorkQueue
 from controller.telemetry import catalogue
@@ -80,7 +80,7 @@ class DriftCorrector:
         self._nodes.clear()
         # A controller whose log was set back would send what was desired then. The links do not tell when this is over.
         while not self._replica.steady_clock.has_recovered():  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         with self._replica.changes.listen(self._on_commit):
             self._desired = DesiredStates(self._replica.state)
             for link in self._links:

@@ -20,7 +20,7 @@ from souverix.trust.keys import new_tls_key, to_pem
 _log = logging.getLogger(__name__)
 
 #: Seconds between checks whether the renewal is due. A third of the lifetime is left then.
-LOOK_S = 10.0
+CHECK_INTERVAL_S = 10.0
 
 
 class OwnRenewal:
@@ -46,7 +46,7 @@ class OwnRenewal:
                     _log.error(
                         "failed to renew the controller's certificate", extra={"error": str(error)}
                     )
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
     def _is_due(self) -> bool:
         leaf, now = self._credentials.current.leaf, self._issuer.now()

@@ -23,7 +23,7 @@ _log = logging.getLogger(__name__)
 
 #: Interval in seconds between two checks of the log's size. The writes of one second are at most a tenth of the
 #: smallest budget in use.
-LOOK_S = 2.0
+INTERVAL_S = 2.0
 
 #: Pause in seconds after a failure, such as a full disk or an unavailable etcd.
 RETRY_S = 15.0
@@ -61,7 +61,7 @@ class Compaction:
         """Compacts the log regularly, until cancelled."""
         await self._replica.replayed()
         while True:
-            pause_s = LOOK_S
+            pause_s = INTERVAL_S
             try:
                 await self.run_once()
             except (Fenced, HeadMoved, JournalClosed) as error:

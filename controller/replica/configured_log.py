@@ -54,8 +54,8 @@ def _make_private(directory: Path) -> None:
         if not directory.is_dir():
             raise
         # A volume of a container can belong to root. The umask keeps the files in it private.
-        facts = {"directory": str(directory), "error": error.strerror}
-        _log.warning("data directory is readable by other users", extra=facts)
+        fields = {"directory": str(directory), "error": error.strerror}
+        _log.warning("data directory is readable by other users", extra=fields)
 
 
 def _access(config: ControllerConfig) -> Access:

@@ -32,7 +32,7 @@ from controller.eventlog.errors import (
     LogUnavailable,
 )
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Log, Mastership
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from controller.telemetry.commits import CommitTelemetry
 from federation.events.chain import Signer
 from federation.events.clock import HybridClock
@@ -195,7 +195,7 @@ class Journal:
     async def close(self) -> None:
         """Stops writing. Refuses the requests that still wait."""
         self._fail(JournalClosed("this replica is no longer the master"))
-        await end(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         try:

@@ -21,11 +21,11 @@ from federation.state.state import State
 _log = logging.getLogger(__name__)
 
 #: Interval in seconds between two requests for the log's end. The answers of a standby are at most about this old.
-ASK_INTERVAL_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 #: Age in seconds after which a replica's copy is called old. An etcd that elects a leader, or replaces a member,
 #: recovers sooner.
-OLD_AFTER_S = 10.0
+STALE_AFTER_S = 10.0
 
 
 class ReplicaStale(Exception):
@@ -53,7 +53,7 @@ class LogFreshness:
     @property
     def is_stale(self) -> bool:
         """Whether the copy is so old that answers must say so."""
-        return self.age_s > OLD_AFTER_S
+        return self.age_s > STALE_AFTER_S
 
     async def confirm(self) -> None:
         """Returns once this replica holds everything that was in the log at the time of the call. Raises `LogError`."""
@@ -71,7 +71,7 @@ class LogFreshness:
         was_stale = False
         while True:
             with contextlib.suppress(LogError, TimeoutError):
-                async with asyncio.timeout(OLD_AFTER_S):
+                async with asyncio.timeout(STALE_AFTER_S):
                     await self.confirm()
             if self.is_stale != was_stale:
                 was_stale = self.is_stale
@@ -83,7 +83,7 @@ class LogFreshness:
                     self._end_scopes()
                 else:
                     _log.info("event log reachable again")
-            await asyncio.sleep(ASK_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     @contextlib.asynccontextmanager
     async def unless_stale(self) -> AsyncIterator[None]:

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from controller.replica.journal import Journal
-from controller.replica.recovery import LOOK_S
+from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit
 from controller.replica.writes import write_audit
@@ -82,7 +82,7 @@ class Reconciler(ABC, Generic[K]):
         """Reconciles until cancelled, which is when the mastership ends."""
         # The links do not tell when the past is known, so this polls.
         while self.needs_recovery and not self.replica.steady_clock.has_recovered():  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         drafts: dict[K, Draft] = {}
         next_commit_s = 0.0
         self.queue.clear()

@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 #: Time in seconds after which the controller no longer waits for a parent that is not linked: a zone that is cut off
 #: decides alone.
-UNREACHED_S = 10.0
+PARENT_TIMEOUT_S = 10.0
 
 #: Interval in seconds between two checks.
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
 class Recovery:
@@ -29,16 +29,16 @@ class Recovery:
         self._has_given_back = has_given_back
         self._now_s = now_s
         self._unlinked_since_s: float | None = None
-        self._is_known = False
+        self._is_complete = False
 
-    def is_known(self) -> bool:
+    def is_complete(self) -> bool:
         """Returns whether the past is recovered, as far as this can be found out. Once true, it stays true."""
-        if not self._is_known:
+        if not self._is_complete:
             given_back = self._has_given_back()
             if given_back is not None:
-                self._unlinked_since_s, self._is_known = None, given_back
+                self._unlinked_since_s, self._is_complete = None, given_back
             elif self._unlinked_since_s is None:
                 self._unlinked_since_s = self._now_s()
             else:
-                self._is_known = self._now_s() - self._unlinked_since_s >= UNREACHED_S
-        return self._is_known
+                self._is_complete = self._now_s() - self._unlinked_since_s >= PARENT_TIMEOUT_S
+        return self._is_complete

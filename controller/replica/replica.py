@@ -47,7 +47,7 @@ from controller.replica.log_freshness import LogFreshness
 from controller.replica.retrying_commits import RETRY_S, MasterTask, reappend_all, run_with_retries
 from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
-from controller.scheduling.tasks import end, finish
+from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted
 from controller.telemetry.gc_tuning import GC_TUNER
 from federation.events.identifiers import Identity, Origin
 from federation.rules.bounds import KnownInvalidations
@@ -248,7 +248,7 @@ class Replica:
             await self._open()
             await self._run_elections()
         finally:
-            await finish(self.store.close())
+            await run_uninterrupted(self.store.close())
 
     async def _run_elections(self) -> None:
         witness = asyncio.create_task(
@@ -265,7 +265,7 @@ class Replica:
                     with contextlib.suppress(LogError):
                         await lease.release()
         finally:
-            await end(witness, nodes, freshness)
+            await cancel_and_wait(witness, nodes, freshness)
 
     async def _open(self) -> None:
         self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
@@ -403,11 +403,11 @@ class Replica:
             await self._cancel_campaign(campaign)
             raise
         finally:
-            await end(follower)
+            await cancel_and_wait(follower)
 
     async def _cancel_campaign(self, campaign: asyncio.Task[MastershipLease]) -> None:
         """Ends a campaign that is no longer needed. Releases the mastership if the campaign won it meanwhile."""
-        await end(campaign)
+        await cancel_and_wait(campaign)
         if not campaign.cancelled() and campaign.exception() is None:
             with contextlib.suppress(LogError):
                 await campaign.result().release()
@@ -486,7 +486,7 @@ class Replica:
             try:
                 await journal.close()
             finally:  # A replica that is stopped can be cancelled again meanwhile.
-                await end(*tasks, lost, unblocked)
+                await cancel_and_wait(*tasks, lost, unblocked)
             _log.log(level, "mastership ended")
 
     async def _known_head(self) -> Head:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 #: Interval in seconds between two searches for old segments. History is kept for days, so a few minutes do not matter.
-LOOK_S = 300.0
+INTERVAL_S = 300.0
 
 #: Number of segments that are shortened together, some 64 MiB of commits.
 SEGMENTS_AT_ONCE = 16
@@ -78,7 +78,7 @@ class Retention:
                 await self.run_once(self._replica.steady_clock.now_ms(), boot_clock_ms())
             except (LogError, OSError) as error:
                 _log.error("failed to remove old events", extra={"error": str(error)})
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(INTERVAL_S)
 
     async def run_once(self, now_ms: int, boot_ms: int) -> None:
         """Does all that is due at a time in milliseconds since the epoch and since the machine started, unless another

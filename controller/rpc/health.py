@@ -22,7 +22,7 @@ LIVENESS = "liveness"
 
 #: Interval between two checks of the replica's freshness, in seconds. Shorter than the precision of that
 #: freshness.
-LOOK_INTERVAL_S = 1.0
+CHECK_INTERVAL_S = 1.0
 
 #: How long a replica may take to answer, in seconds.
 ANSWER_TIMEOUT_S = 10.0
@@ -71,7 +71,7 @@ class HealthStatus:
     async def run(self) -> None:
         """Keeps the reported status up to date until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             if (
                 self._reported_stale is not None
                 and self._reported_stale != self._freshness.is_stale

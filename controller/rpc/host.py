@@ -29,7 +29,7 @@ from controller.replica.retention import Retention
 from controller.rpc.calls import RefusalAudit
 from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, Part
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.links import Links
 from controller.sync.payload_rights import PayloadRights
 from controller.sync.payloads import PayloadsOfParent
@@ -184,7 +184,7 @@ class Host:
 
     async def stop(self) -> None:
         """Stops the components, then streams and calls, then the replica: calls in progress may still write."""
-        await end(*self._tasks)
+        await cancel_and_wait(*self._tasks)
         for stop in self._on_stop:
             await stop()
         self.relay_links.stop()
@@ -192,7 +192,7 @@ class Host:
         await self.payloads.stop()
         await self.payload_rights.stop()
         await self.listeners.stop()
-        await end(*self._replica_tasks)
+        await cancel_and_wait(*self._replica_tasks)
 
     async def _open(self) -> None:
         await self.listeners.report_alive()

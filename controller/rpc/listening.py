@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 
 from controller.rpc.calls import CallInterceptor
-from controller.scheduling.tasks import finish
+from controller.scheduling.tasks import run_uninterrupted
 from souverix.settings.addresses import NOT_BOUND
 
 #: Maximum message size of any call, in bytes. Large enough for the largest event, a page of resources, or a
@@ -91,5 +91,5 @@ async def listen(
         port = 0
     if not port:
         raise OSError(f"{setting} {address} {NOT_BOUND}")
-    await finish(server.start())
+    await run_uninterrupted(server.start())
     return port

@@ -40,7 +40,7 @@ from souverix.internal.v1 import event_pb2
 
 #: Maximum number of commits read for one answer. This takes some seconds; then the caller continues with a
 #: page token.
-MAX_LOOKS = 4096
+MAX_COMMITS_READ = 4096
 
 #: Maximum bytes of commits read for one answer.
 MAX_READ_BYTES = 256 * 1024 * 1024
@@ -165,7 +165,9 @@ class PastReader:
         if commit is not None:
             self._commits.move_to_end(offset)
             return commit
-        if self._is_limited and (self._commits_read >= MAX_LOOKS or self._bytes >= MAX_READ_BYTES):
+        if self._is_limited and (
+            self._commits_read >= MAX_COMMITS_READ or self._bytes >= MAX_READ_BYTES
+        ):
             raise OutOfReach
         found = await self._replica.read_commits(offset, 1)
         if not found or found[0].offset != offset:

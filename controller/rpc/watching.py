@@ -35,7 +35,7 @@ MAX_WATCH_AGE_S = 3600.0
 BOOKMARK_INTERVAL_S = 10.0
 
 #: Time between two polls for changes that no commit causes, in seconds.
-LOOK_INTERVAL_S = 1.0
+POLL_INTERVAL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +148,7 @@ class Watch(Generic[R]):
                     if step is not None:
                         yield step
                         bookmark = now()  # It tells that these changes are complete.
-                poll = now() + LOOK_INTERVAL_S
+                poll = now() + POLL_INTERVAL_S
             if now() >= bookmark:
                 bookmark = now() + BOOKMARK_INTERVAL_S
                 yield Step(token)

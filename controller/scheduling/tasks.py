@@ -12,7 +12,7 @@ from typing import Any
 CANCEL_AGAIN_S = 0.2
 
 
-async def end(*tasks: asyncio.Future[Any]) -> None:
+async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
     """Cancels tasks and waits until all have ended. Ignores what they raise."""
     left = {task for task in tasks if not task.done()}
     while left:
@@ -26,7 +26,7 @@ async def end(*tasks: asyncio.Future[Any]) -> None:
             task.exception()
 
 
-async def finish(work: Coroutine[Any, Any, None]) -> None:
+async def run_uninterrupted(work: Coroutine[Any, Any, None]) -> None:
     """Waits for short work that must not be interrupted, even if the caller is cancelled. Raises its errors."""
     task = asyncio.create_task(work)
     while not task.done():

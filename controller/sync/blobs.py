@@ -42,7 +42,7 @@ from souverix.v1 import observation_pb2
 _log = logging.getLogger(__name__)
 
 #: Number of chunks requested from one peer at once. They take at most 16 MiB of its memory while they wait to be sent.
-ASKED_AT_ONCE = 64
+MAX_IN_FLIGHT = 64
 
 #: Maximum number of chunks to request later from one peer. Only a broken peer would name more, because its store cannot
 #: hold them.
@@ -52,7 +52,7 @@ MAX_QUEUED = 65_536
 MAX_AWAITED = 65_536
 
 #: Pause in seconds before a chunk that could not be stored is requested again. Each request transfers the chunk again.
-ASK_AGAIN_S = 5.0
+RETRY_S = 5.0
 
 #: Number of nodes whose inventories are compared with the store at once, so that other work can run in between.
 NODES_COMPARED_AT_ONCE = 500
@@ -120,7 +120,7 @@ class BlobExchange:
 
     def on_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
         """Answers a peer's request for chunks."""
-        wanted = [Owned(want.domain, digest) for digest in want.digests[:ASKED_AT_ONCE]]
+        wanted = [Owned(want.domain, digest) for digest in want.digests[:MAX_IN_FLIGHT]]
         self._spawn(self._answer(driver, want.domain, wanted))
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
@@ -180,7 +180,7 @@ class BlobExchange:
             requests.waits = True
             self._spawn(self._request_later(driver, requests))
             return
-        batch = list(islice(requests.queued, ASKED_AT_ONCE - len(requests.in_flight)))
+        batch = list(islice(requests.queued, MAX_IN_FLIGHT - len(requests.in_flight)))
         for owned in batch:
             del requests.queued[owned]
         requests.in_flight.update(batch)
@@ -194,7 +194,7 @@ class BlobExchange:
         return any(wait.data is Limited.BLOBS for wait in waits)
 
     async def _request_later(self, driver: SessionDriver, requests: _Requests) -> None:
-        await asyncio.sleep(ASK_AGAIN_S)
+        await asyncio.sleep(RETRY_S)
         requests.waits = False
         self._request(driver, requests)
 
@@ -206,7 +206,7 @@ class BlobExchange:
         requests.in_flight.discard(owned)
         self._request(driver, requests)
         if not stored and not chunk.missing:
-            await asyncio.sleep(ASK_AGAIN_S)
+            await asyncio.sleep(RETRY_S)
             self._request(driver, requests, [owned])
             return
         requests.expected.discard(owned)

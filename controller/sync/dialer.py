@@ -15,7 +15,7 @@ import grpc
 from controller.config.sections import ParentSection
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
 from federation.state.names import is_declined
@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 DEFAULT_FREQUENCY_S = 900.0
 
 #: A session that lasted longer, in seconds, was stable. When it ends, the back-off starts from the beginning.
-STEADY_S = 10.0
+STABLE_AFTER_S = 10.0
 
 #: Maximum pause in seconds between two attempts to reach the parent on a periodic or opportunistic link.
 PROBE_S = 15.0
@@ -127,7 +127,7 @@ class Dialer:
             if strategy_of(self._replica) != strategy:
                 continue
             self._address_index += 1
-            if ended.lasted_s > STEADY_S:
+            if ended.lasted_s > STABLE_AFTER_S:
                 attempt = 0
             delay_ms = ended.retry_after_ms or self._backoff.delay_ms(attempt, random.random())  # noqa: S311 jitter
             attempt += 1
@@ -153,7 +153,7 @@ class Dialer:
                     return current.task.result()
                 current = await self._switch_certificate(current, journal, strategy)
         finally:
-            await end(current.task)
+            await cancel_and_wait(current.task)
 
     def _begin(self, journal: Journal, strategy: Strategy) -> _Attempt:
         reloaded = self._replica.credentials
@@ -184,14 +184,14 @@ class Dialer:
         finally:
             live.cancel()
         if not successor.driver.live.is_set():
-            await end(successor.task)
+            await cancel_and_wait(successor.task)
             await asyncio.wait({current.task}, timeout=CHANGE_OVER_TIMEOUT_S)
             self._renewed.set()
             return current
         await self._links.wait_until_drained(current.driver)
         _log.info("switched the parent link to the renewed certificate")
         current.driver.close(sync_pb2.GOODBYE_REASON_REPLACED, "the certificate was renewed")
-        await end(current.task)
+        await cancel_and_wait(current.task)
         return successor
 
     def _driver(self, journal: Journal, strategy: Strategy) -> SessionDriver:
@@ -240,7 +240,7 @@ class Dialer:
                     with self._replica.changes.listen(end_when_changed):
                         close = await driver.run(_frames(call))
                 finally:
-                    await end(sender)
+                    await cancel_and_wait(sender)
                     call.cancel()
         finally:
             self._links.ended(driver, close.message)

@@ -21,7 +21,7 @@ from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.replica.journal import Committed, Journal
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.comparing import StreamComparison
 from controller.telemetry.sessions import SessionTrace
 from federation.errors import InvalidWrite, PeerError
@@ -197,7 +197,7 @@ class SessionDriver:
                 await asyncio.wait({receiving}, timeout=GOODBYE_TIMEOUT_S)
             finally:
                 self._trace.over()
-                await end(*self._tasks)
+                await cancel_and_wait(*self._tasks)
         return self.closed or Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the connection was lost")
 
     @property

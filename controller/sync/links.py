@@ -31,14 +31,14 @@ _log = logging.getLogger(__name__)
 
 #: Interval in seconds at which an operator's sync request tries an unreachable parent again. It is short, because a
 #: person waits.
-ASK_AGAIN_S = 2.0
+REDIAL_INTERVAL_S = 2.0
 
 #: Interval in seconds at which an operator's sync request reports its progress.
 PROGRESS_S = 0.1
 
 #: Maximum time in seconds for which a peer keeps two sessions while it changes to a new certificate: as long as a write
 #: may take.
-CHANGE_OVER_S = 10.0
+DRAIN_TIMEOUT_S = 10.0
 
 #: Interval in seconds between two checks whether the earlier session is still in use: some round trips of a slow link.
 QUIET_S = 1.0
@@ -177,11 +177,11 @@ class Links:
         else:
             _inherit_in_sync_period(earlier, driver)
             loop = asyncio.get_running_loop()
-            loop.call_later(CHANGE_OVER_S, earlier.close, reason, message)
+            loop.call_later(DRAIN_TIMEOUT_S, earlier.close, reason, message)
 
     async def wait_until_drained(self, driver: SessionDriver) -> None:
         """Returns when a replaced session is no longer in use, or after CHANGE_OVER_S seconds."""
-        for _ in range(int(CHANGE_OVER_S / QUIET_S)):
+        for _ in range(int(DRAIN_TIMEOUT_S / QUIET_S)):
             # Frames that the other side sent before it learned of the new session may still arrive.
             await asyncio.sleep(QUIET_S)
             if not self._forwards.is_busy(driver):
@@ -295,7 +295,7 @@ class Links:
         dial_at_s = loop.time()
         while (now := loop.time()) < end:
             if self.parent is None and now >= dial_at_s:
-                dial_at_s = now + ASK_AGAIN_S
+                dial_at_s = now + REDIAL_INTERVAL_S
                 self.dial_now()
             view = self.peers()[0]
             yield view

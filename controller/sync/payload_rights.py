@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection
 from controller.fleet.supply.content_rights import may_have
 from controller.replica.owners import Owned, Owners
 from controller.replica.replica import Replica
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from souverix.payloads.errors import PayloadAbsent, PayloadError, PayloadUnavailable
 from souverix.v1 import payload_pb2
 
@@ -74,7 +74,7 @@ class PayloadRights:
 
     async def stop(self) -> None:
         """Ends the questions to the parent."""
-        await end(*self._questions.values())
+        await cancel_and_wait(*self._questions.values())
 
     async def _ask(self, ask_parent: AskParent, digest: str) -> str:
         try:

@@ -18,7 +18,7 @@ from souverix.trust.channels import ClientTls, open_channel
 from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc
 
 #: Longest wait for the owners of a payload, in seconds: new connections over a few satellite links, one after another.
-ASK_TIMEOUT_S = 20.0
+REQUEST_TIMEOUT_S = 20.0
 
 
 class PayloadsOfParent:
@@ -55,7 +55,7 @@ class PayloadsOfParent:
             async with open_channel(address, OPTIONS, self._tls()) as channel:
                 stub = payload_pb2_grpc.PayloadServiceStub(channel)
                 reply: payload_pb2.GetPayloadOwnersResponse = await stub.GetPayloadOwners(
-                    request, timeout=ASK_TIMEOUT_S
+                    request, timeout=REQUEST_TIMEOUT_S
                 )
         except grpc.aio.AioRpcError as error:
             return payload_pb2.GetPayloadOwnersResponse(problem=f"{address}: {error.details()}")

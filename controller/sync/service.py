@@ -15,7 +15,7 @@ from controller.errors.exceptions import JournalClosed
 from controller.replica.children import refused_children
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.driver import GOODBYE_TIMEOUT_S, SessionDriver
 from controller.sync.links import Links
 from federation.sync.session import Session
@@ -137,7 +137,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             while (frame := await driver.outgoing.get()) is not None:
                 yield sync_pb2.ConnectResponse(frame=frame)
         finally:
-            await end(running)
+            await cancel_and_wait(running)
 
     def _possible_peers(self) -> dict[str, str]:
         """Returns the children that may be at the other end: with TLS, the one that the certificate names."""

@@ -30,7 +30,7 @@ SEGMENT_COMMITS = 4
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(archived_log, "SEGMENT_COMMITS", SEGMENT_COMMITS)
-    monkeypatch.setattr(archived_log, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(archived_log, "REFRESH_INTERVAL_S", 0.0)
 
 
 async def opened(open_log: OpenLog, directory: Path) -> ArchivedLog:

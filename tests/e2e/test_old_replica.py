@@ -90,9 +90,9 @@ async def to_the_end(watch: Any) -> None:
 
 @pytest.fixture(autouse=True)
 def _soon_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_freshness, "OLD_AFTER_S", 1.5)
-    monkeypatch.setattr(log_freshness, "ASK_INTERVAL_S", 0.1)
-    monkeypatch.setattr(health, "LOOK_INTERVAL_S", 0.1)
+    monkeypatch.setattr(log_freshness, "STALE_AFTER_S", 1.5)
+    monkeypatch.setattr(log_freshness, "POLL_INTERVAL_S", 0.1)
+    monkeypatch.setattr(health, "CHECK_INTERVAL_S", 0.1)
 
 
 @contextlib.asynccontextmanager

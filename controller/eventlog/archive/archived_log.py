@@ -48,7 +48,7 @@ PAGE_BYTES = SEGMENT_BYTES
 
 #: Interval in seconds between two searches for missing files. After copying files, an operator need not restart
 #: anything.
-LOOK_AGAIN_S = 10.0
+REFRESH_INTERVAL_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,7 +344,7 @@ class ArchivedLog:
 
     async def _read_content(self, offset: int) -> SegmentContent:
         found = self._holding(offset)
-        if found is None and time.monotonic() - self._refreshed_s > LOOK_AGAIN_S:
+        if found is None and time.monotonic() - self._refreshed_s > REFRESH_INTERVAL_S:
             await self._refresh()
             found = self._holding(offset)
         if found is None:

@@ -29,7 +29,7 @@ from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from controller.rpc.watching import ResumeTokens
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from federation.events.identifiers import Lane
 from federation.sync.backoff import Backoff
 from souverix.internal.v1 import receivers_pb2
@@ -175,4 +175,4 @@ async def _batches(
                 return
             yield batch
     finally:
-        await end(following)
+        await cancel_and_wait(following)

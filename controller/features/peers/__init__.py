@@ -47,5 +47,5 @@ def _install_sync(host: Host) -> None:
     host.on_stop(sync.stop)
     host.run_on_master(links.budgets)
     replica.steady_clock.follow_parent(
-        links.parent_clock_ms, Recovery(links.parent_has_returned_streams).is_known
+        links.parent_clock_ms, Recovery(links.parent_has_returned_streams).is_complete
     )

@@ -23,7 +23,7 @@ from controller.replica.writes import write_audit
 from controller.rpc.blobs import check_digest
 from controller.rpc.services import Part
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.scheduling.tasks import end, finish
+from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted
 from controller.sync.bundle.exporting import ExportOptions, exporting
 from controller.sync.bundle.importing import Importer
 from controller.sync.bundle.ledger import Ledger
@@ -114,7 +114,7 @@ class BundleMethods(Part):
                         yield exporting_now()
                     volumes = running.result()
                 finally:
-                    await end(running)
+                    await cancel_and_wait(running)
                 yield exporting_now()
                 manifest = exporter.manifest
                 # Audit before sending: a client that has received everything may disconnect.
@@ -193,9 +193,9 @@ class BundleMethods(Part):
                         yield controller_pb2.ImportBundleResponse(progress=progress)
                     imported = running.result()
                 finally:
-                    await end(running)
+                    await cancel_and_wait(running)
                     if importer.imported is not None and not check_only:
-                        await finish(self._audit_import(caller, importer.imported))
+                        await run_uninterrupted(self._audit_import(caller, importer.imported))
             yield controller_pb2.ImportBundleResponse(result=imported)
 
     async def _order(self, request: controller_pb2.ExportBundleRequest) -> ExportOptions:

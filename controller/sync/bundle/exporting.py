@@ -16,7 +16,7 @@ from pathlib import Path
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.blobs import named_by
 from controller.sync.bundle.payloads import PayloadChoice
 from controller.sync.bundle.peers import BundlePeer
@@ -114,7 +114,7 @@ class Exporter:
                 writing = asyncio.create_task(self._write(runs))
             await writing
         finally:
-            await end(writing)
+            await cancel_and_wait(writing)
         return await asyncio.to_thread(self._writer.finish)
 
     async def _put_payload(self, digest: str) -> None:

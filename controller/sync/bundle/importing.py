@@ -24,7 +24,7 @@ from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.journal import Committed
 from controller.replica.owners import Owned
 from controller.replica.replica import Replica
-from controller.scheduling.tasks import finish
+from controller.scheduling.tasks import run_uninterrupted
 from controller.sync.bundle.ledger import Ledger
 from controller.sync.bundle.own_streams import OwnStreams
 from controller.sync.bundle.peers import BundlePeer, RingKeys, link_with, peer_of
@@ -167,7 +167,7 @@ class Importer:
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._payloads_of(manifest))
-        await finish(self._acknowledge(manifest, result))
+        await run_uninterrupted(self._acknowledge(manifest, result))
         return result
 
     def _check_manifest(self, manifest: bundle_pb2.Manifest) -> BundlePeer:
@@ -330,7 +330,7 @@ class Importer:
                 await self._settle_first(in_flight, result)
         finally:
             # The journal writes what it has received, even if nobody waits for the result.
-            await finish(_settle(in_flight, result))
+            await run_uninterrupted(_settle(in_flight, result))
 
     async def _propose(
         self, scope: LinkScope, second_pass: SecondPass, runs: Sequence[event_pb2.Run]

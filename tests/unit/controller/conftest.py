@@ -25,7 +25,7 @@ PAUSES_S: tuple[tuple[object, str, float], ...] = (
     (quarantine, "POLL_INTERVAL_S", 0.05),
     (connectivity, "SWEEP_INTERVAL_S", 0.1),
     (files_beside_log, "WITNESS_INTERVAL_S", 0.1),
-    (watching, "LOOK_INTERVAL_S", 0.1),
+    (watching, "POLL_INTERVAL_S", 0.1),
 )
 
 

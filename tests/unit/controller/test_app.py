@@ -62,12 +62,12 @@ def edit(federation: LocalFederation, old: str, new: str) -> None:
     path.write_text(text.replace(old, new))
 
 
-async def live(federation: LocalFederation, *duties: MasterTask) -> None:
+async def live(federation: LocalFederation, *master_tasks: MasterTask) -> None:
     """Lives as the process does, until something ends it."""
     async with asyncio.timeout(DEADLINE_S):
         async with running(load_config(federation.config_path("global"))) as replica:
-            for duty in duties:
-                replica.run_on_master(duty)
+            for master_task in master_tasks:
+                replica.run_on_master(master_task)
             await asyncio.Event().wait()
 
 
@@ -262,14 +262,14 @@ async def test_a_stop_before_anything_was_served_leaves_no_task(laid_out: LocalF
 
 
 @pytest.mark.usefixtures("outside")
-async def test_duties_end_although_a_slow_stop_is_cancelled_again(
+async def test_master_tasks_end_although_a_slow_stop_is_cancelled_again(
     laid_out: LocalFederation,
 ) -> None:
-    duties: list[asyncio.Task[Any] | None] = []
+    master_tasks: list[asyncio.Task[Any] | None] = []
     close = Journal.close
 
-    async def duty(_: Journal) -> None:
-        duties.append(asyncio.current_task())
+    async def master_task(_: Journal) -> None:
+        master_tasks.append(asyncio.current_task())
         await asyncio.Event().wait()
 
     async def close_slowly(journal: Journal) -> None:
@@ -278,17 +278,17 @@ async def test_duties_end_although_a_slow_stop_is_cancelled_again(
 
     with patch.object(Journal, "close", close_slowly):
         async with running(load_config(laid_out.config_path("global"))) as replica:
-            replica.run_on_master(duty)
-            await until(lambda: duties, "the duty")
-    assert duties[0] not in asyncio.all_tasks()
+            replica.run_on_master(master_task)
+            await until(lambda: master_tasks, "the master task")
+    assert master_tasks[0] not in asyncio.all_tasks()
 
 
 @pytest.mark.usefixtures("outside")
 async def test_what_ends_a_replicas_life_is_raised(laid_out: LocalFederation) -> None:
     async def failing(_: object) -> None:
-        raise RuntimeError("a duty failed")
+        raise RuntimeError("a master task failed")
 
-    with pytest.raises(RuntimeError, match="a duty failed"):
+    with pytest.raises(RuntimeError, match="a master task failed"):
         await live(laid_out, failing)
 
 

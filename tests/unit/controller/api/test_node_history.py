@@ -155,7 +155,7 @@ async def test_a_page_ends_where_reading_takes_long_and_the_next_goes_on(
     upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = await events(upgraded)
-    monkeypatch.setattr(node_past, "MAX_LOOKS", 1)
+    monkeypatch.setattr(node_past, "MAX_COMMITS_READ", 1)
     reply = await upgraded.stub.ListNodeEvents(node_pb2.ListNodeEventsRequest(name=NODE))
     assert reply.next_page_token
     assert 0 < len(reply.events) < len(whole)
@@ -210,7 +210,7 @@ async def test_times_without_an_answer_are_refused(
     )
     code, info, _ = await refusal(upgraded.stub.GetNode(ahead))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "as_of_time")
-    monkeypatch.setattr(node_past, "MAX_LOOKS", 1)
+    monkeypatch.setattr(node_past, "MAX_COMMITS_READ", 1)
     code, info, _ = await refusal(upgraded.stub.GetNode(before))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_OUT_OF_REACH")
 

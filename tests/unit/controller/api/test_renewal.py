@@ -171,7 +171,7 @@ async def test_a_certificate_that_begins_later_is_recovered_by_the_machine_itsel
 async def test_a_controller_whose_certificate_begins_later_renews_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(own_renewal, "LOOK_S", 0.1)
+    monkeypatch.setattr(own_renewal, "CHECK_INTERVAL_S", 0.1)
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         certificates, ahead = zone.federation.certificates, utc_now() + 6 * DAY
         own = certificates.issue(DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, life=7 * DAY)
@@ -256,7 +256,7 @@ async def test_renewing_all_the_time_is_refused(zone: Enrolling) -> None:
 async def test_a_controller_renews_its_own_and_follows_a_replaced_authority(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(own_renewal, "LOOK_S", 0.1)
+    monkeypatch.setattr(own_renewal, "CHECK_INTERVAL_S", 0.1)
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         certificates = zone.federation.certificates
         address = zone.federation.address(DOMAIN)

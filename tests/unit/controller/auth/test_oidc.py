@@ -132,7 +132,7 @@ async def test_a_call_that_goes_on_ends_with_its_token(listener: Listener) -> No
 async def test_a_key_that_is_taken_out_ends_the_calls_that_stand_on_it_and_no_others(
     listener: Listener, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(module, "LOOK_S", 0.01)
+    monkeypatch.setattr(module, "RELOAD_INTERVAL_S", 0.01)
     caplog.set_level(logging.INFO)
     old = listener.people.of_call(Call(shown(listener.token())))
     listener.provider.add("k2", Provider().keys["k1"][0], "ES256")
@@ -157,7 +157,7 @@ async def test_a_key_that_is_taken_out_ends_the_calls_that_stand_on_it_and_no_ot
 async def test_a_broken_file_changes_nothing_and_is_told_once(
     listener: Listener, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(module, "LOOK_S", 0.01)
+    monkeypatch.setattr(module, "RELOAD_INTERVAL_S", 0.01)
     listener.keys.write_bytes(b"torn")
     following = asyncio.create_task(listener.people.run())
     async with asyncio.timeout(60):

@@ -15,7 +15,7 @@ from controller.features.backup import schedule
 from controller.features.backup.making import BackupMaker, BackupSources
 from controller.features.backup.schedule import BackupSchedule
 from controller.replica.blobs import BlobStore
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from souverix.payloads.files import PayloadStore
 from tests.unit.controller.replica.compacting import Compacting, master
 from tools.lab.waiting import until
@@ -67,7 +67,7 @@ async def attempt(
 
     await until(has_ended, "the end of an attempt")
     assert not task.done(), task.exception()
-    await end(task)
+    await cancel_and_wait(task)
     assert scheduled.status is not None
     return scheduled.status.problem
 

@@ -20,7 +20,7 @@ from controller.features.alerts.webhooks import Webhook, read_secrets
 from controller.features.attention.feed import AttentionFeed
 from controller.fleet.attention.signals import Signals
 from controller.replica.writes import write_audit
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from federation.sync.backoff import Backoff
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import receivers_pb2
@@ -66,7 +66,7 @@ async def running(root: Controller, export: Export) -> AsyncIterator[None]:
     task = asyncio.create_task(export.run(root.replica.journal()))
     yield
     assert not task.done(), task.exception()
-    await end(task)
+    await cancel_and_wait(task)
 
 
 # Webhooks.
@@ -86,7 +86,7 @@ async def posting(
         async with running(root, webhook):
             yield webhook
     finally:
-        await end(feeding)
+        await cancel_and_wait(feeding)
 
 
 def types(hook: WebhookReceiver) -> list[str]:

@@ -9,7 +9,7 @@ import pytest
 
 from controller.features.alerts import receivers
 from controller.features.alerts.receivers import SupervisedExport
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 
 
 class Failing:
@@ -44,4 +44,4 @@ async def test_an_export_that_fails_is_counted_and_started_again(
     async with asyncio.timeout(30):
         await export.works.wait()
     assert counted == [(1, "webhook/x")]
-    await end(task)
+    await cancel_and_wait(task)

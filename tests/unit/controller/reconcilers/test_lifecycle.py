@@ -48,10 +48,10 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 
 @contextlib.asynccontextmanager
 async def moving(controller: Controller, section: LifecycleSection) -> AsyncIterator[None]:
-    """The duty, run under the present mastership."""
+    """The master_task, run under the present mastership."""
     controller.replica.config = dataclasses.replace(controller.replica.config, lifecycle=section)
-    duty = LifecycleReconciler(controller.replica)
-    task = asyncio.create_task(duty.run(controller.replica.journal()))
+    master_task = LifecycleReconciler(controller.replica)
+    task = asyncio.create_task(master_task.run(controller.replica.journal()))
     try:
         yield
         assert not task.done()
@@ -66,7 +66,7 @@ def went(controller: Controller, node: str = "n1") -> list[Stage]:
 
 
 async def passed(controller: Controller) -> None:
-    """Waits until the duty has looked at all that was written before: a newcomer written now is active."""
+    """Waits until the master_task has looked at all that was written before: a newcomer written now is active."""
     node = f"witness-{controller.replica.state.next_offset}"
     await submit(controller, lambda p: appear(p, node))
     await until(lambda: stage(controller, node) is Stage.ACTIVE)

@@ -13,7 +13,7 @@ from controller.eventlog.port import Mastership
 from controller.features.domains.outage_recorder import MIN_OUTAGE_MS, OutageRecorder, outage_key
 from controller.fleet.facts import timestamp
 from controller.scheduling.steady_clock import wall_clock_ms
-from controller.scheduling.tasks import end
+from controller.scheduling.tasks import cancel_and_wait
 from federation.events.aspects import LINK_STATE
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
@@ -42,7 +42,7 @@ async def begin_after(root: Controller, outage_ms: int) -> None:
         task = asyncio.create_task(OutageRecorder(root.replica).run(journal))
         while int(await log.kept("sign-of-life")) == last_ms:  # noqa: ASYNC110 the log tells nobody
             await asyncio.sleep(0.01)
-        await end(task)
+        await cancel_and_wait(task)
 
 
 async def test_an_outage_is_recorded_and_a_change_of_masters_is_not(root: Controller) -> None:

@@ -30,10 +30,10 @@ LATE = timedelta(hours=1)
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    """The root's controller, with the duty under test."""
+    """The root's controller, with the master_task under test."""
     async with root_served(tmp_path) as served:
-        duty = QuarantineReconciler(served.replica)
-        task = asyncio.create_task(duty.run(served.replica.journal()))
+        master_task = QuarantineReconciler(served.replica)
+        task = asyncio.create_task(master_task.run(served.replica.journal()))
         yield served
         assert not task.done()
         task.cancel()

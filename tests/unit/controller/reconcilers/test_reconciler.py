@@ -135,7 +135,7 @@ async def test_a_key_with_more_than_a_commit_takes_costs_no_other(controller: Co
 async def test_nothing_ends_before_the_past_is_known(
     controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.replica.reconciler.LOOK_S", 0.01)
+    monkeypatch.setattr("controller.replica.reconciler.POLL_INTERVAL_S", 0.01)
     known: list[bool] = []
     controller.replica.steady_clock.has_recovered = lambda: bool(known)
     patient = Copier(controller.replica)

@@ -32,7 +32,7 @@ SIGNER = Ed25519Signer.generate()
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(archived_log, "SEGMENT_BYTES", SEGMENT_BYTES)
     monkeypatch.setattr(compaction, "SEGMENT_BYTES", SEGMENT_BYTES)
-    monkeypatch.setattr(compaction, "LOOK_S", 0.01)
+    monkeypatch.setattr(compaction, "INTERVAL_S", 0.01)
     monkeypatch.setattr(compaction, "RETRY_S", 0.01)
 
 

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from controller.replica.recovery import UNREACHED_S, Recovery
+from controller.replica.recovery import PARENT_TIMEOUT_S, Recovery
 
 
 def test_the_past_is_known_once_the_parent_has_given_it_back() -> None:
     given_back: list[bool | None] = [None]
     now_s = [0.0]
     past = Recovery(lambda: given_back[0], lambda: now_s[0])
-    assert not past.is_known()
-    given_back[0], now_s[0] = False, 10 * UNREACHED_S
-    assert not past.is_known()
+    assert not past.is_complete()
+    given_back[0], now_s[0] = False, 10 * PARENT_TIMEOUT_S
+    assert not past.is_complete()
     given_back[0] = True
-    assert past.is_known()
+    assert past.is_complete()
     given_back[0] = None
-    assert past.is_known()
+    assert past.is_complete()
 
 
 def test_a_parent_out_of_reach_is_not_waited_for() -> None:
     now_s = [5.0]
     past = Recovery(lambda: None, lambda: now_s[0])
-    assert not past.is_known()
-    now_s[0] += UNREACHED_S
-    assert past.is_known()
+    assert not past.is_complete()
+    now_s[0] += PARENT_TIMEOUT_S
+    assert past.is_complete()

@@ -231,11 +231,11 @@ async def test_log_that_contradicts_itself_ends_the_standby(make: Make) -> None:
 # Duties.
 
 
-async def test_duty_runs_while_the_replica_is_master(make: Make) -> None:
+async def test_master_task_runs_while_the_replica_is_master(make: Make) -> None:
     begun: list[Journal] = []
     ended: list[Journal] = []
 
-    async def duty(journal: Journal) -> None:
+    async def master_task(journal: Journal) -> None:
         begun.append(journal)
         try:
             await asyncio.Event().wait()
@@ -243,55 +243,55 @@ async def test_duty_runs_while_the_replica_is_master(make: Make) -> None:
             ended.append(journal)
 
     one = make("r1")
-    one.replica.run_on_master(duty)
+    one.replica.run_on_master(master_task)
     await one.master()
-    await until(lambda: len(begun) == 1, "the duty")
+    await until(lambda: len(begun) == 1, "the master task")
     first = one.replica.journal()
     await one.log.leases[0].release()
-    await until(lambda: len(begun) == 2, "the duty of the next mastership")
+    await until(lambda: len(begun) == 2, "the master task of the next mastership")
     assert (begun[0], ended) == (first, [first])
     await one.stop()
     assert ended == begun
 
 
-def test_duty_is_registered_once(tmp_path: Path) -> None:
-    async def duty(journal: Journal) -> None: ...
+def test_master_task_is_registered_once(tmp_path: Path) -> None:
+    async def master_task(journal: Journal) -> None: ...
 
     async def register() -> None:
         replica = Running(tmp_path, "r1").replica
-        replica.run_on_master(duty)
+        replica.run_on_master(master_task)
         with pytest.raises(ValueError, match="registered already"):
-            replica.run_on_master(duty)
+            replica.run_on_master(master_task)
 
     asyncio.run(register())
 
 
-async def test_fault_of_a_duty_ends_the_replica_and_frees_the_mastership(make: Make) -> None:
-    async def duty(journal: Journal) -> None:
+async def test_fault_of_a_master_task_ends_the_replica_and_frees_the_mastership(make: Make) -> None:
+    async def master_task(journal: Journal) -> None:
         raise ZeroDivisionError("a bug")
 
     one = make("r1")
-    one.replica.run_on_master(duty)
+    one.replica.run_on_master(master_task)
     with pytest.raises(ZeroDivisionError):
         await asyncio.wait_for(one.start(), DEADLINE_S)
     assert not one.replica.is_master
     assert await one.log.current_master() is None
 
 
-async def test_duty_that_ends_by_itself_is_a_fault(make: Make) -> None:
-    async def duty(journal: Journal) -> None:
+async def test_master_task_that_ends_by_itself_is_a_fault(make: Make) -> None:
+    async def master_task(journal: Journal) -> None:
         return
 
     one = make("r1")
-    one.replica.run_on_master(duty)
+    one.replica.run_on_master(master_task)
     with pytest.raises(RuntimeError, match="exited unexpectedly"):
         await asyncio.wait_for(one.start(), DEADLINE_S)
 
 
-async def test_duty_that_fails_with_its_journal_does_not_end_the_replica(make: Make) -> None:
+async def test_master_task_that_fails_with_its_journal_does_not_end_the_replica(make: Make) -> None:
     runs: list[int] = []
 
-    async def duty(journal: Journal) -> None:
+    async def master_task(journal: Journal) -> None:
         runs.append(journal.fencing_token)
         if len(runs) == 1:
             await journal.submit(
@@ -303,9 +303,9 @@ async def test_duty_that_fails_with_its_journal_does_not_end_the_replica(make: M
 
     one = make("r1")
     one.log.failures.append((OutcomeUnknown("no answer"), Stands.NOT_WRITTEN))
-    one.replica.run_on_master(duty)
+    one.replica.run_on_master(master_task)
     life = one.start()
-    await until(lambda: len(runs) == 2, "the duty of the next mastership")
+    await until(lambda: len(runs) == 2, "the master task of the next mastership")
     assert not life.done()
 
 

@@ -5,7 +5,7 @@ import weakref
 
 import pytest
 
-from controller.scheduling.tasks import CANCEL_AGAIN_S, end, finish
+from controller.scheduling.tasks import CANCEL_AGAIN_S, cancel_and_wait, run_uninterrupted
 from tests.clock import Clock
 
 
@@ -21,7 +21,7 @@ async def test_tasks_are_cancelled_and_waited_for() -> None:
 
     tasks = [asyncio.create_task(work(n)) for n in range(3)]
     await asyncio.sleep(0)
-    await end(*tasks)
+    await cancel_and_wait(*tasks)
     assert sorted(cleaned) == [0, 1, 2]
     assert all(task.cancelled() for task in tasks)
 
@@ -41,7 +41,7 @@ async def test_a_task_that_missed_its_cancellation_is_told_again() -> None:
     task = asyncio.create_task(deaf_once())
     await asyncio.sleep(0)
     async with asyncio.timeout(100 * CANCEL_AGAIN_S):
-        await end(task)
+        await cancel_and_wait(task)
     assert len(told) == 2
     assert task.cancelled()
 
@@ -52,8 +52,8 @@ async def test_what_tasks_raised_is_taken_and_not_raised() -> None:
 
     done = asyncio.create_task(failing())
     await asyncio.wait({done})
-    await end(done, asyncio.create_task(failing()))
-    await end()
+    await cancel_and_wait(done, asyncio.create_task(failing()))
+    await cancel_and_wait()
     assert isinstance(done.exception(), ValueError)
 
 
@@ -70,11 +70,11 @@ async def test_work_that_must_not_be_broken_off_is_finished_however_often_its_ca
         try:
             await asyncio.Event().wait()
         finally:
-            await finish(write())
+            await run_uninterrupted(write())
 
     task = asyncio.create_task(live())
     await asyncio.sleep(0)
-    await end(task)
+    await cancel_and_wait(task)
     assert done == [1]
     assert task.cancelled()
 
@@ -84,7 +84,7 @@ async def test_what_finished_work_raised_is_raised() -> None:
         raise OSError("full")
 
     with pytest.raises(OSError, match="full"):
-        await finish(fail())
+        await run_uninterrupted(fail())
 
 
 async def test_an_ended_task_holds_nothing_any_more() -> None:
@@ -95,5 +95,5 @@ async def test_an_ended_task_holds_nothing_any_more() -> None:
     task, is_held = asyncio.create_task(work(event)), weakref.ref(event)
     del event
     await asyncio.sleep(0)
-    await end(task)
+    await cancel_and_wait(task)
     assert is_held() is None

@@ -35,7 +35,7 @@ async def test_chunks_come_with_the_event_and_then_it_is_acknowledged(pair: Tree
 async def test_more_chunks_than_may_be_under_way_all_come(
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(blobs, "ASKED_AT_ONCE", 3)
+    monkeypatch.setattr(blobs, "MAX_IN_FLIGHT", 3)
     chunks = [f"chunk {number}".encode() for number in range(20)]
     stream = await observe(pair["zone"], "n1", *chunks)
     await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
@@ -45,7 +45,7 @@ async def test_more_chunks_than_may_be_under_way_all_come(
 async def test_an_event_whose_chunk_cannot_be_stored_is_acknowledged_once_there_is_room(
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(blobs, "ASK_AGAIN_S", 0.05)
+    monkeypatch.setattr(blobs, "RETRY_S", 0.05)
     zone, top = pair["zone"], pair["global"]
     blocked = path_of(top, sha256_digest(b"blocked"))
     blocked.parent.parent.mkdir(parents=True, exist_ok=True)
@@ -126,7 +126,7 @@ async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
 async def test_chunks_beyond_the_limit_of_a_child_wait_until_it_is_raised(
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(blobs, "ASK_AGAIN_S", 0.05)
+    monkeypatch.setattr(blobs, "RETRY_S", 0.05)
     zone, top = pair["zone"], pair["global"]
     limit = child_limit_pb2.ChildLimit(blob_bytes_per_day=4)
     await describe(top, domain_pb2.DomainSpec(child_limits=[limit]))
