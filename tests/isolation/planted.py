@@ -72,9 +72,9 @@ def _refusals_name_domains() -> AbstractContextManager[Any]:
     denial = Authorizer.denial
 
     def naming(
-        gate: Any, action: str, role: Role, principal: Any, domains: Any, stated: Any
+        authorizer: Any, action: str, role: Role, principal: Any, domains: Any, stated: Any
     ) -> Any:
-        return denial(gate, action, role, principal, domains, domains)
+        return denial(authorizer, action, role, principal, domains, domains)
 
     return patch.object(Authorizer, "denial", naming)
 

@@ -48,7 +48,7 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 
 @contextlib.asynccontextmanager
 async def moving(controller: Controller, section: LifecycleSection) -> AsyncIterator[None]:
-    """The master_task, run under the present mastership."""
+    """The reconciler, run under the present mastership."""
     controller.replica.config = dataclasses.replace(controller.replica.config, lifecycle=section)
     master_task = LifecycleReconciler(controller.replica)
     task = asyncio.create_task(master_task.run(controller.replica.journal()))
@@ -66,7 +66,7 @@ def went(controller: Controller, node: str = "n1") -> list[Stage]:
 
 
 async def passed(controller: Controller) -> None:
-    """Waits until the master_task has looked at all that was written before: a newcomer written now is active."""
+    """Waits until the reconciler has looked at all that was written before: a newcomer written now is active."""
     node = f"witness-{controller.replica.state.next_offset}"
     await submit(controller, lambda p: appear(p, node))
     await until(lambda: stage(controller, node) is Stage.ACTIVE)

@@ -30,7 +30,7 @@ LATE = timedelta(hours=1)
 
 @pytest.fixture
 async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
-    """The root's controller, with the master_task under test."""
+    """The root's controller, with the reconciler under test."""
     async with root_served(tmp_path) as served:
         master_task = QuarantineReconciler(served.replica)
         task = asyncio.create_task(master_task.run(served.replica.journal()))
