@@ -97,12 +97,12 @@ def _count(ctl: Ctl, text: str) -> int:
 def _write_on_both_sides(top: Ctl, region: Ctl, link: LinkProxy) -> None:
     """Makes a conflict: both change a policy of the region while they are cut off from each other."""
     policy = f"{REGION}/radio"
-    region("create", "policy", policy, "--node-tag", "radio", "--config", "channel=1")
+    region("create", "policy", policy, "--node-tag", "radio", "--config", "channel=1", "--yes")
     wait_until(lambda: top.run("get", "policy", policy).code == 0, "the policy at the top")
     link.cut()
     wait_until(lambda: "STATE_DISCONNECTED" in top("get", "peers", "-o", "json").out, "the cut")
-    top("set", "policy", policy, "--config", "channel=36")
-    region("set", "policy", policy, "--config", "channel=11", "--config", "power_dbm=17")
+    top("set", "policy", policy, "--config", "channel=36", "--yes")
+    region("set", "policy", policy, "--config", "channel=11", "--config", "power_dbm=17", "--yes")
     link.heal()
     wait_until(lambda: "conflicts/" in top("get", "conflicts", "-o", "json").out, "the conflict")
 
@@ -110,7 +110,7 @@ def _write_on_both_sides(top: Ctl, region: Ctl, link: LinkProxy) -> None:
 def _disturb(ctls: Mapping[str, Ctl]) -> None:
     """Declares what nodes do not have, and begins rollouts."""
     harbour, mine = ctls[HARBOUR], ctls[MINE]
-    mine("create", "policy", f"{MINE}/base", "--target-version", "souverix-rempart-1.4.7")
+    mine("create", "policy", f"{MINE}/base", "--target-version", "souverix-rempart-1.4.7", "--yes")
     for node, limit in ((NODE, 400), (f"{HARBOUR}-n03", 250)):
         document = ("--config", f"limit={limit}", "--config", 'upstreams=["10.0.0.1:5060"]')
         harbour(
@@ -120,6 +120,8 @@ def _disturb(ctls: Mapping[str, Ctl]) -> None:
     harbour("set", "lifecycle", SICK, "quarantine", *quarantine)
     waves = ("--wave", "first: 10%", "--wave", "half: 50%", "--soak-time", "5s")
     few = ("--max-unavailable", "3")
-    harbour("create", "rollout", f"{HARBOUR}/gateway", "--target-version", "2.0", *waves, *few)
+    harbour(
+        "create", "rollout", f"{HARBOUR}/gateway", "--target-version", "2.0", *waves, *few, "--yes"
+    )
     script = ("--action", "run-script recalibrate", "--max-failures", "2")
-    harbour("create", "rollout", f"{HARBOUR}/recalibrate", *script)
+    harbour("create", "rollout", f"{HARBOUR}/recalibrate", *script, "--yes")
