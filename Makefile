@@ -27,7 +27,7 @@ TO ?= build/pictures
 ENGINE ?= $(firstword $(shell command -v docker podman))
 BASE ?= debian:bookworm-slim
 # More workers than cores, because tests with processes mostly wait. Each worker starts whole federations.
-TEST_WORKERS ?= 4
+TEST_WORKERS ?= 5
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 PYTEST := $(BIN)/pytest tests --dist loadfile --no-loadscope-reorder
 

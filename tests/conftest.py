@@ -63,8 +63,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Has the collector look at what tests leave, and at nothing else."""
+    """Has the collector look at what tests leave, and at nothing else, and rarely."""
     gc.freeze()
+    gc.set_threshold(20_000)
     gc.enable()
 
 

@@ -29,6 +29,9 @@ DEADLINE_S = 120.0
 
 _PR_SET_PDEATHSIG = 1
 
+#: Constants of modules that programs get from now on, by full name. Tests shorten intervals with `monkeypatch.setitem`.
+CONSTANTS: dict[str, float] = {}
+
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(["__main__", __name__, "tests.preloaded"])
 
@@ -112,14 +115,19 @@ def _fork(
     command: Sequence[str], environment: Mapping[str, str], out: Path, errors: Path
 ) -> ForkedProcess:
     command = _without_safe_path(command)
-    arguments = (command[2], command[3:], dict(environment), out, errors)
+    arguments = (command[2], command[3:], dict(environment), out, errors, CONSTANTS)
     process = _context.Process(target=_become, args=arguments, daemon=True)
     process.start()
     return ForkedProcess(process)
 
 
 def _become(
-    module: str, arguments: Sequence[str], environment: Mapping[str, str], out: Path, errors: Path
+    module: str,
+    arguments: Sequence[str],
+    environment: Mapping[str, str],
+    out: Path,
+    errors: Path,
+    constants: Mapping[str, float],
 ) -> None:
     """Runs a program in the process that was forked for it."""
     assert "tests.preloaded" in sys.modules, "the fork server ignores an `ImportError`"
@@ -131,4 +139,8 @@ def _become(
     os.environ.update(environment)
     sys.argv = [module, *arguments]
     sys.orig_argv = [sys.executable, "-P", "-m", module, *arguments]  # with which an agent restarts
+    for name, value in constants.items():
+        owner, _, constant = name.rpartition(".")
+        assert hasattr(sys.modules[owner], constant), name
+        setattr(sys.modules[owner], constant, value)
     import_module(module).main()

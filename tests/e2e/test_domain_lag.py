@@ -12,6 +12,7 @@ import pytest
 from souverix.v1 import domain_pb2
 from tests.e2e.consoles import showing
 from tests.e2e.ctl import Ctl
+from tests.forked_programs import CONSTANTS
 from tools.lab.clients import Clients
 from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy, linked_zone
@@ -21,7 +22,10 @@ TOP, ZONE = "global", "edge-zone-a1"
 
 
 @pytest.fixture
-def link_and_federation(tmp_path: Path) -> Iterator[tuple[LinkProxy, LocalFederation]]:
+def link_and_federation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[tuple[LinkProxy, LocalFederation]]:
+    monkeypatch.setitem(CONSTANTS, "controller.features.domains.lag_recorder.POLL_INTERVAL_S", 0.5)
     with linked_zone(tmp_path, TOP, ZONE) as running:
         yield running
 

@@ -60,7 +60,7 @@ def perform(replica: Replica, applied: Applied | None) -> None:
         replica.submit(give_up, _ignore)
     if clashes_due(state, "nodes/twin"):
         replica.submit(partial(record_clashes, subject="nodes/twin"), _ignore)
-    replica.controller.fleet.rollouts.perform(replica)
+    replica.controller.fleet.rollouts.perform(replica, applied)
 
 
 def look_at_clocks(replica: Replica) -> None:

@@ -21,6 +21,7 @@ from controller.fleet.rollout.orders import declared, strictest_order
 from federation.events.aspects import ROLLOUT, ROLLOUT_ORDER
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
+from federation.state.applied import Applied
 from federation.state.state import State as FleetState
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
@@ -64,11 +65,20 @@ class Rollouts:
         self._updating: dict[str, str] = {}
         #: How the update of a node to a target really ended.
         self._ended: dict[tuple[str, str], facts_pb2.RolloutAttemptState] = {}
+        #: By master, the domains where nothing was due, and nothing has changed since. Looking is a third of a run.
+        self._settled: dict[Replica, set[str]] = {}
 
-    def perform(self, replica: Replica) -> None:
-        """Does what is due about the rollout after a commit."""
+    def perform(self, replica: Replica, applied: Applied | None) -> None:
+        """Does what is due about the rollout after a commit, or after an election."""
         if not self._is_on:
             return
+        settled = self._settled.setdefault(replica, set())
+        if (
+            applied is None
+            or applied.authority_changed
+            or any(map(_concerns_rollouts, applied.keys))
+        ):
+            settled.clear()
         state, me = replica.state, replica.controller.name
         if state.authority.is_decided_by(me, ROOT_DOMAIN) and _spec_in(state) is None:
             replica.submit(partial(self._declare, version=FIRST), _ignore)
@@ -76,7 +86,9 @@ class Rollouts:
             if not state.authority.is_decided_by(me, domain):
                 continue
             self._offer_all(self._begun(state, domain), None)
-            if self._due(replica, domain) is not None or self._reported(state, domain):
+            if domain not in settled and self._due(replica, domain) is None:
+                settled.add(domain)
+            if domain not in settled or self._reported(state, domain):
                 write = partial(self._write, replica=replica, domain=domain)
                 replica.submit(write, self._offer_all)
 
@@ -233,7 +245,7 @@ class Rollouts:
         self._ended[node, target] = FAILED if fails else SUCCEEDED
         for controller in self._fleet.controllers:
             if controller.master is not None:
-                self.perform(controller.master)
+                self.perform(controller.master, None)
 
 
 def _spec_in(facts: Facts) -> rollout_pb2.RolloutSpec | None:
@@ -253,3 +265,7 @@ def _target_of(version: str) -> str:
 
 def _ignore(value: Any, error: Exception | None) -> None:
     """What failed is tried again after the next change."""
+
+
+def _concerns_rollouts(key: Key) -> bool:
+    return key.aspect.startswith("rollout") or key.subject.startswith(("rollouts/", "domains/"))
