@@ -32,7 +32,7 @@ def check(clone: Path) -> subprocess.CompletedProcess[str]:
     """Runs the check of a clone."""
     find_program("buf")
     return subprocess.run(
-        [sys.executable, clone / "scripts" / "breaking.py"],
+        [sys.executable, clone / "tools" / "breaking.py"],
         capture_output=True,
         text=True,
         check=False,
