@@ -85,10 +85,10 @@ def _check_console(ctl: Ctl) -> None:
         with httpx.Client(base_url=host, follow_redirects=True, timeout=DEADLINE_S) as browser:
             browser.get(address)
             fleet = _text(browser.get("/").text)
-            assert re.search(r"\d+ s\d+ events wait", fleet)
+            assert re.search(r"\d+s\d+ events wait", fleet)
             page = browser.get(f"/domains/{ZONE}?window=hour").text
             assert "Events that wait here for the domain" in page
-            assert re.search(r"<title>[^<]+ UTC: \d+ s</title>", page)
+            assert re.search(r"<title>[^<]+ UTC: \d+s</title>", page)
             assert "UTC: not known</title>" in page  # The time before the federation was started.
             assert browser.get(f"/domains/{ZONE}?window=century").status_code == 400
 

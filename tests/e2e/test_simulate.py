@@ -54,9 +54,8 @@ class Controller:
 
     def nodes(self, prefix: str) -> list[node_pb2.Node]:
         """The twins whose ids begin with the prefix."""
-        request = node_pb2.ListNodesRequest(page_size=1000)
-        found = self.zone.stub.ListNodes(request, timeout=DEADLINE_S).nodes
-        return [node for node in found if node.id.startswith(prefix)]
+        request = node_pb2.ListNodesRequest(filter=f'id = "{prefix}*"', page_size=1000)
+        return list(self.zone.stub.ListNodes(request, timeout=DEADLINE_S).nodes)
 
     def linked(self, prefix: str) -> list[node_pb2.Node]:
         return [n for n in self.nodes(prefix) if n.connectivity.link.mode in LINKED]
@@ -174,7 +173,7 @@ def test_unruly_nodes_are_labelled_and_harm_nobody_else(
         wait_until(lambda: controller.succeeded(command) == len(orderly), "the command done")
         fleet.terminate()
         told, _ = fleet.communicate(timeout=DEADLINE_S)
-        assert "misdeeds" in told
+        assert "violations" in told
         assert "sent away" in told
         assert fleet.returncode == 0
 

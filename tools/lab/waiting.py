@@ -16,6 +16,9 @@ DEADLINE_S = 60.0
 #: A long wait asks less often, because each question takes processor time from all other tests.
 SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.2
 
+#: So does a wait with a costly question: it pauses three times as long as the answer took, up to this many seconds.
+COSTLY_PAUSE_S = 0.5
+
 
 async def until(
     condition: Callable[[], Any], what: str = "the condition", timeout_s: float = DEADLINE_S
@@ -44,6 +47,10 @@ def wait_until(condition: Callable[[], T], what: str, timeout_s: float = DEADLIN
 
 def _pauses_s(what: str, timeout_s: float) -> Iterator[float]:
     begin_s = time.monotonic()
-    while (waited_s := time.monotonic() - begin_s) <= timeout_s:
-        yield min(SHORTEST_PAUSE_S + waited_s / 10, LONGEST_PAUSE_S)
+    asked_s = begin_s
+    while (now_s := time.monotonic()) - begin_s <= timeout_s:
+        by_age_s = min(SHORTEST_PAUSE_S + (now_s - begin_s) / 10, LONGEST_PAUSE_S)
+        pause_s = max(by_age_s, min(COSTLY_PAUSE_S, 3 * (now_s - asked_s)))
+        asked_s = now_s + pause_s
+        yield pause_s
     raise AssertionError(f"not within {timeout_s:g} s: {what}")
